@@ -4,6 +4,7 @@ Made in one transaction by the first manager. `first_identity` runs before, in t
 certificate to start at all.
 """
 
+import copy
 from datetime import UTC, datetime
 
 from google.protobuf.duration_pb2 import Duration
@@ -51,8 +52,7 @@ def first_identity(asked: CaConfig | None = None) -> tuple[IssuedIdentity, bytes
 
 def default_spec(asked: ClusterSpec) -> ClusterSpec:
     """What the user asked for, with every default written out (Docker's, except for the heartbeat)."""
-    spec = ClusterSpec()
-    spec.CopyFrom(asked)
+    spec = copy.deepcopy(asked)
     spec.annotations.name = CLUSTER_NAME
     if not spec.orchestration.HasField("task_history_retention_limit"):
         spec.orchestration.task_history_retention_limit = 5
@@ -187,8 +187,7 @@ def begin_anew(tx: Transaction, node_id: str) -> None:
     for node in list(tx.nodes):
         if node.id == node_id or NodeRole.NODE_ROLE_MANAGER not in (node.role, node.spec.desired_role):
             continue
-        changed = Node()
-        changed.CopyFrom(node)
+        changed = copy.deepcopy(node)
         changed.role = changed.spec.desired_role = NodeRole.NODE_ROLE_WORKER
         changed.certificate.state = Certificate.STATE_ROTATE
         changed.ClearField("manager_status")

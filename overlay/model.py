@@ -4,6 +4,7 @@ Takes assignment changes; a complete set replaces everything. Returns the networ
 on it.
 """
 
+import copy
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
@@ -169,8 +170,7 @@ def _usable(peer: NetworkPeer) -> NetworkPeer:
     if (vtep, len(addresses), len(keys)) == (peer.vtep, len(peer.addresses), len(peer.tunnel_keys)):
         return peer
     _log.warning("ignoring a peer with invalid addresses or keys", network=peer.network_id, peer=peer.node_id)
-    result = NetworkPeer()
-    result.CopyFrom(peer)
+    result = copy.deepcopy(peer)
     result.vtep = vtep
     del result.addresses[:], result.tunnel_keys[:]
     result.addresses.extend(addresses)

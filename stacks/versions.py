@@ -7,6 +7,7 @@ name; the target in the container stays the same.
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple, TypeVar
@@ -106,8 +107,7 @@ def _next_name(name: str, versions: Iterable[Secret | Config], taken: Collection
 
 def with_versions(spec: ServiceSpec, secrets: Mapping[str, str], configs: Mapping[str, str]) -> ServiceSpec:
     """A copy of `spec` with the names in the file replaced by those of the objects."""
-    made = ServiceSpec()
-    made.CopyFrom(spec)
+    made = copy.deepcopy(spec)
     container = made.task.container
     for secret in container.secrets:
         secret.secret_name = secrets.get(secret.secret_name, secret.secret_name)

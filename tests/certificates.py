@@ -2,10 +2,13 @@
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+from flota.rpc.channels import managers_channel
 
 
 def certificate_for(
@@ -29,3 +32,9 @@ def certificate_for(
     )
     form = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     return certificate.public_bytes(serialization.Encoding.PEM) + key.private_bytes(serialization.Encoding.PEM, *form)
+
+
+def user_channel(directory: Path, address: str):
+    """Open a channel to a manager with the files that `flota user create` wrote."""
+    root, certificate, key = ((directory / f"{name}.pem").read_bytes() for name in ("ca", "cert", "key"))
+    return managers_channel(root, certificate, key, [address])

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 from flota.client.errors import ClientError, Missing, status_of
 from flota.client.human import suggestion
+from flota.specs.ownership import STACK
 
 if TYPE_CHECKING:
     from flota.client.session import Session
 
-STACK_LABEL = "com.docker.stack.namespace"
+STACK_LABEL = STACK
 # How managers say that they lack an object: its kind and its name.
 _NOT_FOUND = r"\b(\w+) (\S+) not found$|\bno such (?:task or )?(\w+): (\S+)$"
 

@@ -4,6 +4,7 @@
 desired state.
 """
 
+import copy
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -159,8 +160,7 @@ class Model:
         """The route with the users of its secret; until that has arrived nobody can log in."""
         if not route.users_secret and not any(step.password.users_secret for step in route.resolution.steps):
             return route
-        whole = HttpRoute()
-        whole.CopyFrom(route)
+        whole = copy.deepcopy(route)
         lists: list[HttpRoute | RouteStep.Password] = [whole, *(step.password for step in whole.resolution.steps)]
         for one in lists:
             if one.users_secret:

@@ -6,6 +6,7 @@ Containers are not touched.
 """
 
 import asyncio
+import copy
 import ipaddress
 import socket
 import struct
@@ -138,8 +139,7 @@ class AddressWatch:
 async def take_addresses(node: Node, record: NodeRecord, restart_manager: bool = False) -> None:
     """Use the addresses of `record` from now on. The caller holds the node's lock."""
     assert node.record is not None
-    before = NodeRecord()
-    before.CopyFrom(node.record)
+    before = copy.deepcopy(node.record)
     moved = before.listen_address != record.listen_address or before.advertise_address != record.advertise_address
     moved |= before.advertise_name != record.advertise_name
     if record is not node.record:

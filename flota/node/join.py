@@ -1,6 +1,7 @@
 """Creates a cluster, or joins one with a token. Both are atomic: after a failure nothing is left."""
 
 import asyncio
+import copy
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
@@ -170,10 +171,8 @@ async def _force_new_cluster(node: Node, request: InitRequest) -> InitResponse:
         record, identity = node.record, node.identity
         assert record is not None
         assert identity is not None
-        before = NodeRecord()
-        before.CopyFrom(record)
-        changed = NodeRecord()
-        changed.CopyFrom(record)
+        before = copy.deepcopy(record)
+        changed = copy.deepcopy(record)
         await addresses.change(changed, request)
         record.CopyFrom(changed)
         del record.managers[:]

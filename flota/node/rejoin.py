@@ -4,6 +4,7 @@ The node's certificate is all that it needs. A token only says which swarm is me
 """
 
 import asyncio
+import copy
 import time
 from contextlib import suppress
 
@@ -69,8 +70,7 @@ def _is_meant(identity: Identity, token: str) -> bool:
 
 async def _with_own_addresses(stored: NodeRecord, request: JoinRequest, managers: list[str]) -> NodeRecord:
     """A copy with the addresses that the request names; the others stay, or follow their interfaces."""
-    record = NodeRecord()
-    record.CopyFrom(stored)
+    record = copy.deepcopy(stored)
     await addresses.followed(record, addresses.machine_interfaces, managers)
     await addresses.change(record, request, managers[0])
     return record

@@ -6,7 +6,6 @@ Imports nothing but gRPC, so that a command line that only asks the local daemon
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import grpc
@@ -68,14 +67,6 @@ def peer_channel(identity: "Identity", address: str, node_id: str) -> grpc.aio.C
     identity.reload()
     credentials = grpc.ssl_channel_credentials(identity.root_pem, identity.key_pem, identity.certificate_pem)
     return _secure(address, credentials, name=node_id)
-
-
-def user_channel(
-    directory: Path, address: str, interceptors: Sequence[grpc.aio.ClientInterceptor] = ()
-) -> grpc.aio.Channel:
-    """A channel to a manager as a person, with the files that `flota user create` made. Raises OSError."""
-    root, key, certificate = ((directory / f"{name}.pem").read_bytes() for name in ("ca", "key", "cert"))
-    return _secure(address, grpc.ssl_channel_credentials(root, key, certificate), interceptors)
 
 
 def managers_channel(

@@ -5,6 +5,7 @@ disks and networks. Nodes go and come as the dispatcher would write it: DOWN whe
 """
 
 import asyncio
+import copy
 import math
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -138,8 +139,7 @@ class SimulatedCluster:
             for id in some:
                 stored = tx.nodes.get(id)
                 assert stored is not None
-                node = Node()
-                node.CopyFrom(stored)
+                node = copy.deepcopy(stored)
                 node.status.CopyFrom(statuses[id])
                 node.status.since.CopyFrom(timestamp(self.clock.now()))
                 tx.update(node)

@@ -5,6 +5,7 @@ committed together, as the dispatcher does. No container, no network.
 """
 
 import asyncio
+import copy
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -125,8 +126,7 @@ class Fleet:
             stored = tx.tasks.get(task_id)
             if stored is None or stored.status.state >= state or stored.node_id in self.dead:
                 continue
-            changed = Task()
-            changed.CopyFrom(stored)
+            changed = copy.deepcopy(stored)
             changed.status.state = state
             changed.status.timestamp.CopyFrom(now)
             changed.status.applied_at.CopyFrom(now)

@@ -3,6 +3,8 @@
 So a stored spec shows the effective values, and specs with the same meaning are equal.
 """
 
+import copy
+
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.unknown_fields import UnknownFieldSet
 
@@ -29,8 +31,7 @@ def mode_of(spec: ServiceSpec) -> str:
 
 def with_defaults(asked: ServiceSpec) -> ServiceSpec:
     """A copy of `asked` with the defaults written out."""
-    spec = ServiceSpec()
-    spec.CopyFrom(asked)
+    spec = copy.deepcopy(asked)
     mode = mode_of(spec)
     if mode == "replicated":
         spec.replicated.replicas = spec.replicated.replicas if spec.replicated.HasField("replicas") else 1

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node
 
 # Seconds for which a displaced machine is reported although it is switched off.
@@ -30,7 +31,7 @@ def conflicts(nodes: Iterable[Node], now: float) -> Iterator[Conflict]:
 
 def refused_clone(node: Node, address: str) -> Conflict:
     return Conflict(
-        f"the machine at {address} is a clone of {node.description.hostname or node.id}, and was refused",
+        f"the machine at {address} is a clone of {node_name(node)}, and was refused",
         "on the clone: change its hostname, restart flota, run flota swarm leave, and join as a new node",
     )
 
@@ -44,7 +45,7 @@ def displaced_data(node: Node, clones: Sequence[str], now: float) -> Conflict | 
         return None
     since = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(other.got_at.seconds))
     return Conflict(
-        f"the machine at {other.data_path_address} was {node.description.hostname or node.id} from {since} "
+        f"the machine at {other.data_path_address} was {node_name(node)} from {since} "
         "until the original returned: what tasks wrote to volumes meanwhile is only there",
         "copy it from there; or switch the original off, and run flota swarm join MANAGER there",
     )

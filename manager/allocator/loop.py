@@ -5,6 +5,7 @@ tasks never wait for another round. An object that cannot be served now gets a m
 when something is released. Semantics: SwarmKit's manager/allocator.
 """
 
+import copy
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
@@ -244,8 +245,7 @@ class Allocator(WatchLoop):
         task = self._store.tasks.get(object_id) if kind == "task" else None
         if task is None or task.status.message == reason:
             return None
-        waiting = Task()
-        waiting.CopyFrom(task)
+        waiting = copy.deepcopy(task)
         waiting.status.message = reason
         waiting.status.error = reason if tell else ""
         return Group(object_id, update=[waiting])

@@ -9,6 +9,7 @@ and Docker's swarm, which may run on the same machines, counts from 4096.
 A network whose IPv4 subnets were chosen here gets another one when its addresses are used up (moby#37338, moby#43052).
 """
 
+import copy
 import hashlib
 import ipaddress
 from collections.abc import Iterable
@@ -89,8 +90,7 @@ class Networks:
 
     def allocate(self, network: Network) -> Network:
         """A copy of the network with subnets and VNI. Raises Exhausted, and Taken when a subnet it asks for is used."""
-        given = Network()
-        given.CopyFrom(network)
+        given = copy.deepcopy(network)
         del given.ipam[:]
         for asked in _asked(network):
             config = given.ipam.add()
@@ -115,8 +115,7 @@ class Networks:
         size = sum(one.network.num_addresses for one in self._subnets[network.id] if one.network.version == 4)
         if size >= LARGEST:
             return None
-        grown = Network()
-        grown.CopyFrom(network)
+        grown = copy.deepcopy(network)
         subnet = self._next_subnet_of(33 - size.bit_length())
         grown.ipam.add(subnet=str(subnet), gateway=str(subnet.network_address + 1))
         self._coming[network.id] = subnet
@@ -128,8 +127,7 @@ class Networks:
         The subnet counts once `restore` is told of it. Raises Exhausted, Taken.
         """
         subnet = self._checked(asked) if asked else self._next_subnet(4)
-        moved = Network()
-        moved.CopyFrom(network)
+        moved = copy.deepcopy(network)
         del moved.ipam[:], moved.spec.ipam[:]
         moved.ipam.add(subnet=str(subnet), gateway=str(subnet.network_address + 1))
         moved.ipam.extend(one for one in network.ipam if ":" in one.subnet)

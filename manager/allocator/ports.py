@@ -4,6 +4,7 @@ A service that names a port gets that one or nothing; the others get one from 30
 keeps its number when its service changes. Host-mode ports belong to nodes; the scheduler checks them.
 """
 
+import copy
 from collections.abc import Iterable
 
 from flota.manager.allocator.addresses import Numbers, Taken
@@ -42,8 +43,7 @@ class Ports:
         fresh: list[Key] = []
         try:
             for port in asked:
-                final = PortConfig()
-                final.CopyFrom(port)
+                final = copy.deepcopy(port)
                 given.append(final)
                 if port.publish_mode != PortConfig.PUBLISH_MODE_INGRESS:
                     continue

@@ -1,5 +1,6 @@
 """What is left of a network's subnets from before it was renumbered. Pure."""
 
+import copy
 from collections.abc import Iterable
 from ipaddress import ip_network
 
@@ -20,8 +21,7 @@ def with_retired_in_use(
         bare = {address.partition("/")[0] for address in addresses}
         return {address for address in bare if any(ip_network(address)[0] in subnet for subnet in subnets)}
 
-    result = Network()
-    result.CopyFrom(network)
+    result = copy.deepcopy(network)
     result.ClearField("retired")
     used = retired(task_addresses)
     if is_final and not used:

@@ -4,6 +4,7 @@ In memory, rebuilt from the store. Given an object of the store it makes the cop
 nothing. When such a copy could not be committed, `reload` brings the memory back to what the store says.
 """
 
+import copy
 from collections.abc import Iterator
 
 from flota.manager.allocator.addresses import Taken
@@ -123,8 +124,7 @@ class Allocation:
         if self.is_allocated(service):
             return None
         self._must_have(service.spec.task)
-        allocated = Service()
-        allocated.CopyFrom(service)
+        allocated = copy.deepcopy(service)
         del allocated.slot_addresses[:]
         allocated.slot_addresses.extend(self._kept.allocate(service))
         self._settle_tasks(service.id)
@@ -188,8 +188,7 @@ class Allocation:
             raise NotYet(f"waits until task {holder.id} has ended, which has the addresses of slot {task.slot}")
         ingress = self._ingress_of(task, routed=service is not None and bool(service.spec.routes))
         self.release_task(task.id)
-        pending = Task()
-        pending.CopyFrom(task)
+        pending = copy.deepcopy(task)
         del pending.networks[:]
         addresses: Addresses = []
         try:

@@ -10,6 +10,7 @@ Another root may be asked for meanwhile, also the one that is trusted: then that
 anew.
 """
 
+import copy
 import datetime
 
 import structlog
@@ -21,7 +22,7 @@ from flota.rpc.auth import x509_facts
 from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.errors import InvalidArgument
 from flota.v1.ids import new_id
-from flota.v1.objects_pb2 import Certificate, Cluster, Node, RootCa, RootRotation
+from flota.v1.objects_pb2 import Certificate, Node, RootCa, RootRotation
 from flota.v1.specs_pb2 import CaConfig
 
 _log = structlog.get_logger("ca")
@@ -99,13 +100,11 @@ def _advance(tx: Transaction) -> None:
     for node in behind:
         # One that has a new certificate, and has not told of it yet, is told nothing.
         if node.certificate.state != Certificate.STATE_ROTATE and not _was_given(node, coming):
-            told = Node()
-            told.CopyFrom(node)
+            told = copy.deepcopy(node)
             told.certificate.state = Certificate.STATE_ROTATE
             tx.update(told)
     if not behind:
-        changed = Cluster()
-        changed.CopyFrom(cluster)
+        changed = copy.deepcopy(cluster)
         finish(changed.root_ca)
         tx.update(changed)
         _log.info("another root certificate is trusted from now on", digest=changed.root_ca.digest)

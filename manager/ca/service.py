@@ -1,5 +1,6 @@
 """The CA's service on the leader: certificates for joiners and renewals for nodes (see proto/flota/v1/ca.proto)."""
 
+import copy
 import datetime
 from typing import Any
 
@@ -123,8 +124,7 @@ def certificate_life(cluster: Cluster) -> datetime.timedelta:
 
 def refusing(cluster: Cluster, node: Node, now: float) -> Cluster:
     """The cluster with the node among the removed ones, for as long as its certificate would be good."""
-    changed = Cluster()
-    changed.CopyFrom(cluster)
+    changed = copy.deepcopy(cluster)
     for id in [id for id, until in changed.removed_nodes.items() if seconds(until) < now]:
         del changed.removed_nodes[id]
     until = now + certificate_life(cluster).total_seconds()

@@ -1,5 +1,6 @@
 """The cluster: its spec, its join tokens."""
 
+import copy
 import datetime
 from collections.abc import Iterable
 from ipaddress import ip_interface
@@ -20,6 +21,7 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unsupported
+from flota.specs.node_names import node_name
 from flota.v1 import features
 from flota.v1.control_pb2 import (
     GetClusterRequest,
@@ -65,8 +67,7 @@ class ClusterCalls(ControlBase):
             if stored is None:
                 raise FailedPrecondition("this swarm is not set up yet")
             check_version("the cluster", request.version, stored.meta.version)
-            changed = Cluster()
-            changed.CopyFrom(stored)
+            changed = copy.deepcopy(stored)
             if request.HasField("spec"):
                 name = request.spec.annotations.name
                 if name and name != stored.spec.annotations.name:
@@ -124,7 +125,7 @@ def _check_floating_addresses(tx: Transaction, addresses: Iterable[str]) -> None
         ip = str(ip_interface(address).ip)
         owner = next((node for node in tx.nodes if node.status.address == ip), None)
         if owner is not None:
-            name = owner.description.hostname or owner.id
+            name = node_name(owner)
             raise InvalidArgument.of("floating address", address, f"it is the own address of node {name}")
         if not any(fits(address, node.description.subnets) for node in tx.nodes):
             subnets = sorted({subnet for node in tx.nodes for subnet in node.description.subnets})[:_FEW]

@@ -1,5 +1,6 @@
 """Explains placement: why tasks are on their nodes, or on none; and what a rebalance would move (`service explain`)."""
 
+import copy
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -83,8 +84,7 @@ class Explaining(ProblemCalls):
         for id in service_ids:
             service = tx.services.get(id)
             if service is not None and not service.HasField("rebalance_asked"):
-                changed = Service()
-                changed.CopyFrom(service)
+                changed = copy.deepcopy(service)
                 changed.rebalance_asked.CopyFrom(timestamp(self._clock.now()))
                 tx.update(changed)
 

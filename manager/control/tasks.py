@@ -5,6 +5,7 @@ no heartbeats, and is replaced. So it is made and encoded in parts.
 """
 
 import asyncio
+import copy
 from collections.abc import Iterable
 from typing import Any
 
@@ -63,8 +64,7 @@ def shown_with_node(task: Task, store: Store) -> Task:
         return shown
     if not (words := waiting_in_words(task, store.services.get(task.service_id), node, store.cluster)):
         return shown
-    told = Task()
-    told.CopyFrom(shown)
+    told = copy.deepcopy(shown)
     told.status.error = words
     return told
 

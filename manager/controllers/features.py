@@ -8,6 +8,7 @@ docs/internals/releases.md says how to add something that needs a level.
 """
 
 import asyncio
+import copy
 from collections.abc import Callable, Iterable
 
 import structlog
@@ -16,7 +17,6 @@ from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import FlotaError
 from flota.v1.features import LEVEL
-from flota.v1.objects_pb2 import Cluster
 
 _log = structlog.get_logger("features")
 _EVERY = 1.0
@@ -66,7 +66,6 @@ def raise_level(tx: Transaction, level: int) -> None:
     """From now on, what needs this level may be written."""
     cluster = next(iter(tx.clusters), None)
     if cluster is not None and cluster.feature_level < level:
-        changed = Cluster()
-        changed.CopyFrom(cluster)
+        changed = copy.deepcopy(cluster)
         changed.feature_level = level
         tx.update(changed)

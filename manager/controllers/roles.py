@@ -8,6 +8,7 @@ none.
 """
 
 import asyncio
+import copy
 from collections.abc import Callable
 from typing import Protocol
 
@@ -110,8 +111,7 @@ class RoleManager:
             stored = tx.nodes.get(node_id)
             if stored is None or stored.role == stored.spec.desired_role:
                 return
-            changed = Node()
-            changed.CopyFrom(stored)
+            changed = copy.deepcopy(stored)
             changed.role = stored.spec.desired_role
             changed.certificate.state = Certificate.STATE_ROTATE
             if changed.role == NodeRole.NODE_ROLE_WORKER:

@@ -4,6 +4,7 @@ Like SwarmKit's network attachment tasks: the allocator gives it addresses, all 
 any peer, and it ends when its node says so. Only on networks that are attachable.
 """
 
+import copy
 import ipaddress
 
 from flota.manager.clock import timestamp
@@ -13,7 +14,7 @@ from flota.v1.dispatcher_pb2 import AttachNetworkRequest
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.task_states import is_terminal
-from flota.v1.types_pb2 import NetworkAttachmentConfig, TaskState
+from flota.v1.types_pb2 import TaskState
 
 
 def take_place(tx: Transaction, request: AttachNetworkRequest, node_id: str, now: float) -> Task:
@@ -31,8 +32,7 @@ def take_place(tx: Transaction, request: AttachNetworkRequest, node_id: str, now
     task = Task(id=new_id(), node_id=node_id, desired_state=TaskState.TASK_STATE_RUNNING)
     task.service_annotations.name = request.container_name
     task.attachment_of = request.container_id
-    attachment = NetworkAttachmentConfig()
-    attachment.CopyFrom(asked)
+    attachment = copy.deepcopy(asked)
     attachment.target = network.id
     task.spec.networks.append(attachment)
     task.status.timestamp.CopyFrom(timestamp(now))

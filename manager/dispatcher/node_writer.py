@@ -6,6 +6,7 @@ and a session that begins and ends quickly never leaves the older state behind.
 """
 
 import asyncio
+import copy
 import math
 from collections import defaultdict
 from dataclasses import dataclass, replace
@@ -155,8 +156,7 @@ class NodeWriter:
         has_times = change.replace_after is not None or change.back_by is not None
         if not (moves or description is not None or elsewhere or has_times):
             return ""
-        changed = Node()
-        changed.CopyFrom(stored)
+        changed = copy.deepcopy(stored)
         if moves:
             _move(changed, change, self._clock.now())
         if moves or has_times:
@@ -174,8 +174,7 @@ class NodeWriter:
 
     def _own(self, told_of: NodeDescription, node_id: str, seen: str, owners: sanitizing.Owners) -> NodeDescription:
         """Without what belongs to other nodes."""
-        description = NodeDescription()
-        description.CopyFrom(told_of)
+        description = copy.deepcopy(told_of)
         for field in owners.settle(node_id, seen, description):
             _log.warning("a node claims what is another's", node_id=node_id, field=field)
         return description

@@ -4,6 +4,7 @@ A node is trusted for what only it can know. But texts and lists have limits, an
 and what is too much is left out: no node's report can harm the others.
 """
 
+import copy
 import math
 from typing import Any
 
@@ -63,8 +64,7 @@ def bound(message: Message) -> None:
 
 def described(told: NodeDescription) -> NodeDescription:
     """A node's description as far as it can be kept."""
-    result = NodeDescription()
-    result.CopyFrom(told)
+    result = copy.deepcopy(told)
     bound(result)
     result.data_path_address = node_address(result.data_path_address)
     keys = [key for key in result.tunnel_keys if is_tunnel_key(key)][-MAX_KEYS:]

@@ -7,6 +7,7 @@ arrive does not matter: what is behind the store's state is passed over.
 """
 
 import asyncio
+import copy
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,7 +20,6 @@ from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, 
 from flota.manager.task_status import note_start
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied, Unavailable
 from flota.v1.dispatcher_pb2 import UpdateTaskStatusRequest
-from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_presumed_lost, may_advance, short_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
 
@@ -175,8 +175,7 @@ class StatusWriter:
         confirms = update.status.confirmed and is_presumed_lost(stored)
         if not is_news and not confirms:
             return "old"
-        changed = Task()
-        changed.CopyFrom(stored)
+        changed = copy.deepcopy(stored)
         if confirms:
             changed.set_aside.reported_at.CopyFrom(timestamp(now))
         if not is_news:

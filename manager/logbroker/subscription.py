@@ -11,6 +11,7 @@ warned of, since it may come back: then it goes on after the last line it sent.
 """
 
 import asyncio
+import copy
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -22,7 +23,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from flota.manager.logbroker.metrics import LINES
 from flota.manager.logbroker.selection import Selection
 from flota.rpc.errors import FlotaError
-from flota.v1.logs_pb2 import LogMessage, LogOptions, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
+from flota.v1.logs_pb2 import LogMessage, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 
 # Bytes that wait for a subscriber, of one node and of all, and that go into one message to it (each about: a worker's
 # message is never cut, and each of very many nodes may have one).
@@ -108,8 +109,7 @@ class Subscription:
         """What to ask the node, now that it can be told: everything, or what comes after its newest line."""
         asked = self._nodes[node_id]
         asked.part, asked.warned, asked.publisher, asked.at = Part.OPEN, False, None, self._time()
-        options = LogOptions()
-        options.CopyFrom(self._request.options)
+        options = copy.deepcopy(self._request.options)
         if asked.newest is not None:
             options.since.FromNanoseconds(asked.newest.ToNanoseconds() + 1)
             options.ClearField("tail")

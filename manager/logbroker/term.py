@@ -8,6 +8,7 @@ from flota.manager.logbroker.selection import check
 from flota.manager.logbroker.subscription import Subscription
 from flota.manager.store import Event, Store, WatchClosed
 from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied
+from flota.specs.node_names import node_name
 from flota.v1.ids import new_id
 from flota.v1.logs_pb2 import LogMessage, PublishLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -119,7 +120,7 @@ class Term:
 
     def _name_of(self, node_id: str) -> str:
         node = self._store.nodes.get(node_id)
-        return node.description.hostname or node_id if node is not None else node_id
+        return node_name(node) if node is not None else node_id
 
     # Workers.
 

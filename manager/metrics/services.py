@@ -13,12 +13,12 @@ from flota.manager.operations.statuses import status_of
 from flota.manager.store import Store
 from flota.manager.store.schema import StoreObject
 from flota.specs.defaults import mode_of
+from flota.specs.ownership import STACK
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, UpdateStatus
 
 # Seconds between polls.
 _PERIOD = 1.0
-_STACK = "com.docker.stack.namespace"
 
 
 class ServiceMetrics:
@@ -78,7 +78,7 @@ class ServiceMetrics:
         labels: tuple[str, ...] = ()
         if service is not None:
             about = service.spec.annotations
-            labels = (about.name, service.id, mode_of(service.spec).replace("_", "-"), about.labels.get(_STACK, ""))
+            labels = (about.name, service.id, mode_of(service.spec).replace("_", "-"), about.labels.get(STACK, ""))
             labels += (_update_state(service),)
         before = self._shown.get(service_id, ())
         if before and before != labels:

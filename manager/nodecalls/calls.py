@@ -19,6 +19,7 @@ from flota.base.pipe import Pipe
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, Internal, NotFound, PermissionDenied, Unavailable, error_of
+from flota.specs.node_names import node_name
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.ids import new_id
 from flota.v1.tasks_pb2 import AnswerMessage, ListenCallsRequest, NodeCall, QuestionMessage
@@ -159,7 +160,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
 
     def _name_of(self, node_id: str) -> str:
         node = self._store.nodes.get(node_id)
-        return node.description.hostname or node_id if node is not None else node_id
+        return node_name(node) if node is not None else node_id
 
     # What nodes call.
 

@@ -1,5 +1,6 @@
 """Acknowledges problems, inside a transaction."""
 
+import copy
 from collections.abc import Sequence
 
 from flota.manager.access.permissions import check_stack, is_admin, needs_role
@@ -40,8 +41,7 @@ def acknowledge(
     changed = []
     for problem in problems:
         _check_rights(caller, problem)
-        record = Problem()
-        record.CopyFrom(problem)
+        record = copy.deepcopy(problem)
         record.ClearField("acknowledgement")
         if is_given:
             by, reason = caller.user or "root", request.reason

@@ -23,8 +23,7 @@ def set_scale(tx: Transaction, seen: Service, replicas: int, reason: str, now: f
     service = tx.services.get(seen.id)
     if service is None or (service.spec_version, service.scale) != (seen.spec_version, seen.scale):
         return
-    changed = Service()
-    changed.CopyFrom(service)
+    changed = copy.deepcopy(service)
     changed.scale.replicas, changed.scale.reason = replicas, reason
     if replicas == replicas_of(service):
         note(changed, AUTOSCALER, reason, now)
@@ -68,8 +67,7 @@ def add_requests(tx: Transaction, service_id: str, counts: Gate) -> None:
     service = tx.services.get(service_id)
     if service is None or not service.gate.percent or service.gate.counted_since != counts.counted_since:
         return
-    changed = Service()
-    changed.CopyFrom(service)
+    changed = copy.deepcopy(service)
     canaries.add(changed.gate.canary, counts.canary)
     canaries.add(changed.gate.baseline, counts.baseline)
     tx.update(changed)

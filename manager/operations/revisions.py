@@ -4,6 +4,7 @@ A revision is one spec with the version that tasks made from it carry. Going bac
 no new revision: the service has the older one's spec and version again, so tasks that are left of it count as current.
 """
 
+import copy
 from collections.abc import Sequence
 
 from flota.manager.clock import timestamp
@@ -72,8 +73,7 @@ def _numbers(kept: Sequence[ServiceRevision]) -> str:
 
 def is_scaling(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Whether two specs differ in nothing but their number of replicas, if at all."""
-    scaled = ServiceSpec()
-    scaled.CopyFrom(old)
+    scaled = copy.deepcopy(old)
     if new.HasField("replicated"):
         scaled.replicated.CopyFrom(new.replicated)
     return scaled == new

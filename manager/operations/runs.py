@@ -1,5 +1,7 @@
 """Changes of a scheduled job's status, inside a transaction: after a new spec, and when runs begin and end."""
 
+import copy
+
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.clock import seconds, timestamp
@@ -200,8 +202,7 @@ def run_now(tx: Transaction, op: Operation, reference: str) -> Service:
         raise FailedPrecondition(f"service {name} has no schedule; to run its tasks anew: flota service restart {name}")
     if stored.spec.stopped:
         raise FailedPrecondition(f"service {name} is stopped; to start it: flota service start {name}")
-    changed = Service()
-    changed.CopyFrom(stored)
+    changed = copy.deepcopy(stored)
     status = changed.schedule_status
     if status.HasField("active"):
         if (schedule_of(stored) or Schedule()).overlap != Schedule.OVERLAP_REPLACE:

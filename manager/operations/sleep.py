@@ -1,11 +1,11 @@
 """Put services to sleep and wake them, inside a transaction. No spec changes, so there is nothing to judge or audit."""
 
+import copy
 from collections.abc import Collection, Iterable
 
 from flota.manager.clock import timestamp
 from flota.manager.store import Transaction
 from flota.specs.services.service_tasks import is_idle
-from flota.v1.objects_pb2 import Service
 from flota.v1.task_states import RELEASE_SLOT, is_terminal
 from flota.v1.types_pb2 import UpdateStatus
 
@@ -22,8 +22,7 @@ def put_to_sleep(tx: Transaction, due: Collection[str], now: float) -> list[str]
         # It may outlast its update, and be a migration.
         if not all(map(is_terminal, tx.tasks.by("slot", (service_id, RELEASE_SLOT)))):
             continue
-        changed = Service()
-        changed.CopyFrom(service)
+        changed = copy.deepcopy(service)
         changed.asleep_since.CopyFrom(timestamp(now))
         tx.update(changed)
         slept.append(service.spec.annotations.name)
@@ -34,7 +33,6 @@ def wake(tx: Transaction, service_ids: Iterable[str]) -> None:
     for service_id in service_ids:
         service = tx.services.get(service_id)
         if service is not None and service.HasField("asleep_since"):
-            changed = Service()
-            changed.CopyFrom(service)
+            changed = copy.deepcopy(service)
             changed.ClearField("asleep_since")
             tx.update(changed)

@@ -20,6 +20,7 @@ from flota.specs.networks.subnets import (
     subnets_of,
     why_unusable,
 )
+from flota.specs.node_names import node_name
 from flota.v1 import features
 from flota.v1.address_ranges import Range, collapsed, parsed, ranges_of
 from flota.v1.control_pb2 import SubnetChange
@@ -110,7 +111,7 @@ def _ingress_subnet(tx: Transaction, text: str, ingress: Network | None) -> IPv4
             raise refusal(f"it overlaps {found[0]}, in which tasks on network {name} still have addresses")
     for node in tx.nodes:
         if found := overlap([subnet], ranges_of(node)):
-            raise refusal(f"it overlaps {found[1]}, an address or route of node {node.description.hostname or node.id}")
+            raise refusal(f"it overlaps {found[1]}, an address or route of node {node_name(node)}")
     size, used = capacity(IpamConfig(subnet=text, gateway=str(subnet[1]))), use_of(tx, ingress).used
     if size < used:
         raise refusal(f"it has {size} addresses, and the ingress network uses {used}")
@@ -120,7 +121,7 @@ def _ingress_subnet(tx: Transaction, text: str, ingress: Network | None) -> IPv4
 def _check_nodes(tx: Transaction) -> None:
     """An older worker would cut its tasks off from those at new addresses. Raises FailedPrecondition."""
     older = sorted(
-        node.description.hostname or node.id
+        node_name(node)
         for node in tx.nodes
         if node.description.engine.version and not node.description.renumbers_networks
     )

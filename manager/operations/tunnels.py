@@ -2,6 +2,7 @@
 
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.node_names import node_name
 from flota.v1.node_reach import has_tunnels, is_inside
 from flota.v1.types_pb2 import NodeTunnels
 
@@ -16,9 +17,7 @@ def check_tunnels(tx: Transaction, wanted: NodeTunnels.ValueType, before: NodeTu
     nodes = [node for node in tx.nodes if node.description.engine.version]
     if not has_tunnels(wanted) or before == NodeTunnels.NODE_TUNNELS_REQUIRED or all(map(is_inside, nodes)):
         return
-    lacking = sorted(
-        node.description.hostname or node.id for node in nodes if not node.description.reach.HasField("key")
-    )
+    lacking = sorted(node_name(node) for node in nodes if not node.description.reach.HasField("key"))
     if lacking:
         raise FailedPrecondition(
             f"tunnels cannot be turned on while nodes lack WireGuard or run an earlier release: {', '.join(lacking)} "

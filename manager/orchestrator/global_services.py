@@ -10,6 +10,7 @@ from flota.manager.orchestrator.slots import Decision, World, by_slot, drop, end
 from flota.manager.orchestrator.tasks import must_leave
 from flota.manager.orchestrator.update import updater
 from flota.specs.constraints import node_fits
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 
@@ -39,7 +40,7 @@ def decide(service: Service, world: World) -> Decision:
             continue
         if slot is None or not slot.live:
             if version is not None and node_fits(version.spec.task.placement.constraints, node):
-                why = f"{node.description.hostname or node.id} takes tasks and fulfils the constraints"
+                why = f"{node_name(node)} takes tasks and fulfils the constraints"
                 decision.groups.append(fill(version, node.id, world, node.id, why))
             continue
         live.append(slot)

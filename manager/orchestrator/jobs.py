@@ -21,6 +21,7 @@ from flota.manager.orchestrator.slots import (
 )
 from flota.manager.orchestrator.tasks import must_leave
 from flota.specs.constraints import node_fits
+from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
@@ -62,7 +63,7 @@ def decide_global(service: Service, world: World) -> Decision:
         elif slot is not None and slot.live:
             reconcile(service, slot, world, decision)
         elif availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE:
-            why = f"{node.description.hostname or node.id} has not completed this run"
+            why = f"{node_name(node)} has not completed this run"
             decision.groups.append(fill(service, node.id, world, node.id, why))
     for slot in slots.values():
         decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world)

@@ -4,6 +4,7 @@ One loop for all modes. Decisions are made from the store as it is, never from w
 over after a failover, and being told twice are all the same. It also lets go of tasks whose service is gone.
 """
 
+import copy
 import heapq
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -74,8 +75,7 @@ def decide(service_id: str, world: World) -> Decision:
     waiting = held if held and _is_held(service, world.tables) else ""
     before = service
     if waiting != service.waits_for:
-        service = Service()
-        service.CopyFrom(before)
+        service = copy.deepcopy(before)
         service.waits_for = waiting
     undecided = frozenset(map(place_of, aside))
     if waiting and not dependencies.has_begun(service, world.tables):

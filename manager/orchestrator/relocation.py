@@ -33,6 +33,7 @@ from flota.manager.orchestrator.tasks import has_no_room, wanted
 from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import has_failed, is_paused, is_under_way
+from flota.specs.node_names import node_name
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
@@ -132,7 +133,7 @@ def _cannot_wait(old: Task, world: World) -> bool:
 
 def _why(service: Service, old: Task, world: World) -> str:
     node = world.node(old.node_id)
-    name = node.description.hostname or node.id if node is not None else old.node_id
+    name = node_name(node) if node is not None else old.node_id
     cause = f"on {name}: {old.evicted}" if old.evicted else f"{name} is drained"
     return f"{cause}: starts {'before' if starts_first(service) else 'after'} {short(old.id)} stops"
 

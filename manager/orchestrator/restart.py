@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.tasks import is_gone
 from flota.specs.defaults import STOP_GRACE_SECONDS
+from flota.specs.node_names import node_name
 from flota.specs.services.restart_policy import delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -149,7 +150,7 @@ def why_ended(task: Task, node: Node | None) -> str:
         return f"is evicted: {task.evicted}"
     if node is None:
         return "lost its node, which is gone"
-    name = node.description.hostname or node.id
+    name = node_name(node)
     return f"is on {name}, which is " + ("down" if node.status.state == NodeState.NODE_STATE_DOWN else "drained")
 
 

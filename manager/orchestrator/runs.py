@@ -3,6 +3,8 @@
 Pure. controllers/schedules/ starts and ends runs; within a run the rules of jobs.py hold.
 """
 
+import copy
+
 from flota.manager.changes import Group
 from flota.manager.orchestrator import jobs
 from flota.manager.orchestrator.reaper import limit_for
@@ -70,8 +72,7 @@ def retire(service: Service, world: World) -> list[Group]:
             groups += drop(service, [task], TaskState.TASK_STATE_REMOVE, world)
         elif task.HasField("set_aside"):
             # Its worker shall stop it as soon as it is back.
-            released = Task()
-            released.CopyFrom(task)
+            released = copy.deepcopy(task)
             released.ClearField("set_aside")
             groups.append(Group(service.id, update=[released]))
         else:

@@ -10,6 +10,7 @@ A problem that is absent for less than RESOLVE_AFTER is the same problem when it
 its start time and its acknowledgement. A problem that lasts is stored, and a new leader starts from those records.
 """
 
+import copy
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -105,8 +106,7 @@ class Tracker:
 
 def record_of(problem: Problem, since: float) -> Problem:
     """A copy of what the rule found, with its start time."""
-    record = Problem()
-    record.CopyFrom(problem)
+    record = copy.deepcopy(problem)
     record.since.CopyFrom(timestamp(since))
     record.pending = False
     record.ClearField("meta")

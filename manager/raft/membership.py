@@ -4,6 +4,7 @@ One change at a time goes directly; several at once pass through a joint configu
 entry. A voter that becomes a learner while the outgoing half still needs it waits in `learners_next`.
 """
 
+import copy
 from collections.abc import Iterable
 
 from flota.v1.raft_pb2 import ConfChange, ConfState, Member
@@ -18,9 +19,7 @@ class MembershipError(Exception):
 
 def copy_of(conf: ConfState) -> ConfState:
     """A copy to change."""
-    copied = ConfState()
-    copied.CopyFrom(conf)
-    return copied
+    return copy.deepcopy(conf)
 
 
 def is_joint(conf: ConfState) -> bool:
@@ -112,8 +111,7 @@ def _put_member(conf: ConfState, member: Member) -> None:
     if not member.node_id and not member.address:
         member = next((known for known in conf.members if known.raft_id == member.raft_id), member)
     kept = [known for known in conf.members if known.raft_id != member.raft_id]
-    copied = Member()
-    copied.CopyFrom(member)
+    copied = copy.deepcopy(member)
     del conf.members[:]
     conf.members.extend([*kept, copied])
 

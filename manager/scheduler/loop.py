@@ -7,6 +7,7 @@ without a suitable node wait until a node changes or something becomes free. Dec
 """
 
 import asyncio
+import copy
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -30,6 +31,7 @@ from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.volumes import homes
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability, PlacementStrategy, TaskState
@@ -329,8 +331,7 @@ class Scheduler(WatchLoop):
                     dropped.append((placed, True))
                     continue
                 tx.require(node)
-                assigned = Task()
-                assigned.CopyFrom(stored)
+                assigned = copy.deepcopy(stored)
                 assigned.existing_volumes[:] = homes.existing_volumes(stored, node, tx)
                 _assign(assigned, placed, now)
                 tx.update(assigned)
@@ -386,8 +387,7 @@ class Scheduler(WatchLoop):
                     stored = tx.tasks.get(task_id)
                     if stored is None or stored.status.state != state:
                         continue
-                    explained = Task()
-                    explained.CopyFrom(stored)
+                    explained = copy.deepcopy(stored)
                     explained.status.error = why
                     if state == TaskState.TASK_STATE_PENDING:
                         explained.status.message = why
@@ -434,7 +434,7 @@ def _assign(task: Task, placed: Placed, now: Timestamp) -> None:
 
 def _why(task: Task, info: NodeInfo, why: Why) -> str:
     """For people: why the task goes to this node."""
-    name = info.node.description.hostname or info.id
+    name = node_name(info.node)
     candidates, of_service, active = why
     if task.node_id:
         return f"on {name}, where it was meant for"

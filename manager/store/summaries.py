@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeVar
 
 from flota.manager.store import volume_summaries
 from flota.specs.git_sync import state_of
+from flota.specs.ownership import STACK
 from flota.specs.schedules import run_name, state_word
 from flota.specs.services.replicas import replicas_of
 from flota.v1.backups_pb2 import BackupStatus
@@ -24,7 +25,6 @@ T = TypeVar("T")
 Summary = tuple[str, dict[str, str]] | None
 # Configs with this label are a client's own records: revisions and locks.
 _RECORD = "flota.stack.record"
-_STACK = "com.docker.stack.namespace"
 _REPORTED_STATES = {
     TaskState.TASK_STATE_RUNNING: "running",
     TaskState.TASK_STATE_COMPLETE: "complete",
@@ -50,7 +50,7 @@ def of_named(thing: Network | Secret | Config, change: Change) -> Summary:
     labels = thing.spec.annotations.labels
     if _RECORD in labels:
         return None
-    made = {"name": thing.spec.annotations.name, "stack": labels.get(_STACK, "")}
+    made = {"name": thing.spec.annotations.name, "stack": labels.get(STACK, "")}
     return change.action, made | ({"type": thing.spec.driver.name or "overlay"} if isinstance(thing, Network) else {})
 
 
@@ -92,7 +92,7 @@ def of_task(task: Task, change: Change) -> Summary:
         "image": task.spec.container.image,
         "error": task.status.error,
         "exitCode": str(exit_code) if exit_code else "",
-        "stack": task.service_annotations.labels.get(_STACK, ""),
+        "stack": task.service_annotations.labels.get(STACK, ""),
     }
 
 
@@ -106,7 +106,7 @@ def of_followed_stack(stack: FollowedStack, change: Change) -> Summary:
 
 
 def of_service(service: Service, change: Change) -> Summary:
-    made = {"name": service.spec.annotations.name, "stack": service.spec.annotations.labels.get(_STACK, "")}
+    made = {"name": service.spec.annotations.name, "stack": service.spec.annotations.labels.get(STACK, "")}
     if not isinstance(old := change.old, Service):
         return change.action, made | {"image": service.spec.task.container.image}
     changes = dict(

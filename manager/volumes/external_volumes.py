@@ -9,6 +9,7 @@ from flota.manager.availability import is_given_up
 from flota.manager.scheduler.demand import Binding
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
+from flota.specs.node_names import node_name
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import is_leased
 from flota.specs.volumes.writers import may_be_local, on_loss
@@ -29,17 +30,13 @@ def bindings(
         for node in holders:
             if _may_be_running(node, waits) and (other := _former_writer(name, node, tables)) is not None:
                 obstacle = f"{task_name(other)} of a removed service may still write to it"
-                yield Binding(name, (), (_hostname(node),), obstacle=obstacle)
+                yield Binding(name, (), (node_name(node),), obstacle=obstacle)
                 return
     reported = (one.options for node in holders for one in node.description.volumes if one.name == name)
     if may_be_local(mount.volume_driver.options or next(reported, {})):
         nodes = holders if last is None else filter(None, [tables.nodes.get(last.node_id)])
         if kept := [node for node in nodes if _keeps(task, node, waits and not is_leased(mount))]:
-            yield Binding(name, tuple(sorted(node.id for node in kept)), tuple(sorted(map(_hostname, kept))))
-
-
-def _hostname(node: Node) -> str:
-    return node.description.hostname or node.id
+            yield Binding(name, tuple(sorted(node.id for node in kept)), tuple(sorted(map(node_name, kept))))
 
 
 def _keeps(task: Task, node: Node, waits: bool) -> bool:

@@ -7,6 +7,7 @@ then bound by its service's history, and by the nodes that report the volume.
 See docs/reference/volumes.md.
 """
 
+import copy
 import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -16,6 +17,7 @@ from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes import external_volumes
 from flota.specs.constraints import node_fits
+from flota.specs.node_names import node_name
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_only_writer, lasting_volumes, on_loss, written_alone
@@ -229,7 +231,7 @@ def _places(name: str, service: Service, writers: list[str], tables: ReadTables)
 
 
 def _hostnames(nodes: Iterable[Node]) -> dict[str, str]:
-    return {node.id: node.description.hostname or node.id for node in nodes}
+    return {node.id: node_name(node) for node in nodes}
 
 
 def _is_lost(name: str, node: Node | None, tables: ReadTables) -> bool:
@@ -369,8 +371,7 @@ def settle(tx: Transaction, name: str, writer: str, node: Node, salt: str) -> No
     if own is not None:
         others = [other for other in own.writers if other != writer and tx.services.by_name(other) is not None]
         if others:
-            left = VolumeHome()
-            left.CopyFrom(own)
+            left = copy.deepcopy(own)
             left.writers[:] = others
             tx.update(left)
         elif there is not None:
@@ -390,16 +391,15 @@ def _new_home(name: str, tables: ReadTables, salt: str) -> VolumeHome:
 def first_home(name: str, node: Node, tables: ReadTables) -> VolumeHome:
     """For a volume that no task has claimed; not stored yet."""
     home = _new_home(name, tables, "")
-    home.node_id, home.hostname, home.epoch = node.id, node.description.hostname or node.id, home.epoch + 1
+    home.node_id, home.hostname, home.epoch = node.id, node_name(node), home.epoch + 1
     return home
 
 
 def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] = ()) -> None:
     """Store `home` with this node and these further writers."""
-    changed = VolumeHome()
-    changed.CopyFrom(home)
+    changed = copy.deepcopy(home)
     changed.epoch += home.node_id != node.id
-    changed.node_id, changed.hostname = node.id, node.description.hostname or node.id
+    changed.node_id, changed.hostname = node.id, node_name(node)
     changed.writers.extend(writer for writer in writers if writer not in home.writers)
     if tx.volume_homes.get(home.id) is None:
         tx.create(changed)

@@ -5,6 +5,7 @@ their subnet cannot collide, and they are in no store.
 """
 
 import asyncio
+import copy
 import os
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
@@ -76,8 +77,7 @@ async def _detach(overlay: Overlay, task_id: str) -> None:
 
 
 def _removal(change: AssignmentChange) -> AssignmentChange:
-    removal = AssignmentChange()
-    removal.CopyFrom(change)
+    removal = copy.deepcopy(change)
     removal.action = AssignmentChange.ACTION_REMOVE
     return removal
 
@@ -100,8 +100,7 @@ def _inside(namespace: Path) -> Iterator[None]:
 
 def try_path(asked: CheckedTrial, run_directory: Path) -> CheckedTrial:
     """Send packets of `asked.mtu` bytes over a trial network, and smaller ones if those are lost. Blocking."""
-    found = CheckedTrial()
-    found.CopyFrom(asked)
+    found = copy.deepcopy(asked)
     try:
         with _inside(task_namespace(run_directory, asked.network_id)):
             rounds = _ENCRYPTED_ROUNDS if asked.encrypted else _ROUNDS

@@ -6,9 +6,10 @@ import re
 from collections.abc import Mapping
 
 from flota.specs.errors import BadValue
+from flota.specs.ownership import STACK
 from flota.stacks.compose.tree import Spot
 
-NAMESPACE = "com.docker.stack.namespace"
+NAMESPACE = STACK
 IMAGE = "com.docker.stack.image"
 
 _STACK = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_-]*[a-zA-Z0-9])?")

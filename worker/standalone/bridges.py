@@ -7,6 +7,7 @@ standalone container on a network of the swarm (network_attachments.py).
 """
 
 import asyncio
+import copy
 import ipaddress
 import secrets
 from collections.abc import Callable, Iterable, Sequence
@@ -207,8 +208,7 @@ class Bridges:
         for wanted in task.networks:
             if wanted.network_id.startswith(SHARED):
                 return await self._join(wanted.network_id.removeprefix(SHARED))
-        placed = Task()
-        placed.CopyFrom(task)
+        placed = copy.deepcopy(task)
         del placed.networks[:]
         given = self._attachments.setdefault(task.id, [])
         try:

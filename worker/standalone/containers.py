@@ -1,6 +1,7 @@
 """The standalone containers of this node: creates, finds and lists them; container.py manages the life of each."""
 
 import asyncio
+import copy
 import re
 import secrets
 from collections.abc import Coroutine, Iterable, Iterator, Mapping
@@ -106,8 +107,7 @@ class Containers:
 
     def shown(self, container: StandaloneContainer) -> PlainContainer:
         """One of them, as it is now."""
-        shown = PlainContainer()
-        shown.CopyFrom(container.record)
+        shown = copy.deepcopy(container.record)
         shown.task.spec.container.registry_auth = ""
         shown.restarting = container.is_restarting
         if (health := container.health) is not None:
@@ -136,8 +136,7 @@ class Containers:
 
     async def create(self, wanted: PlainContainer) -> StandaloneContainer:
         """Make one; nothing of it runs. Raises AlreadyExists, ImageNotFound, InvalidArgument, FailedPrecondition."""
-        record = PlainContainer()
-        record.CopyFrom(wanted)
+        record = copy.deepcopy(wanted)
         task = record.task
         task.id = task.id or secrets.token_hex(32)
         task.node_id = self._parts.node.id

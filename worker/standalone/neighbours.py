@@ -1,5 +1,6 @@
 """What a container without a service has of other containers: legacy links, and a shared PID namespace."""
 
+import copy
 from collections.abc import Callable, Iterator
 
 import structlog
@@ -49,8 +50,7 @@ class Neighbours:
 
     def options(self) -> HostOptions:
         """Those of its next run. Raises FailedPrecondition."""
-        options = HostOptions()
-        options.CopyFrom(self._record.options)
+        options = copy.deepcopy(self._record.options)
         options.ClearField("pid_namespace_path")
         if owner := options.pid_namespace_of:
             other = self._others(owner)

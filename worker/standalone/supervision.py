@@ -8,6 +8,7 @@ a restarted worker continues from it.
 """
 
 import asyncio
+import copy
 import json
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -236,8 +237,7 @@ class SupervisedContainer:
         await self.wiring.settle()
 
     def _make_controller(self, status: TaskStatus | None = None, found: ContainerState | None = None) -> Controller:
-        task = Task()
-        task.CopyFrom(self.record.task)
+        task = copy.deepcopy(self.record.task)
         task.status.Clear()
         task.status.state = ASSIGNED
         task.desired_state = READY
@@ -349,8 +349,7 @@ class SupervisedContainer:
 
 
 def _wanted(task: Task, state: State) -> Task:
-    result = Task()
-    result.CopyFrom(task)
+    result = copy.deepcopy(task)
     result.desired_state = state
     return result
 

@@ -8,6 +8,7 @@ completes what a crash, or a concurrent start, leaves half done.
 """
 
 import asyncio
+import copy
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Set
 from contextlib import suppress
 from functools import partial
@@ -57,8 +58,7 @@ class Wiring:
         """Where it is, and (without addresses) where it will be when it runs."""
         there = self._bridges.attachments(self._task.id)
         for place in there:
-            shown = NetworkAttachment()
-            shown.CopyFrom(place)
+            shown = copy.deepcopy(place)
             shown.target = self._bridges.name_of(place.network_id) or place.target
             yield shown
         for wanted in self._task.spec.networks:
@@ -149,8 +149,7 @@ class Wiring:
             if wanted.target == HOST:
                 raise InvalidArgument("container cannot be disconnected from host network or connected to host network")
             place = next((one for one in self._places() if self._is_on(wanted.target, one)), None)
-            before = PlainContainer()
-            before.CopyFrom(self._record)
+            before = copy.deepcopy(self._record)
             self._task.spec.networks.remove(wanted)
             self._record.gateway_priorities.pop(wanted.target, None)
             self._save()

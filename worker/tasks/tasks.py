@@ -6,6 +6,7 @@ are not in the journal, which the managers may still know.
 """
 
 import asyncio
+import copy
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
@@ -188,8 +189,7 @@ class Tasks:
         status = controller.status
         goes_on = not (controller.ends or controller.found_ended) and (controller.runs or status.state < STARTING)
         if assigned.HasField("set_aside") and goes_on:
-            confirmation = TaskStatus()
-            confirmation.CopyFrom(status)
+            confirmation = copy.deepcopy(status)
             confirmation.confirmed = True
             self._report(assigned.id, confirmation)
         elif status.state > assigned.status.state:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from flota.cli.doctor.finding import Finding, failure, ok
+from flota.specs.node_names import node_name
 
 if TYPE_CHECKING:
     from flota.v1.checks_pb2 import NetworkReport
@@ -32,7 +33,7 @@ def moved_without_word(nodes: Iterable[Node], reports: Iterable[NetworkReport]) 
         if node.id in unreachable and not node.description.HasField("reach") and told and seen and told != seen:
             yield failure(
                 "address",
-                f"{node.description.hostname or node.id} advertises {told}, which does not answer, and the managers "
+                f"{node_name(node)} advertises {told}, which does not answer, and the managers "
                 f"see it at {seen}: its flota is too old to follow a new address",
                 "upgrade flota there, or put the address back",
             )

@@ -7,6 +7,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.swarm.subnets import replacement, retired_addresses
 from flota.specs.networks.subnets import Pools, collisions, in_use, overlap, subnets_of
+from flota.specs.node_names import node_name
 from flota.v1.address_ranges import parsed, ranges_of
 from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Cluster, Network, Node, Task
@@ -19,7 +20,7 @@ def subnets(
     cluster: Cluster, networks: Sequence[Network], nodes: Sequence[Node], tasks: Sequence[Task]
 ) -> list[Finding]:
     """Collisions, and tasks that still have a colliding address from before a renumbering."""
-    ranges = {node.description.hostname or node.id: ranges_of(node) for node in nodes}
+    ranges = {node_name(node): ranges_of(node) for node in nodes}
     found = []
     for one in collisions({each for some in ranges.values() for each in some}, cluster, networks, nodes):
         holders = _listed(name for name, some in ranges.items() if overlap([one.subnet], some))

@@ -13,6 +13,7 @@ from collections.abc import Container, Iterable, Mapping
 from flota.cli.output.tables import Column, print_rows
 from flota.client.human import capital, ellipsis, natural, short_id, short_image, since
 from flota.client.summaries import address_text, display_name, protocol_word
+from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import awaits_restart, is_to_restart
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
@@ -40,7 +41,7 @@ def nothing_listens(port: int) -> str:
 
 def hostnames(nodes: Iterable[Node]) -> dict[str, str]:
     """Hostnames by node id."""
-    return {node.id: node.description.hostname or node.id for node in nodes}
+    return {node.id: node_name(node) for node in nodes}
 
 
 def print_tasks(

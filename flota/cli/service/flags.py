@@ -5,6 +5,7 @@ Pure; flags are a mapping from click's names to values, and omitted ones are Non
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -46,8 +47,7 @@ def changed_spec(
     old: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[str, str], warn: Warn = _ignore
 ) -> ServiceSpec:
     """`old` with the flags' changes. Raises BadFlag. `network_ids` maps names of networks to their ids."""
-    spec = ServiceSpec()
-    spec.CopyFrom(old)
+    spec = copy.deepcopy(old)
     _change_count(spec, flags)
     _change(spec, flags, network_ids, warn)
     if flags.get("force"):

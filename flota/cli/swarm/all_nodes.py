@@ -11,6 +11,7 @@ import grpc
 
 from flota.cli.failures import CommandFailed
 from flota.client.session import failure_of
+from flota.specs.node_names import node_name
 from flota.v1.control_pb2 import ListNodesRequest
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ async def ask_all(session: Session, ask: Callable[[str], Awaitable[T]]) -> Answe
                 if error.code() == grpc.StatusCode.PERMISSION_DENIED:
                     refusals.append(error)
 
-    await asyncio.gather(*(one(node.id, node.description.hostname or node.id) for node in nodes))
+    await asyncio.gather(*(one(node.id, node_name(node)) for node in nodes))
     if refusals and len(refusals) == len(nodes):
         raise refusals[0]
     answers.given.sort(key=lambda pair: pair[0])

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli.failures import CommandFailed
+from flota.specs.node_names import node_name
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -31,7 +32,7 @@ async def wait_until_empty(session: Session, node: Node, limit: float | None) ->
     except TimeoutError:
         why = [*([await _why(session, left)] if left else ()), *volumes.values()]
         raise CommandFailed(f"not drained within {limit:g} s: {'; '.join(why)}") from None
-    click.echo(f"Node {node.description.hostname or node.id} runs no tasks.")
+    click.echo(f"Node {node_name(node)} runs no tasks.")
 
 
 async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emptying: Awaitable[None]) -> None:
@@ -93,7 +94,7 @@ async def _until_no_tasks(session: Session, node: Node, left: dict[str, Task]) -
                 left[task.id] = task
         if left and (view.is_first or len(left) != before):
             tasks = "task" if len(left) == 1 else "tasks"
-            click.echo(f"{len(left)} {tasks} left on {node.description.hostname or node.id}")
+            click.echo(f"{len(left)} {tasks} left on {node_name(node)}")
         return not left
 
     await watch_until(session, [Selector(kind="task", node_ids=[node.id])], is_empty)

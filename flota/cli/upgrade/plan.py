@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.types_pb2 import NodeRole, NodeState
 from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade
@@ -60,7 +61,7 @@ class Step:
 
 def name_of(node: Node) -> str:
     """The node's name for messages."""
-    return node.description.hostname or node.id
+    return node_name(node)
 
 
 def is_manager(node: Node) -> bool:

@@ -8,6 +8,7 @@ from flota.gateway import selection
 from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.translation import requests
 from flota.specs.docker_api import responses
+from flota.specs.ownership import STACK
 from flota.v1.control_pb2 import (
     CreateConfigRequest,
     CreateSecretRequest,
@@ -26,7 +27,6 @@ from flota.v1.stack_records import RECORD, is_record
 from flota.v1.types_pb2 import Version
 
 # `docker stack rm` filters by it to find what it must remove.
-_STACK = "com.docker.stack.namespace"
 
 
 async def secrets(call: Call) -> web.StreamResponse:
@@ -69,7 +69,7 @@ async def remove_secret(call: Call) -> web.StreamResponse:
 async def configs(call: Call) -> web.StreamResponse:
     """All configs that fulfil the filters. Stack records only if a filter names them or their stack."""
     wanted = call.filters(selection.FILES)
-    records = any(label.startswith((RECORD, _STACK)) for label in wanted.get("label"))
+    records = any(label.startswith((RECORD, STACK)) for label in wanted.get("label"))
     stored = (await call.backend.control.ListConfigs(ListConfigsRequest())).configs
     there = [each for each in stored if not is_record(each)]
     if records:

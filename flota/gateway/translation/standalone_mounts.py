@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import posixpath
 import re
 from collections.abc import Iterable, Mapping
@@ -84,8 +85,7 @@ def _from_others(host: Fields, lent: Lent) -> Iterable[Mount]:
                 raise Unsupported(
                     f"the volume at {theirs.target} of container {name} has no name, so only it can use it"
                 )
-            mount = Mount()
-            mount.CopyFrom(theirs)
+            mount = copy.deepcopy(theirs)
             mount.read_only = theirs.read_only or "ro" in mode.split(",")
             # It belongs to the other container, and is not removed with this one.
             mount.volume_labels.pop(ANONYMOUS, None)

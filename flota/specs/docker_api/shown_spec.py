@@ -35,8 +35,3 @@ def service_mode(spec: specs.ServiceSpec) -> Json:
 def task_spec(spec: specs.TaskSpec) -> Json:
     """TaskTemplate of a service, Spec of a task."""
     return to_json(spec) | {"Runtime": "container"}
-
-
-def container_spec(spec: specs.ContainerSpec) -> Json:
-    """The container of each task."""
-    return to_json(spec)

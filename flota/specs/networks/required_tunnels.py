@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from flota.specs.node_names import node_name
 from flota.v1.node_addresses import node_address
 from flota.v1.node_reach import data_path_of, is_inside, is_private
 from flota.v1.objects_pb2 import Node
@@ -35,12 +36,12 @@ class Cut(NamedTuple):
     @property
     def cause(self) -> str:
         """For users."""
-        names = sorted(map(_name, self.others))
+        names = sorted(map(node_name, self.others))
         more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
         lack = "has no WireGuard" if self.node.description.HasField("reach") else "runs a flota without tunnels"
         return (
-            f"{_name(self.node)} {lack}, and tunnels are required: plain networks and published ports carry nothing "
-            f"between it and {', '.join(names[:_MAX_NAMED])}{more}"
+            f"{node_name(self.node)} {lack}, and tunnels are required: plain networks and published ports carry "
+            f"nothing between it and {', '.join(names[:_MAX_NAMED])}{more}"
         )
 
     @property
@@ -91,7 +92,3 @@ def cuts_at(node_id: str, nodes: Iterable[Node], policy: NodeTunnels.ValueType) 
             return [cut]
         found += [Cut(cut.node, [one]) for one in cut.others if one.id == node_id]
     return found[:_MAX_NAMED]
-
-
-def _name(node: Node) -> str:
-    return node.description.hostname or node.id

@@ -5,6 +5,7 @@ What cannot be looked up or honoured closes the route: it keeps matching its req
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
@@ -35,8 +36,7 @@ def resolve(service: Service, catalog: Catalog) -> list[HttpRoute]:
     for stored in service.spec.routes:
         if stored.HasField("router") and catalog.proxy:
             continue
-        route = HttpRoute()
-        route.CopyFrom(stored)
+        route = copy.deepcopy(stored)
         _Resolver(route, source, catalog).run()
         routes.append(route)
     _compare_routers([route for route in routes if route.HasField("router")])

@@ -6,6 +6,7 @@ points are only named here: managers look them up (flota.specs.routing).
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -284,8 +285,7 @@ def _hosts_in(rules: Iterable[str]) -> list[RouteCondition]:
 
 def _route(base: HttpRoute, alternative: Alternative) -> HttpRoute | str:
     """The route, or which requests no route can have."""
-    route = HttpRoute()
-    route.CopyFrom(base)
+    route = copy.deepcopy(base)
     router = route.router
     for condition in alternative:
         if isinstance(condition, Unknown):

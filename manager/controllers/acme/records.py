@@ -4,6 +4,7 @@ The loop finds its secrets by their labels, never by name, and takes only names 
 secret can be mistaken for one of them.
 """
 
+import copy
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -127,8 +128,7 @@ def failures_of(cluster: Cluster, digest: str) -> dict[str, Failure]:
 def set_failures(tx: Transaction, failures: Mapping[str, Failure], digest: str) -> None:
     """Replace all."""
     for stored in list(tx.clusters):
-        changed = Cluster()
-        changed.CopyFrom(stored)
+        changed = copy.deepcopy(stored)
         changed.certificate_retries.clear()
         for host, one in failures.items():
             retry = CertificateRetry(
@@ -144,8 +144,7 @@ def show_root(tx: Transaction, root: bytes) -> None:
     """`flota swarm ca --internal` reads the root from the cluster object, as the content of secrets is never shown."""
     stored = next(iter(tx.clusters), None)
     if stored is not None and stored.internal_root != root:
-        changed = Cluster()
-        changed.CopyFrom(stored)
+        changed = copy.deepcopy(stored)
         changed.internal_root = root
         tx.update(changed)
 
@@ -158,8 +157,7 @@ def misinformed(service: Service, problems: Mapping[str, str]) -> bool:
 def tell(tx: Transaction, service_id: str, problems: Mapping[str, str]) -> None:
     """Write the problems of its hosts into the service."""
     if (stored := tx.services.get(service_id)) is not None:
-        changed = Service()
-        changed.CopyFrom(stored)
+        changed = copy.deepcopy(stored)
         changed.certificate_troubles.clear()
         changed.certificate_troubles.update(_problems_of(stored, problems))
         tx.update(changed)

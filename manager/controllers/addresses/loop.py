@@ -5,6 +5,7 @@ confirmed that this one still leads, and a loop that begins has the store refuse
 """
 
 import asyncio
+import copy
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Protocol
@@ -172,8 +173,7 @@ def _begin_term(tx: Transaction) -> None:
     """Have transactions fail that were proposed earlier and are not decided yet."""
     stored = next(iter(tx.clusters), None)
     if stored is not None and stored.floating_addresses:
-        changed = Cluster()
-        changed.CopyFrom(stored)
+        changed = copy.deepcopy(stored)
         changed.floating_address_terms += 1
         tx.update(changed)
 
@@ -184,8 +184,7 @@ def _write(
     stored = next(iter(tx.clusters), None)
     if stored is None or list(stored.floating_addresses) != before:
         return
-    changed = Cluster()
-    changed.CopyFrom(stored)
+    changed = copy.deepcopy(stored)
     del changed.floating_addresses[:]
     changed.floating_addresses.extend(after)
     changed.floating_address_successors[:] = successors

@@ -4,6 +4,7 @@ An instant is used up (`planned_until`) in the same write that starts, queues or
 both start it, and none can lose it.
 """
 
+import copy
 import math
 from dataclasses import dataclass
 
@@ -38,8 +39,7 @@ def decide(stored: Service, tables: ReadTables, now: float, found_by: float = 0.
     """
     if not is_scheduled(stored) and not _can_be_taken_over(stored, tables):
         return Decision()
-    service = Service()
-    service.CopyFrom(stored)
+    service = copy.deepcopy(stored)
     if not is_scheduled(service):
         runs.take_over(tables, service, now)
     status = service.schedule_status

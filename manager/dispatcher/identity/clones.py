@@ -17,6 +17,7 @@ from typing import NamedTuple
 from flota.manager.clock import seconds, timestamp
 from flota.manager.dispatcher.session import Session
 from flota.rpc.errors import AlreadyExists, Unavailable
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import FormerMachine, Node, NodeDescription
 from flota.v1.types_pb2 import NodeState
 
@@ -128,7 +129,7 @@ class Clones:
         rebooted = _differ(last.boot_id, claimant.boot_id)
         moved = _differ(last.address, claimant.address)
         claim = self._claim(node.id, claimant, live, now)
-        name, there = node.description.hostname or node.id, last.address or node.status.address
+        name, there = node_name(node), last.address or node.status.address
         if live is not None and live.heartbeats >= claim.heartbeats + _PROOF:
             self.report(node.id, seen, now)
             # Its next claim needs proof again: the original may have been switched off for it.

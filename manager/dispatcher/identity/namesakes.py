@@ -9,6 +9,7 @@ volumes (volumes/home_tracker.py).
 """
 
 import asyncio
+import copy
 import ipaddress
 from contextlib import suppress
 
@@ -74,8 +75,7 @@ def take_place(tx: Transaction, hostname: str, now: float) -> None:
     if pair is None or cluster is None:
         return
     node, former = pair
-    changed = Node()
-    changed.CopyFrom(node)
+    changed = copy.deepcopy(node)
     changed.replaced_node_id = former.id
     changed.spec.annotations.labels.update({**former.spec.annotations.labels, **node.spec.annotations.labels})
     tx.update(changed)

@@ -1,6 +1,7 @@
 """Writes into services which of their images only one node has, for people and notifications."""
 
 import asyncio
+import copy
 from collections.abc import Mapping
 
 from flota.manager.changes import Group, commit
@@ -33,8 +34,7 @@ class OnlyCopies:
             if (found or service.only_copies) and (due := _of(service, found, away)) != dict(service.only_copies):
                 since = differing[service.id] = self._differing.get(service.id, now)
                 if now - since >= _HOLDS_FOR:
-                    changed = Service()
-                    changed.CopyFrom(service)
+                    changed = copy.deepcopy(service)
                     changed.only_copies.clear()
                     changed.only_copies.update(due)
                     groups.append(Group(service.id, update=[changed]))

@@ -5,6 +5,7 @@ configs that are for the front door (flota/v1/front_door.py); others hear of no 
 resolutions (flota.specs.routing), which follow the middlewares and services that the routes name.
 """
 
+import copy
 from collections.abc import Callable, Collection, Iterable
 
 from flota.specs.constraints import node_fits
@@ -60,8 +61,7 @@ class FrontDoors:
         """A service as the node hears of it: without its routes if it does not answer them."""
         if not change.service.routes or node_id in self._open:
             return change
-        without = AssignmentChange()
-        without.CopyFrom(change)
+        without = copy.deepcopy(change)
         del without.service.routes[:], without.service.trusted_proxies[:]
         return without
 

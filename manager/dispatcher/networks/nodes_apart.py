@@ -3,6 +3,7 @@
 A node that knows no endpoint of another sends it nothing and accepts nothing of it, whatever its release.
 """
 
+import copy
 from collections import Counter
 
 from flota.specs.networks.required_tunnels import Standing
@@ -11,8 +12,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 
 def without_way(peer: NetworkPeer) -> NetworkPeer:
     """The peer for a node that is apart from its node: it has no endpoint, and no name leads to it."""
-    told = NetworkPeer()
-    told.CopyFrom(peer)
+    told = copy.deepcopy(peer)
     told.vtep, told.ready, told.canary, told.starting = "", False, False, False
     return told
 

@@ -5,6 +5,7 @@ they were); after a day when it is down: until then a node that comes back can s
 is kept for as long as nothing runs in its place, because its worker would stop an orphan.
 """
 
+import copy
 import heapq
 from collections.abc import Iterable, Iterator
 
@@ -60,8 +61,7 @@ def _is_unreplaced(task: Task, tables: ReadTables) -> bool:
 
 
 def _orphan(task: Task, why: str, now: float) -> Task:
-    given_up = Task()
-    given_up.CopyFrom(task)
+    given_up = copy.deepcopy(task)
     status = given_up.status
     status.state = TaskState.TASK_STATE_ORPHANED
     status.message = why

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
+from flota.specs.node_names import node_name
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
@@ -89,7 +90,7 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
     """For people: what a task of an unreachable node waits for; empty for all others."""
     if node is None or service is None or not may_run(task):
         return ""
-    name = node.description.hostname or node.id
+    name = node_name(node)
     if is_presumed_lost(task):
         if node.status.state == NodeState.NODE_STATE_READY:
             return f"{name} is back: the task runs on or stops when its state is known"

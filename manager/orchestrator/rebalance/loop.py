@@ -7,6 +7,7 @@ ones ran. migration.py finishes them, in the service's update order. With no pol
 which nodes came.
 """
 
+import copy
 import math
 from collections.abc import Iterable, Iterator
 from random import Random
@@ -23,6 +24,7 @@ from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import RebalancePolicy, TaskState
@@ -161,7 +163,7 @@ class Rebalancer(WatchLoop):
     def _start(self, service: Service, move: Move) -> Group:
         world = World(self._store, self._clock.now(), self._rng)
         old = move.task
-        name = move.target.node.description.hostname or move.target.id
+        name = node_name(move.target.node)
         why = f"rebalance: moves {decision_log.short(old.id)} to {name}, as {move.why}"
         return begin(service, old, world, move.target.id, why)
 
@@ -172,15 +174,13 @@ def at_once(service: Service) -> int:
 
 
 def _asked(service: Service, now: float) -> Group:
-    changed = Service()
-    changed.CopyFrom(service)
+    changed = copy.deepcopy(service)
     changed.rebalance_asked.CopyFrom(timestamp(now))
     return Group(service.id, update=[changed])
 
 
 def _done(service: Service, now: float) -> Group:
-    changed = Service()
-    changed.CopyFrom(service)
+    changed = copy.deepcopy(service)
     changed.ClearField("rebalance_asked")
     decision_log.note(changed, decision_log.MOVE, "rebalanced: nothing is left to move", now)
     return Group(service.id, update=[changed])

@@ -4,6 +4,7 @@ Whether it has stands in the node (`Node.arrival_handled`), so that a node that 
 forgotten, and one that a new leader only hears of again is no news.
 """
 
+import copy
 from collections.abc import Iterator
 
 from flota.manager.availability import availability, stable_from
@@ -76,8 +77,7 @@ def _marked(node_ids: set[str], tables: ReadTables, handled: bool) -> Iterator[G
     for node_id in sorted(node_ids):
         node = tables.nodes.get(node_id)
         if node is not None and node.arrival_handled != handled:
-            marked = Node()
-            marked.CopyFrom(node)
+            marked = copy.deepcopy(node)
             marked.arrival_handled = handled
             yield Group(node_id, update=[marked])
 

@@ -31,6 +31,7 @@ from flota.manager.scheduler.placement import is_label, label_of
 from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import follows_volumes
 from flota.specs.defaults import mode_of
+from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_idle
 from flota.v1.network_options import keeps_address
 from flota.v1.objects_pb2 import Service, Task
@@ -280,4 +281,4 @@ def _mark(task: Task) -> str:
 
 
 def _name(info: NodeInfo) -> str:
-    return info.node.description.hostname or info.id
+    return node_name(info.node)

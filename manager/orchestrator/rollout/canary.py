@@ -4,6 +4,7 @@ A step waits until its canaries have started, and then counts requests for its t
 A canary that is worse than the old version, crashes or does not start rolls the update back.
 """
 
+import copy
 import math
 from itertools import chain, count, islice
 
@@ -134,8 +135,7 @@ def _count_requests(service: Service, task_id: str, world: World, decision: Deci
 
 
 def _with_share(service: Service, percent: int, now: float) -> Service:
-    changed = Service()
-    changed.CopyFrom(service)
+    changed = copy.deepcopy(service)
     changed.gate.percent = percent
     changed.gate.counted_since.CopyFrom(timestamp(now))
     changed.gate.ClearField("canary")

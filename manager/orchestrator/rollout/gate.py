@@ -1,5 +1,7 @@
 """Takes a new version through its service's gate (gate_status.py), and removes the tasks that did it. Pure."""
 
+import copy
+
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.rollout import canary, gate_status, release_command
@@ -30,8 +32,7 @@ def _begun(service: Service, world: World) -> Service:
     is_begun = update_status.is_under_way(service) or update_status.is_paused(service)
     if is_begun and service.gate.HasField("since"):
         return service
-    changed = Service()
-    changed.CopyFrom(service if is_begun else update_status.begun(service, "update in progress", world.now))
+    changed = copy.deepcopy(service if is_begun else update_status.begun(service, "update in progress", world.now))
     changed.gate.since.CopyFrom(timestamp(world.now))
     # After `service stop` or `restart` there are other canaries: their step has its whole time.
     changed.gate.ClearField("counted_since")

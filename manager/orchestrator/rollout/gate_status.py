@@ -4,6 +4,7 @@ A new version passes the gate before its update begins: first the release comman
 canary (canary.py). Meanwhile the service's update counts as under way, and its replicas keep the old version.
 """
 
+import copy
 import hashlib
 
 from flota.manager.clock import timestamp
@@ -12,7 +13,7 @@ from flota.manager.orchestrator.update import update_status
 from flota.specs.services.service_tasks import comparable, is_another
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
-from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
+from flota.v1.specs_pb2 import ServiceSpec
 
 # More than the revisions that a service or a stack keeps.
 _MAX_UNPASSED = 20
@@ -25,8 +26,7 @@ def is_closed(service: Service) -> bool:
 
 def is_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Whether tasks must be replaced for more than a restart."""
-    restarted = TaskSpec()
-    restarted.CopyFrom(old.task)
+    restarted = copy.deepcopy(old.task)
     restarted.force_update = new.task.force_update
     return is_another(restarted, new.task)
 
@@ -68,8 +68,7 @@ def _digest(spec: ServiceSpec) -> str:
 
 def at_step(service: Service, step: int, verdict: str, now: float) -> Service:
     """Go on to this step of the canary; the gate opens if there is none."""
-    changed = Service()
-    changed.CopyFrom(service)
+    changed = copy.deepcopy(service)
     gate = changed.gate
     if verdict:
         gate.verdict = verdict

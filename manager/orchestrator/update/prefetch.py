@@ -16,6 +16,7 @@ from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
 from flota.manager.store import ReadTables
+from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.services.task_images import images_of, is_pinned, may_run_on
 from flota.v1.objects_pb2 import Service, Task
@@ -89,4 +90,4 @@ class Prefetch:
 
     def _name(self, node_id: str) -> str:
         node = self._world.node(node_id)
-        return node.description.hostname or node_id if node is not None else node_id
+        return node_name(node) if node is not None else node_id

@@ -12,6 +12,7 @@ from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
 from flota.specs.constraints import node_fits
 from flota.specs.defaults import mode_of
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
@@ -46,7 +47,7 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     if len(unreachable) < len(to_do) and not in_the_way:
         return None
     since = max(began, *(seconds(node.status.since) for node in unreachable))
-    name = unreachable[0].description.hostname or unreachable[0].id
+    name = node_name(unreachable[0])
     limit = deadline_while_unreachable(service, plan, world)
     return Stall(f"{name} did not answer within {duration(limit)}, and its task may still run", since, limit)
 

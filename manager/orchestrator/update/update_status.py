@@ -1,5 +1,7 @@
 """The states of an update and the steps between them. Each step gives a changed copy of the service. Pure."""
 
+import copy
+
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, note
 from flota.v1.objects_pb2 import Service
@@ -47,8 +49,7 @@ def begun(service: Service, message: str, now: float) -> Service:
 
 def begun_by_now(service: Service, now: float) -> Service:
     """This leader's clock is behind the one that began the update: its tasks must still count as the update's."""
-    changed = Service()
-    changed.CopyFrom(service)
+    changed = copy.deepcopy(service)
     changed.update_status.started_at.CopyFrom(timestamp(now))
     return changed
 
@@ -135,8 +136,7 @@ def _noun(service: Service) -> str:
 
 
 def _in_state(service: Service, state: "UpdateStatus.State.ValueType", message: str, now: float) -> Service:
-    changed = Service()
-    changed.CopyFrom(service)
+    changed = copy.deepcopy(service)
     changed.update_status.state = state
     changed.update_status.message = message
     note(changed, UPDATE, message, now)

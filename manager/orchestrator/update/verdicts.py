@@ -21,6 +21,7 @@ from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import has_done_its_work, is_outdated
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
@@ -191,7 +192,7 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     """For people: what went wrong in a slot."""
     task = verdict.task
     node = world.node(task.node_id)
-    host = node.description.hostname or node.id if node is not None else ""
+    host = node_name(node) if node is not None else ""
     name = f"task {task.service_annotations.name}.{slot_name(task.slot) or host}"
     if task.slot and host:
         name += f" on {host}"

@@ -21,6 +21,7 @@ from flota.manager.volumes.backups.series import on_request, planned, running_ta
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.specs.errors import SpecError
+from flota.specs.node_names import node_name
 from flota.specs.rules.mounts import check_mount
 from flota.specs.volumes.backup_rules import check_plan
 from flota.v1 import backups_pb2_grpc
@@ -259,5 +260,5 @@ def _take_homes(tx: Transaction, name: str, node: Node) -> None:
         changed = copy.deepcopy(home)
         # Also on the same node: copies of the former data must be older.
         changed.epoch += 1
-        changed.node_id, changed.hostname = node.id, node.description.hostname or node.id
+        changed.node_id, changed.hostname = node.id, node_name(node)
         tx.update(changed)

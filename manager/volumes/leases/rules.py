@@ -12,6 +12,7 @@ Two nodes never run writers of one volume that have leases, even in a partition:
 Clocks are never compared; they only have to run at about the same speed.
 """
 
+import copy
 from collections.abc import Iterable
 
 from flota.manager.clock import timestamp
@@ -41,8 +42,7 @@ def acquire(tx: Transaction, task_id: str) -> None:
     if task is None or task.holds_lease or task.desired_state > TaskState.TASK_STATE_COMPLETE:
         return
     if is_free_for(task, tx):
-        holder = Task()
-        holder.CopyFrom(task)
+        holder = copy.deepcopy(task)
         holder.holds_lease = True
         tx.update(holder)
 
@@ -52,8 +52,7 @@ def end(tx: Transaction, task_id: str, why: str, now: float) -> None:
     task = tx.tasks.get(task_id)
     if task is None or is_terminal(task):
         return
-    ended = Task()
-    ended.CopyFrom(task)
+    ended = copy.deepcopy(task)
     status = ended.status
     status.state, status.message, status.error, status.lost = TaskState.TASK_STATE_FAILED, "failed", why, True
     status.timestamp.CopyFrom(timestamp(now))

@@ -17,11 +17,12 @@ import pytest
 
 from flota.lab import Lab
 from flota.rpc.auth.identity import Identity
-from flota.rpc.channels import node_channel, user_channel
+from flota.rpc.channels import node_channel
 from flota.v1.control_pb2 import WatchRequest
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.dispatcher_pb2 import WorkerReport
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
+from tests.certificates import user_channel
 from tests.cluster.mesh.web import MOUNTS, STRICT
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until

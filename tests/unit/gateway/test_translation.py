@@ -270,7 +270,7 @@ def test_privileges_go_both_ways() -> None:
     container = spec.task.container
     assert (container.no_new_privileges, container.seccomp_unconfined) == (True, True)
     assert container.apparmor == "unconfined"
-    assert shown_spec.container_spec(container)["Privileges"] == privileges
+    assert shown_spec.task_spec(specs.TaskSpec(container=container))["ContainerSpec"]["Privileges"] == privileges
 
 
 def test_go_clients_and_their_nulls_and_letters_are_understood() -> None:

@@ -16,7 +16,7 @@ from flota.manager.ca.certificates import Signer, create_request
 from flota.rpc import rates
 from flota.rpc.auth.callers import LOCAL, Caller, Trust
 from flota.rpc.auth.tokens import JoinToken, _join_key, join_authority, joiner_certificate, key_pem
-from flota.rpc.channels import join_channel, local_channel, node_channel, user_channel
+from flota.rpc.channels import join_channel, local_channel, node_channel
 from flota.rpc.contract import service_paths
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable, Undecided, error_from
 from flota.rpc.forward import CALLER_KEY, ForwardedServices
@@ -27,6 +27,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.types_pb2 import NodeRole
 from flota.v1.users_pb2 import User, UserRole
 from tests.addresses import free_address
+from tests.certificates import user_channel
 from tests.unit.rpc.servers import MANAGER, WORKER, Cluster, Control, add_all, status_of
 
 TIMEOUT = 60.0

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from flota.specs.ownership import STACK
 from flota.templates import Row, Template, TemplateError
 from flota.v1 import ids, log_drivers
 from flota.v1.container_labels import container_labels
@@ -126,7 +127,7 @@ def _loki_labels(
     found |= {re.sub(r"[^a-zA-Z0-9_]", "_", name): value for name, value in extra.items()}
     for name, key in (
         ("swarm_service", "com.docker.swarm.service.name"),
-        ("swarm_stack", "com.docker.stack.namespace"),
+        ("swarm_stack", STACK),
         ("compose_service", "com.docker.compose.service"),
         ("compose_project", "com.docker.compose.project"),
     ):
