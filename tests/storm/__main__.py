@@ -1,6 +1,7 @@
 """python -m tests.storm [--seed N] [--minutes M] [--part PART] [--only FAULT…]: fails unless every count is 0."""
 
 import argparse
+import itertools
 import os
 import random
 import shutil
@@ -69,6 +70,9 @@ def _keep_evidence(storm, folder):
     lines = [(event.began, event.what) for event in record.events]
     lines += [(event.ended, f"over: {event.what}") for event in record.events]
     lines += [(one.began, f"  a request to {one.node} fails: {one.error}") for one in record.requests if one.error]
+    for before, reading in itertools.pairwise(record.readings):
+        if reading.problems != before.problems:
+            lines.append((reading.at, f"  status: {'; '.join(reading.problems) or 'nothing needs attention'}"))
     for run in record.runs.values():
         lines += [(run.started, f"  {run} starts"), (run.told, f"  {run} gets its stop signal")]
         lines.append((run.ended, f"  {run} {'is killed' if run.status is None else f'exits with {run.status}'}"))

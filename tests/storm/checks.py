@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from tests.storm.following import commits_doubled
 from tests.storm.releases import canaries_misjudged, load_not_followed, releases_bypassed
 from tests.storm.schedules import notices_repeated, scheduled_times_lost_or_doubled
+from tests.storm.status import failures_unreported, problems_lingering
 from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
 
 # Seconds after a fault begins or ends in which requests may fail: 3 s to notice it, and as much for a busy machine.
@@ -176,6 +177,8 @@ ROWS = (
     Row("canaries misjudged", canaries_misjudged, lambda record: len(record.released.versions)),
     Row("replicas that did not follow the load", load_not_followed, lambda record: len(record.released.steps)),
     Row("requests failed outside the seconds of a fault", requests_failed, lambda record: len(record.requests)),
+    Row("failures of over a minute that status missed", failures_unreported, lambda record: len(record.readings)),
+    Row("problems listed two minutes after all was well", problems_lingering),
     Row("updates without a true verdict", updates_without_verdict, lambda record: len(record.deploys)),
     Row("services and nodes that did not recover", lambda record: record.unrecovered),
     Row("internal errors in the nodes' logs", lambda record: record.defects),

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from tests.storm.following import Pushes
 from tests.storm.releases import Released
 from tests.storm.schedules import Observed
+from tests.storm.status import Reading
 
 
 def now():
@@ -102,6 +103,9 @@ class Record:
     pushes: Pushes = field(default_factory=Pushes)
     scheduled: Observed = field(default_factory=Observed)
     released: Released = field(default_factory=Released)
+    # What `flota status` said, and when all services and nodes had recovered from the last fault.
+    readings: list[Reading] = field(default_factory=list)
+    well_at: float = math.inf
     # Findings of the last steps, as (time, text).
     unrecovered: list[tuple[float, str]] = field(default_factory=list)
     # What the services were like when a wait was in vain.

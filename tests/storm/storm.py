@@ -2,12 +2,10 @@
 
 import http.client
 import itertools
-import json
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from datetime import datetime
 from random import Random
 
 import grpc
@@ -15,7 +13,7 @@ import grpc
 from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
 from flota.v1.local_pb2 import AgentStatusRequest
 from flota.v1.types_pb2 import NODE_STATE_READY, UpdateStatus
-from tests.storm import following, releases, schedules, workloads
+from tests.storm import following, logs, releases, schedules, status, workloads
 from tests.storm.record import Event, Record, Request, now
 from tests.storm.witness import Witness
 from tests.storm.workloads import DOOR_PORT, WEB_HOST, WEB_PORT, WORKLOADS
@@ -45,12 +43,14 @@ class Storm:
             self._begin()
             with repeated(self._read_verdicts, 1.0), repeated(self._read_schedule, 1.0), self._pushing():
                 with (
+                    repeated(self._read_status, status.POLL_INTERVAL),
                     ThreadPoolExecutor(64) as clients,
                     repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND),
                     self._releases(clients),
                 ):
                     self._rounds(now() + seconds, faults, work)
                     self._recover()
+                self._wait_until_status_clears()
                 self._read_rows()
             self._remove_all()
         self._read_logs()
@@ -167,6 +167,12 @@ class Storm:
             self.wait(lambda: all(map(self._has_succeeded, self.record.jobs)), "every job succeeds")
             self._wait_until_whole()
 
+    def _wait_until_status_clears(self):
+        self.record.well_at = now()
+        while not status.has_cleared(self.record):
+            time.sleep(status.POLL_INTERVAL)
+            self._read_status()
+
     def _has_succeeded(self, job):
         return any(run.status == 0 for run in self.record.runs_of(job)) and not self.record.alive(job)
 
@@ -221,12 +227,8 @@ class Storm:
     def _read_logs(self):
         booted = time.time() - now()
         for node in self.lab.nodes.values():
-            for line in (node.disk / "log").read_text(errors="replace").splitlines():
-                if "Traceback (most recent call last)" in line or "internal error" in line:
-                    moment = now()
-                    with suppress(ValueError, KeyError):
-                        moment = datetime.fromisoformat(json.loads(line)["timestamp"]).timestamp() - booted
-                    self.record.defects.append((moment, f"{node.name}: {line[:150]} … {line[-150:]}"))
+            for at, summary in logs.exceptions((node.disk / "log").read_text(errors="replace")):
+                self.record.defects.append((now() if at is None else at - booted, f"{node.name}: {summary}"))
 
     # What goes on all the time.
 
@@ -247,6 +249,9 @@ class Storm:
 
     def _read_schedule(self):
         schedules.poll(self, lambda: self._services(limit=2), now())
+
+    def _read_status(self):
+        self.record.readings.append(status.read(self.lab.nodes[self._manager()], now))
 
     def _read_verdicts(self):
         if not (waiting := {one.service: one for one in self.record.deploys if not one.verdict}):

@@ -1,0 +1,82 @@
+"""The storm's checks of `flota status` and of the nodes' logs find what they are named for, and nothing else."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.storm import logs, status
+from tests.storm.record import Record, Request
+from tests.storm.status import Reading
+
+
+def readings(*with_problem, until=300):
+    """One every five seconds; those within the given (from, to) ranges name a problem."""
+    return [
+        Reading(at, ("node w1 is lost",) if any(start <= at <= end for start, end in with_problem) else ())
+        for at in range(0, until, 5)
+    ]
+
+
+def failing(start, end, every=1, node="w1"):
+    return [Request(node, at, at + 0.1, "refused") for at in range(start, end, every)]
+
+
+@pytest.mark.parametrize(
+    ("count", "requests", "named"),
+    [
+        (1, failing(10, 80), ()),
+        (1, failing(10, 250), ()),
+        (1, failing(10, 100, every=10), ()),
+        (2, failing(10, 80) + failing(10, 80, node="w2"), ()),
+        (1, failing(10, 200), [(0, 30)]),
+        (0, failing(10, 65), ()),
+        (0, failing(10, 50) + failing(80, 120), ()),
+        (0, failing(10, 200), [(60, 200)]),
+        (0, [Request("w1", at, at + 0.1, "") for at in range(200)], ()),
+    ],
+)
+def test_failed_requests_count_after_a_minute_without_a_listed_problem(count, requests, named):
+    record = Record(began=0.0, requests=requests, readings=readings(*named))
+    assert len(list(status.failures_unreported(record))) == count
+
+
+@pytest.mark.parametrize(("count", "pause", "named"), [(1, 70, ()), (0, 50, ()), (0, 70, [(40, 80)])])
+def test_a_database_that_takes_no_rows_counts_like_failed_requests(count, pause, named):
+    rows = {f"row{at}": float(at) for at in (*range(10), *range(10 + pause, 200))}
+    record = Record(began=0.0, acknowledged=rows, readings=readings(*named))
+    assert len(list(status.failures_unreported(record))) == count
+
+
+@pytest.mark.parametrize(("count", "listed_until"), [(1, 300), (1, 220), (0, 215), (0, 0)])
+def test_a_problem_counts_if_it_is_listed_two_minutes_after_all_was_well(count, listed_until):
+    record = Record(began=0.0, well_at=100.0, readings=readings((0, listed_until)))
+    assert len(list(status.problems_lingering(record))) == count
+
+
+@pytest.mark.parametrize(
+    ("cleared", "listed_until", "read_until"), [(False, 0, 100), (False, 300, 200), (True, 120, 130), (True, 300, 225)]
+)
+def test_the_storm_waits_until_the_list_is_empty_or_two_minutes_have_passed(cleared, listed_until, read_until):
+    record = Record(well_at=100.0, readings=readings((0, listed_until), until=read_until))
+    assert status.has_cleared(record) == cleared
+
+
+_LOGGING = """
+import structlog
+from flota.base.logging import configure
+configure("manager", "m1")
+structlog.get_logger().warning("an exception is not logged here")
+try:
+    {}["defect"]
+except KeyError:
+    structlog.get_logger().exception("call failed")
+raise ValueError
+"""
+
+
+def test_exceptions_are_found_in_the_form_in_which_flota_logs_them():
+    log = subprocess.run([sys.executable, "-c", _LOGGING], capture_output=True, text=True, check=False).stderr
+    (logged_at, logged), (uncaught_at, uncaught) = logs.exceptions(log)
+    assert logged.startswith("call failed: KeyError: 'defect' at ")
+    assert (logged_at > 0, uncaught_at, uncaught) == (True, None, "Traceback (most recent call last):")
