@@ -16,6 +16,7 @@ from flota.dashboard.pages import CLUSTER, session_of, show
 from flota.dashboard.rights import Rights
 from flota.rpc.auth.rights import role_word
 from flota.specs.dashboard import ROLES, invitation_url
+from flota.specs.delegations import removal_effects
 from flota.v1.audit_pb2 import AuditRecord, ListAuditRequest
 from flota.v1.users_pb2 import InviteUserRequest, ListUsersRequest, RemoveUserRequest, UpdateUserRequest, User, UserRole
 
@@ -107,8 +108,8 @@ async def change(request: web.Request) -> web.StreamResponse:
 async def remove(request: web.Request) -> web.StreamResponse:
     """Remove a user, which ends the user's sessions."""
     name = request.match_info["name"]
-    await session_of(request).users.RemoveUser(RemoveUserRequest(name=name))
-    return await done(request, f"{name} is removed", "/users")
+    removal = await session_of(request).users.RemoveUser(RemoveUserRequest(name=name))
+    return await done(request, "; ".join([f"{name} is removed", *removal_effects(name, removal)]), "/users")
 
 
 @routes.get("/audit")

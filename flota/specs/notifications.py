@@ -10,6 +10,34 @@ if TYPE_CHECKING:
 
 # For `notify add --on`. Each problem code has one of them (manager/problems/).
 TOPICS = ("node", "replicas", "deploy", "run", "backup", "certificate", "disk", "copies", "route", "network", "swarm")
+# Further values of `--on`: all of TOPICS; and successful deploys, which only notifiers that name them get.
+ALL, DEPLOYED = "all", "deployed"
+CHOICES = (*TOPICS, ALL, DEPLOYED)
+# The only topic of a notifier that `notify heartbeat` has added.
+HEARTBEAT = "heartbeat"
+# The URL schemes of on-call services that resolve incidents, and the name of the deduplication key in Apprise's plugin.
+PAGERS = {
+    **dict.fromkeys(("pagerduty", "ilert", "incidentio", "firehydrant", "squadcast"), "dedup"),
+    **dict.fromkeys(("goalert", "goalerts", "opsimate", "opsimates"), "dedup"),
+    **dict.fromkeys(("opsgenie", "jira"), "alias"),
+    **dict.fromkeys(("splunk", "victorops"), "entity_id"),
+    "pagertree": "thirdparty",
+    "signl4": "external_id",
+}
+
+
+def is_heartbeat(notifier: Notifier) -> bool:
+    return HEARTBEAT in notifier.topics
+
+
+def is_pager(notifier: Notifier) -> bool:
+    """Whether the receiver keeps one incident for each alert."""
+    return notifier.scheme in PAGERS
+
+
+def is_subscribed(notifier: Notifier, topic: str) -> bool:
+    """Whether the notifier gets the problems of this topic."""
+    return not notifier.topics or ALL in notifier.topics or topic in notifier.topics
 
 
 def topics_text(notifier: Notifier) -> str:

@@ -3,6 +3,8 @@
 from flota.v1.problems_pb2 import Problem
 
 NO_LEADER_CODE = "no-leader"
+# The prefix of the codes of protections that an upgraded swarm has not switched on yet.
+PROTECTION = "protection-"
 RESTORE_QUORUM = "start the managers that are down; if most are lost for good: flota swarm init --force-new-cluster"
 
 

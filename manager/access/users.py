@@ -6,7 +6,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any
 
-from flota.manager.access import invitations, user_certificates
+from flota.manager.access import delegations, invitations, user_certificates
 from flota.manager.access.owners import current_rights
 from flota.manager.access.redaction import hide_invitation
 from flota.manager.access.sessions import end_sessions
@@ -14,7 +14,7 @@ from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.ca.certificates import MINIMUM_NODE_LIFE
 from flota.manager.ca.service import roots_of
 from flota.manager.clock import Clock, SystemClock, timestamp
-from flota.manager.store import Store, Transaction
+from flota.manager.store import Store, Transaction, TransactionTooLarge
 from flota.rpc.answering import Audit
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.auth.rights import RECORDED, check_call_here
@@ -31,6 +31,7 @@ from flota.v1.users_pb2 import (
     CertifyUserRequest,
     CreateUserRequest,
     CreateUserResponse,
+    Delegation,
     GetCallerRequest,
     GetCallerResponse,
     HoldRightRequest,
@@ -39,10 +40,13 @@ from flota.v1.users_pb2 import (
     InviteUserResponse,
     ListUsersRequest,
     ListUsersResponse,
+    Owner,
     RemoveUserRequest,
     RemoveUserResponse,
     RenewCertificateRequest,
     RenewCertificateResponse,
+    TransferOwnershipRequest,
+    TransferOwnershipResponse,
     UpdateUserRequest,
     UpdateUserResponse,
     User,
@@ -230,17 +234,42 @@ class Users(users_pb2_grpc.UsersServicer):
     async def RemoveUser(self, request: RemoveUserRequest, context: Any) -> RemoveUserResponse:
         """Raises NotFound."""
 
-        def remove(tx: Transaction) -> None:
-            cluster = _copy(tx)
-            if request.name not in cluster.users:
-                raise NotFound(f"user {request.name} not found")
-            del cluster.users[request.name]
-            end_sessions(cluster, [request.name])
-            remove_webhooks(tx, HOOK_USER, request.name)
+        def remove(tx: Transaction) -> RemoveUserResponse:
+            cluster, name = _copy(tx), request.name
+            if name not in cluster.users:
+                raise NotFound(f"user {name} not found")
+            answer = RemoveUserResponse(
+                delegations=_described(delegations.of_user(tx, name)),
+                notifiers=sorted(one.name for one in tx.notifiers if one.added_by == name),
+            )
+            del cluster.users[name]
+            end_sessions(cluster, [name])
+            remove_webhooks(tx, HOOK_USER, name)
             tx.update(cluster)
+            return answer
 
-        await self._store.update(remove)
-        return RemoveUserResponse()
+        return await self._store.update(remove)
+
+    async def TransferOwnership(self, request: TransferOwnershipRequest, context: Any) -> TransferOwnershipResponse:
+        """Raises InvalidArgument, NotFound, FailedPrecondition."""
+        if request.to == request.name:
+            raise InvalidArgument.of("new owner", request.to, "another user is needed")
+
+        def transfer(tx: Transaction) -> TransferOwnershipResponse:
+            users = _copy(tx).users
+            if request.to not in users:
+                raise NotFound(f"user {request.to} not found")
+            transferred = delegations.transfer(
+                tx, request.name, Owner(user=request.to, serial=users[request.to].serial)
+            )
+            if not transferred and request.name not in users:
+                raise NotFound(f"user {request.name} not found, and nothing runs with the rights of such a user")
+            return TransferOwnershipResponse(transferred=_described(transferred))
+
+        try:
+            return await self._store.update(transfer)
+        except TransactionTooLarge:
+            raise FailedPrecondition(f"user {request.name} owns too many services for one transfer") from None
 
     async def HoldRight(self, request: HoldRightRequest, context: Any) -> AsyncIterator[HoldRightResponse]:
         """Raises InvalidArgument, PermissionDenied. The gate (rpc/open_streams.py) ends it when the user is removed."""
@@ -268,6 +297,10 @@ class Users(users_pb2_grpc.UsersServicer):
             if (waiting := self._unrecorded.pop(key, None)) is not None:
                 waiting("")
         await asyncio.Event().wait()
+
+
+def _described(found: Iterable[delegations.Delegation]) -> list[Delegation]:
+    return [Delegation(kind=one.kind, name=one.name) for one in found]
 
 
 def _certificate_life(request: CreateUserRequest | CertifyUserRequest) -> datetime.timedelta | None:

@@ -4,11 +4,10 @@ from typing import Any
 
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.notifications import delivery
-from flota.manager.controllers.notifications.decide import Message
+from flota.manager.controllers.notifications.outbox import messages_for_test
 from flota.manager.operations import notifiers
-from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
-from flota.specs.notifications import topics_text
+from flota.specs.notifications import HEARTBEAT
 from flota.v1.notifications_pb2 import (
     CreateNotifierRequest,
     CreateNotifierResponse,
@@ -29,7 +28,7 @@ class Notifiers(ControlBase):
         id, name, url, topics = self._id_for(request), request.name, request.url, request.topics
         scheme = notifiers.check_request(name, url, topics)
         try:
-            if error := await delivery.url_error(url):
+            if HEARTBEAT not in topics and (error := await delivery.url_error(url)):
                 hint = "; a plain webhook is json:// or jsons://" if scheme.startswith("http") else ""
                 raise InvalidArgument.of("URL", f"{scheme}://…", error.rstrip(".") + hint)
         except delivery.NoAnswer as idle_time:
@@ -48,11 +47,10 @@ class Notifiers(ControlBase):
 
     async def TestNotifier(self, request: TestNotifierRequest, context: Any) -> TestNotifierResponse:
         """Raises NotFound, FailedPrecondition (it was not delivered)."""
-        with self._operations.begin(current_caller()) as op:
-            tx = await op.trial()
-            notifier = notifiers.named(tx, request.name)
-            url = notifiers.url_of(tx, op, notifier)
-        body = f"Notifier {notifier.name} works. Its topics: {topics_text(notifier)}."
-        if error := await delivery.deliver(url, Message("flota: test", body, "info")):
-            raise FailedPrecondition(f"the message to {notifier.name} was not delivered: {error}")
+        tx = (await self._fresh()).trial()
+        notifier = notifiers.named(tx, request.name)
+        url = notifiers.url_of(tx, notifier)
+        for message in messages_for_test(notifier):
+            if error := await delivery.deliver(url, message):
+                raise FailedPrecondition(f"the message to {notifier.name} was not delivered: {error}")
         return TestNotifierResponse()

@@ -1,16 +1,18 @@
-"""Create and remove notifiers, inside a transaction. They are for admins: they tell of all stacks, from a manager."""
+"""Creates and removes notifiers inside a transaction. They belong to the swarm, and only admins manage them."""
 
+import copy
 import itertools
 import re
 from collections.abc import Callable, Sequence
+from urllib.parse import urlsplit
 
-from flota.manager.access.owners import owner_of
+from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.permissions import is_admin, needs_role
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.specs.errors import did_you_mean
-from flota.specs.notifications import TOPICS
+from flota.specs.notifications import ALL, CHOICES, DEPLOYED, HEARTBEAT, PAGERS
 from flota.v1 import features
 from flota.v1.front_door import NOTIFIER, PURPOSE
 from flota.v1.notifications_pb2 import Notifier
@@ -22,18 +24,33 @@ _SCHEME = re.compile(r"([a-zA-Z0-9]{1,30})://")
 
 
 def check_request(name: str, url: str, topics: Sequence[str]) -> str:
-    """All but what only Apprise can judge; returns the URL's scheme. No error shows the URL. Raises InvalidArgument."""
+    """Validate all that needs no Apprise, and return the URL's scheme. Raises InvalidArgument, without the URL."""
     if name and not _NAME.fullmatch(name):
         raise InvalidArgument.of("notifier name", name[:50], "up to 40 letters, digits, '_', '.' and '-' are allowed")
+    is_heartbeat = list(topics) == [HEARTBEAT]
     for topic in topics:
-        if topic not in TOPICS:
-            allowed = f"allowed are {', '.join(TOPICS)}{did_you_mean(topic[:50], TOPICS)}"
+        if topic not in CHOICES and not is_heartbeat:
+            allowed = f"allowed are {', '.join(CHOICES)}{did_you_mean(topic[:50], CHOICES)}"
             raise InvalidArgument.of("topic", topic[:50], allowed)
     if len(url) > MAX_URL:
         raise InvalidArgument.of("length of the URL", len(url), f"at most {MAX_URL} characters are allowed")
+    if is_heartbeat:
+        _check_heartbeat_url(url)
     if (scheme := _SCHEME.match(url)) is None:
         raise InvalidArgument("invalid URL: it must begin with a scheme, such as slack://, mailtos:// or jsons://")
+    if DEPLOYED in topics and scheme[1].lower() in PAGERS:
+        raise InvalidArgument.of("topic", DEPLOYED, f"{scheme[1]}:// opens incidents; send deploys to chat or mail")
     return scheme[1].lower()
+
+
+def _check_heartbeat_url(url: str) -> None:
+    try:
+        parts = urlsplit(url)
+        is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
+    except ValueError:
+        is_valid = False
+    if not is_valid or not url.isprintable() or " " in url:
+        raise InvalidArgument("invalid URL of a heartbeat: https://HOST[:PORT][/PATH] or http://… is needed")
 
 
 def create_notifier(tx: Transaction, op: Operation, id: str, name: str, url: str, topics: Sequence[str]) -> Notifier:
@@ -41,10 +58,14 @@ def create_notifier(tx: Transaction, op: Operation, id: str, name: str, url: str
     if (existing := tx.notifiers.get(id)) is not None:
         return existing
     scheme = check_request(name, url, topics)
-    name = name or _free(scheme, tx.notifiers.by_name)
+    name = name or _free(HEARTBEAT if HEARTBEAT in topics else scheme, tx.notifiers.by_name)
     op.record("CreateNotifier", name)
     _check_admin(tx, op)
     tx.check_feature(features.NOTIFIERS)
+    if HEARTBEAT in topics:
+        tx.check_feature(features.HEARTBEATS)
+    if ALL in topics or DEPLOYED in topics:
+        tx.check_feature(features.DEPLOY_NOTIFICATIONS)
     op.serialize()
     if tx.notifiers.by_name(name) is not None:
         raise AlreadyExists(f"notifier name {name!r} is taken")
@@ -59,7 +80,7 @@ def create_notifier(tx: Transaction, op: Operation, id: str, name: str, url: str
     secret.spec.data = url.encode()
     notifier = Notifier(
         id=id, name=name, secret_id=secret.id, scheme=scheme, topics=dict.fromkeys(topics),
-        owner=owner_of(op.caller_in(tx)),
+        added_by=op.caller_in(tx).user,
     )  # fmt: skip
     tx.create(secret)
     tx.create(notifier)
@@ -84,16 +105,38 @@ def named(tx: Transaction, name: str) -> Notifier:
     return notifier
 
 
-def url_of(tx: Transaction, op: Operation, notifier: Notifier) -> str:
-    """Raises PermissionDenied: a user who has left gets no news of the swarm."""
-    _check_admin(tx, op)
+def former_admin(tx: Transaction, notifier: Notifier) -> str:
+    """The name of the user whose removal or demotion switched the notifier off under release 0.2.0, if any.
+
+    Such a notifier stays off: an upgrade must not resume messages to a URL of somebody who has left.
+    """
+    try:
+        return "" if is_admin(current_rights(tx, caller_of(notifier.owner))) else notifier.owner.user
+    except PermissionDenied:
+        return notifier.owner.user
+
+
+def adopted(tx: Transaction, notifier: Notifier) -> Notifier:
+    """A working notifier of release 0.2.0 without its owner, so that it outlives that user."""
+    if not notifier.owner.user or former_admin(tx, notifier):
+        return notifier
+    changed = copy.deepcopy(notifier)
+    changed.added_by = notifier.owner.user
+    changed.ClearField("owner")
+    return changed
+
+
+def url_of(tx: Transaction, notifier: Notifier) -> str:
+    """Raises FailedPrecondition if the notifier must not send."""
+    if user := former_admin(tx, notifier):
+        raise FailedPrecondition(f"user {user}, who added it, was removed or is no admin: add it again")
     if (secret := tx.secrets.get(notifier.secret_id)) is None:
-        raise PermissionDenied(f"the secret of notifier {notifier.name} is gone: add it again")
+        raise FailedPrecondition(f"the secret of notifier {notifier.name} is gone: add it again")
     return secret.spec.data.decode()
 
 
 def change_state(tx: Transaction, id: str, change: Callable[[Notifier], Notifier]) -> None:
-    """Alerts, outbox and the results of deliveries. They are kept also while its owner has no rights, to show that."""
+    """Store a notifier's alerts, outbox and delivery results."""
     if (stored := tx.notifiers.get(id)) is not None and (changed := change(stored)) != stored:
         tx.update(changed)
 

@@ -1,4 +1,4 @@
-"""`flota notify`: where the swarm reports problem."""
+"""`flota notify`: manages the receivers of the swarm's notifications and heartbeats."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from flota.cli.completion import one_of
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
-from flota.specs.notifications import TOPICS, status_text, topics_text
+from flota.specs.notifications import CHOICES, DEPLOYED, HEARTBEAT, TOPICS, status_text, topics_text
 
 if TYPE_CHECKING:
     from flota.v1.notifications_pb2 import Notifier
 
 _LAZY = {
     "add": Lazy("flota.cli.commands.notify", "add", "Send notifications to a URL"),
+    "heartbeat": Lazy("flota.cli.commands.notify", "heartbeat", "Call a URL every minute while the swarm has a quorum"),
     "ls": Lazy("flota.cli.commands.notify", "ls", "List the notifiers"),
     "alerts": Lazy("flota.cli.commands.notify", "alerts", "List what has been reported and is not over"),
     "test": Lazy("flota.cli.commands.notify", "test", "Send a test message"),
@@ -30,7 +31,7 @@ _MAX_READ = 1 << 16
 
 @click.group(cls=Group, lazy=_LAZY)
 def notify() -> None:
-    """Send notifications of problems to chat, mail or a webhook."""
+    """Send notifications of problems to chat, mail, a pager or a webhook."""
 
 
 @click.command(
@@ -38,6 +39,7 @@ def notify() -> None:
     examples=[
         "flota notify add ntfys://ntfy.example.com/swarm",
         "flota notify add --name pager --on node,disk jsons://hooks.example.com/flota",
+        "flota notify add --on all,deployed ntfys://ntfy.example.com/team",
         "flota notify add - < slack-url.txt",
     ],
 )
@@ -46,22 +48,38 @@ def notify() -> None:
     "--on",
     multiple=True,
     metavar="TOPIC,…",
-    help=f"Only these: {', '.join(TOPICS)} (all).",
-    shell_complete=one_of(TOPICS),
+    help=f"Only these: {', '.join(TOPICS)} (all). {DEPLOYED} adds successful deploys.",
+    shell_complete=one_of(CHOICES),
 )
 @click.argument("url")
 @talks
 async def add(session: Session, url: str, name: str, on: tuple[str, ...]) -> None:
-    """Report each problem to URL when it begins and when it is over. - reads the URL from standard input.
+    """Report each problem to URL when it begins and when it ends. - reads the URL from standard input.
 
     URL has one of the forms of Apprise. It is stored as a secret, and never shown.
     """
+    click.echo(await _create(session, name, url, [topic.strip() for given in on for topic in given.split(",")]))
+
+
+@click.command(cls=Command, examples=["flota notify heartbeat - < ping-url.txt"])
+@click.option("--name", default="", metavar="NAME", help="Name of the heartbeat (default: heartbeat).")
+@click.argument("url")
+@talks
+async def heartbeat(session: Session, url: str, name: str) -> None:
+    """Have the leader send a GET request to URL every minute while it has a quorum. - reads it from standard input.
+
+    A monitoring service such as healthchecks.io alerts you when the requests stop. The URL is stored as a secret, and
+    never shown. `notify ls`, `notify test` and `notify rm` treat a heartbeat like a notifier.
+    """
+    click.echo(await _create(session, name, url, [HEARTBEAT]))
+
+
+async def _create(session: Session, name: str, url: str, topics: list[str]) -> str:
     from flota.v1.notifications_pb2 import CreateNotifierRequest
 
     url = (sys.stdin.buffer.read(_MAX_READ).decode(errors="replace") if url == "-" else url).strip()
-    topics = [topic.strip() for given in on for topic in given.split(",")]
     made = await session.control.CreateNotifier(CreateNotifierRequest(name=name, url=url, topics=topics))
-    click.echo(made.notifier.name)
+    return made.notifier.name
 
 
 async def _listed(session: Session) -> list[Notifier]:

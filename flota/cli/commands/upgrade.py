@@ -91,12 +91,15 @@ async def upgrade(
     Each node installs the release with apt, from the given file or from its own package sources; containers keep
     running. The upgrade continues with the next node once this one is Ready, its manager has caught up and all services
     have their tasks. It stops at the first node where that fails, and says how to go back.
+
+    It ends by listing the protections that the swarm has not switched on yet.
     """
     import asyncio
 
     from flota.cli.commands.backup import save
     from flota.cli.upgrade.packages import distribute, read_files
     from flota.cli.upgrade.plan import Plan, hindrance, in_order, is_done, name_of
+    from flota.cli.upgrade.protections import print_missing_protections
     from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
     from flota.v1.upgrades_pb2 import NodeRelease
 
@@ -146,6 +149,7 @@ async def upgrade(
     if left:
         raise CommandFailed(f"{len(left)} of {len(nodes)} nodes could not be upgraded to flota {target}")
     click.echo(f"All {len(nodes)} nodes run flota {target}.")
+    await print_missing_protections(session)
 
 
 def _offered(snapshot: Snapshot) -> str:

@@ -39,7 +39,8 @@ _LAZY = {
     "create": Lazy("flota.cli.commands.user", "create", "Create a user, with a certificate"),
     "credentials": Lazy("flota.cli.commands.user", "credentials", "Print a new value of FLOTA_CREDENTIALS, for CI"),
     "ls": Lazy("flota.cli.commands.user", "ls", "List the users"),
-    "rm": Lazy("flota.cli.commands.user", "rm", "Remove users"),
+    "rm": Lazy("flota.cli.commands.user_removal", "rm", "Remove users"),
+    "transfer": Lazy("flota.cli.commands.user_removal", "transfer", "Give what runs with a user's rights to another"),
 }
 # A certificate in a variable cannot be renewed in place.
 _LIFE_FOR_CI = "8760h"
@@ -253,17 +254,3 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
         for user in users
     ]
     print_rows(_COLUMNS, rows, form, quiet, key="Name")
-
-
-@click.command(cls=Command, examples=["flota user rm ann"])
-@click.argument("names", metavar="NAME...", nargs=-1, required=True, shell_complete=completion.users)
-@talks
-async def rm(session: Session, names: tuple[str, ...]) -> None:
-    """Remove users. Every manager refuses them at once."""
-    from flota.cli.batch import remove_each
-    from flota.v1.users_pb2 import RemoveUserRequest
-
-    async def remove(name: str) -> None:
-        await session.users.RemoveUser(RemoveUserRequest(name=name))
-
-    await remove_each(session, names, remove)

@@ -50,7 +50,7 @@ NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
 NodeUpgrades/GetPackage NodeUpgrades/PutPackage NodeUpgrades/CopyPackage
 VolumeMoves/MoveVolume VolumeMoves/CancelVolumeMove
 Users/CertifyUser Users/InviteUser Users/UpdateUser
-Users/CreateUser Users/ListUsers Users/RemoveUser Audit/ListAudit
+Users/CreateUser Users/ListUsers Users/RemoveUser Users/TransferOwnership Audit/ListAudit
 """
 
 # The same for what a manager's machine answers by itself to users of Docker's API (gateway/remote_users.py). Starting

@@ -1,39 +1,30 @@
-"""What a notifier is told, and when. Pure.
+"""Decides what a notifier is told. Pure.
 
-A condition becomes an alert; the alert puts one notice into the outbox at once, and one when it has been
-absent for a while. Alerts, outbox and rate limit are stored, so a new leader repeats and forgets nothing.
+A condition becomes an alert. The alert puts one notice into the outbox at once, and another when the condition has
+been absent for a while. Alerts are stored, so a new leader neither repeats nor forgets one.
 """
 
 import math
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
 
 from flota.manager.clock import seconds, timestamp
 from flota.manager.controllers.notifications.conditions import Condition
-from flota.v1.notifications_pb2 import Alert, Notifier
+from flota.manager.controllers.notifications.deploys import Deploy, announce
+from flota.manager.controllers.notifications.outbox import one_line, post
+from flota.specs.notifications import is_pager, is_subscribed
+from flota.v1.notifications_pb2 import Alert, Notice, Notifier
+from flota.v1.problems_pb2 import Problem
 
-# Seconds for which a condition must be absent to be over: what comes and goes is one alert.
+# Seconds for which a condition must be absent to be resolved, so that a flapping condition is one alert.
 OVER_AFTER = 30.0
-# Seconds that a notice waits for others with the same cause.
-GATHER = 2.0
-# At most BURST messages at once, and then one every PERIOD seconds. What waits meanwhile goes into one message.
-BURST, PERIOD = 10, 300.0
-FIRST_RETRY, MAX_RETRY = 5.0, 600.0
-# Alerts of one topic, and notices in the outbox: a notifier must fit into a Raft entry many times over.
-MAX_ALERTS, MAX_NOTICES = 100, 200
-_LINES, _MAX_TEXT = 20, 300
+# Alerts of one topic. The first limit keeps a notifier small in the store, the second limits the number of pages.
+MAX_ALERTS, MAX_INCIDENTS = 100, 10
 
 
-@dataclass(frozen=True)
-class Message:
-    title: str
-    body: str
-    # In Apprise's words: failure, success or info.
-    kind: str
-
-
-def decide(stored: Notifier, conditions: Mapping[str, Condition], now: float) -> tuple[Notifier, float]:
+def decide(
+    stored: Notifier, conditions: Mapping[str, Condition], now: float, deploys: Iterable[Deploy] = ()
+) -> tuple[Notifier, float]:
     """The notifier with its alerts and outbox brought up to date, and when time alone will change them."""
     notifier = Notifier()
     notifier.CopyFrom(stored)
@@ -49,34 +40,44 @@ def decide(stored: Notifier, conditions: Mapping[str, Condition], now: float) ->
             del notifier.alerts[key]
         else:
             notifier.alerts[key].ClearField("absent_since")
+    for notice in announce(notifier, deploys, now):
+        post(notifier, notice, now)
     return notifier, wake_at
 
 
 def _selected(notifier: Notifier, conditions: Mapping[str, Condition]) -> dict[str, Condition]:
-    """Those of its topics. Beyond MAX_ALERTS of a topic, one condition stands for the rest."""
+    """The conditions of the notifier's topics. One summary replaces those that exceed the limit of a topic."""
+    limit = MAX_INCIDENTS if is_pager(notifier) else MAX_ALERTS
     selected = {key: condition for key, condition in conditions.items() if key in notifier.alerts}
     counts = Counter(key.partition("/")[0] for key in notifier.alerts)
     for key, condition in conditions.items():
         topic = key.partition("/")[0]
-        if key in selected or condition.unknown or (notifier.topics and topic not in notifier.topics):
+        # A notifier is not told of its own failure: the message could arrive only when that is over.
+        if key in selected or condition.unknown or not is_subscribed(notifier, topic) or notifier.id in _subjects(key):
             continue
         counts[topic] += 1
-        if counts[topic] <= MAX_ALERTS:
+        if counts[topic] <= limit:
             selected[key] = condition
         else:
-            selected[f"{topic}/"] = Condition(f"more than {MAX_ALERTS} alerts of the topic {topic}")
+            severity = max(condition.severity, selected.get(f"{topic}/", condition).severity)
+            selected[f"{topic}/"] = Condition(f"more than {limit} alerts of the topic {topic}", severity=severity)
     return selected
 
 
+def _subjects(key: str) -> list[str]:
+    return key.partition("/")[2].split()
+
+
 def _present(notifier: Notifier, key: str, condition: Condition, now: float) -> None:
+    """Report a new alert. A pager is also told when a warning becomes critical."""
     if key not in notifier.alerts or notifier.alerts[key].episode != condition.episode:
         notifier.alerts[key].CopyFrom(Alert(since=timestamp(now), episode=condition.episode))
     alert = notifier.alerts[key]
     alert.ClearField("absent_since")
-    if alert.reported:
-        return
-    alert.reported, alert.text = True, " ".join(condition.text.split())[:_MAX_TEXT]
-    _post(notifier, alert.text, now, over=False)
+    is_warning = condition.severity < Problem.SEVERITY_CRITICAL
+    if not alert.reported or (is_pager(notifier) and alert.warning and not is_warning):
+        alert.reported, alert.text, alert.warning = True, one_line(condition.text), is_warning
+        post(notifier, Notice(key=key, text=alert.text, warning=is_warning), now)
 
 
 def _absent(notifier: Notifier, key: str, now: float) -> float:
@@ -87,54 +88,6 @@ def _absent(notifier: Notifier, key: str, now: float) -> float:
     if (due := seconds(alert.absent_since) + OVER_AFTER) > now:
         return due
     if alert.reported:
-        _post(notifier, alert.text, now, over=True)
+        post(notifier, Notice(key=key, text=alert.text, over=True), now)
     del notifier.alerts[key]
     return math.inf
-
-
-def _post(notifier: Notifier, text: str, now: float, over: bool) -> None:
-    notifier.last_notice += 1
-    notifier.outbox.add(number=notifier.last_notice, at=timestamp(now), text=text, over=over)
-    if len(notifier.outbox) > MAX_NOTICES:
-        del notifier.outbox[0]
-        notifier.dropped += 1
-
-
-def send_at(notifier: Notifier) -> float:
-    """When the outbox is to be sent (wall seconds); infinite if it is empty."""
-    if not notifier.outbox:
-        return math.inf
-    retry = min(MAX_RETRY, FIRST_RETRY * 2.0 ** min(notifier.failures - 1, 10))
-    return max(
-        seconds(notifier.outbox[0].at) + GATHER,
-        seconds(notifier.paid_until) - (BURST - 1) * PERIOD,
-        seconds(notifier.failed_at) + retry if notifier.failures else 0.0,
-    )
-
-
-def message_of(notifier: Notifier) -> Message:
-    """All of the outbox. If there are too many lines, the oldest are only counted."""
-    lines = [f"Resolved: {notice.text}" if notice.over else notice.text for notice in notifier.outbox]
-    over = sum(notice.over for notice in notifier.outbox)
-    counts = [f"{count} {word}" for count, word in ((len(lines) - over, "new"), (over, "resolved")) if count]
-    title = lines[0].partition(": ")[0] if len(lines) == 1 and not over else ", ".join(counts)
-    if left_out := max(0, len(lines) - _LINES) + notifier.dropped:
-        lines = [*lines[-_LINES:], f"and {left_out} more; what is still wrong: flota notify alerts"]
-    return Message(f"flota: {title}", "\n".join(lines), "success" if over == len(notifier.outbox) else "failure")
-
-
-def after_delivery(stored: Notifier, sent: Notifier, error: str, now: float) -> Notifier:
-    """`sent`: the notifier as it was when its message was made. Notices that came since stay."""
-    notifier = Notifier()
-    notifier.CopyFrom(stored)
-    notifier.error = error[:_MAX_TEXT]
-    if error:
-        notifier.failures += 1
-        notifier.failed_at.CopyFrom(timestamp(now))
-        return notifier
-    del notifier.outbox[: sum(notice.number <= sent.last_notice for notice in stored.outbox)]
-    notifier.failures = 0
-    notifier.dropped = max(0, stored.dropped - sent.dropped)
-    notifier.sent_at.CopyFrom(timestamp(now))
-    notifier.paid_until.CopyFrom(timestamp(max(now, seconds(stored.paid_until)) + PERIOD))
-    return notifier

@@ -1,14 +1,15 @@
-"""The manager's side of sender.py, which runs as a separate process for each message."""
+"""Runs a child process for each message: sender.py, or ping.py for a heartbeat."""
 
 import json
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 
 from flota.base import programs
-from flota.manager.controllers.notifications.decide import Message
+from flota.manager.controllers.notifications.outbox import HEARTBEAT_MESSAGE, Message
 
 _SENDER = (sys.executable, "-P", "-m", "flota.manager.controllers.notifications.sender")
+_PING = (sys.executable, "-P", "-m", "flota.manager.controllers.notifications.ping")
 _LIMIT = 60.0
 Deliver = Callable[[str, Message], Awaitable[str]]
 
@@ -20,19 +21,19 @@ class NoAnswer(Exception):
 async def deliver(url: str, message: Message) -> str:
     """Why the message was not delivered; empty = it was."""
     try:
-        return await _ask({"url": url, **asdict(message)})
+        return await _ask(_PING if message == HEARTBEAT_MESSAGE else _SENDER, {"url": url, **asdict(message)})
     except NoAnswer as error:
         return str(error)
 
 
 async def url_error(url: str) -> str:
     """What is wrong with the URL; empty = nothing. Nothing is sent. Raises NoAnswer."""
-    return await _ask({"url": url})
+    return await _ask(_SENDER, {"url": url})
 
 
-async def _ask(job: dict[str, str]) -> str:
+async def _ask(command: Sequence[str], job: dict[str, str]) -> str:
     try:
-        done = await programs.run(_SENDER, timeout=_LIMIT, input=json.dumps(job).encode(), stderr=programs.DEVNULL)
+        done = await programs.run(command, timeout=_LIMIT, input=json.dumps(job).encode(), stderr=programs.DEVNULL)
     except TimeoutError:
         raise NoAnswer(f"no answer within {_LIMIT:.0f} s") from None
     except OSError as error:

@@ -7,21 +7,23 @@ between the receiver's answer and that removal.
 import asyncio
 import math
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import structlog
 from prometheus_client import Counter
 
 from flota.base.background import TaskGroup
-from flota.manager.access.owners import caller_of
 from flota.manager.controllers.notifications import delivery
 from flota.manager.controllers.notifications.conditions import conditions_of
-from flota.manager.controllers.notifications.decide import after_delivery, decide, message_of, send_at
+from flota.manager.controllers.notifications.decide import decide
+from flota.manager.controllers.notifications.deploys import POLL_INTERVAL, successful_deploys
+from flota.manager.controllers.notifications.outbox import after_delivery, message_of, send_at
 from flota.manager.operations import Operations, notifiers
 from flota.manager.problems.loop import ProblemList, Problems
 from flota.manager.store import StoreError, WatchClosed, Watcher
 from flota.manager.watch_loop import RETRY_DELAY
-from flota.rpc.errors import FlotaError, PermissionDenied
+from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.specs.notifications import DEPLOYED, is_heartbeat
 from flota.v1.notifications_pb2 import Notifier
 
 _log = structlog.get_logger("notifications")
@@ -69,17 +71,23 @@ class Notifications:
             await changes.next()
             return
         found = conditions_of(listed)
-        wake_at = self._clock.now() + _PERIOD
+        is_announcing = any(DEPLOYED in notifier.topics for notifier in self._store.notifiers)
+        deploys = successful_deploys(self._store, self._clock.now()) if is_announcing else []
+        wake_at = self._clock.now() + (POLL_INTERVAL if is_announcing else _PERIOD)
+
+        def updated(stored: Notifier) -> tuple[Notifier, float]:
+            return decide(notifiers.adopted(self._store.trial(), stored), found, self._clock.now(), deploys)
+
         for notifier in self._store.notifiers:
-            changed, due = decide(notifier, found, self._clock.now())
+            changed, due = updated(notifier)
             wake_at = min(wake_at, due)
             if changed != notifier:
-                await self._write(notifier, lambda stored: decide(stored, found, self._clock.now())[0])
+                await self._write(notifier, lambda stored: updated(stored)[0])
             stored = self._store.notifiers.get(notifier.id)
-            due = math.inf if stored is None or stored.id in self._sending else send_at(stored)
+            due = math.inf if stored is None or stored.id in self._sending else send_at(stored, self._clock.now())
             if due <= self._clock.now():
                 self._sending.add(notifier.id)
-                group.create_task(self._send(notifier.id))
+                group.create_task(self._send(notifier))
             else:
                 wake_at = min(wake_at, due)
         await asyncio.sleep(_PAUSE)
@@ -88,15 +96,17 @@ class Notifications:
                 async with asyncio.timeout(min(_PERIOD, wake_at - self._clock.now())):
                     await changes.next()
 
-    async def _send(self, notifier_id: str) -> None:
+    async def _send(self, notifier: Notifier) -> None:
         try:
-            async with self._senders:
-                # A leader that has been deposed without knowing it must not send what the new one sends.
+            # Receivers that hang must not delay a heartbeat.
+            async with nullcontext() if is_heartbeat(notifier) else self._senders:
+                # The read barrier makes a quorum confirm this leader now. A deposed leader must not repeat the new
+                # leader's messages, and must not send a heartbeat.
                 await self._store.catch_up()
-                sent = self._store.notifiers.get(notifier_id)
-                if sent is None or not sent.outbox:
+                sent, now = self._store.notifiers.get(notifier.id), self._clock.now()
+                if sent is None or send_at(sent, now) > now:
                     return
-                error = await self._send_as_owner(sent)
+                error = await self._deliver_next(sent)
             MESSAGES.labels(sent.name, "failed" if error else "sent").inc()
             if error:
                 _log.warning("a notification was not delivered", notifier=sent.name, reason=error)
@@ -104,15 +114,14 @@ class Notifications:
         except (FlotaError, StoreError) as error:
             _log.info("no notification is sent now", reason=str(error))
         finally:
-            self._sending.discard(notifier_id)
+            self._sending.discard(notifier.id)
 
-    async def _send_as_owner(self, notifier: Notifier) -> str:
+    async def _deliver_next(self, notifier: Notifier) -> str:
         try:
-            with self._operations.begin(caller_of(notifier.owner)) as op:
-                url = notifiers.url_of(self._store.trial(), op, notifier)
-        except PermissionDenied as error:
+            url = notifiers.url_of(self._store.trial(), notifier)
+        except FailedPrecondition as error:
             return str(error)
-        return await self._deliver(url, message_of(notifier))
+        return await self._deliver(url, message_of(notifier, self._store.cluster.id if self._store.cluster else ""))
 
     async def _write(self, notifier: Notifier, change: Callable[[Notifier], Notifier]) -> None:
         """Until it is committed: to give up after a delivery would repeat the message."""

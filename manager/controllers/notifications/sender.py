@@ -13,6 +13,8 @@ from urllib.parse import unquote
 
 import apprise
 
+from flota.manager.controllers.notifications.incidents import send_event
+
 # Seconds; the manager gives up earlier.
 _MAX_LIFE = 90
 
@@ -38,20 +40,24 @@ def without_secrets(text: str, url: str) -> str:
 
 
 def answer(job: dict[str, str]) -> str:
-    """Why it has failed; empty = it has not."""
+    """Check the URL, and send the message if the job has one. Returns the error, or an empty string."""
     reasons, logger = _Reasons(), logging.getLogger("apprise")
     logger.addHandler(reasons)
     logger.propagate = False
-    receivers = apprise.Apprise(asset=apprise.AppriseAsset(app_id="flota", app_desc="flota", async_mode=False))
+    asset = apprise.AppriseAsset(app_id="flota", app_desc="flota", async_mode=False)
+    receivers = apprise.Apprise(asset=asset)
     if not receivers.add(job["url"]):
         return reasons.last or "Apprise does not know this form"
     if len(receivers) != 1:
         return "one URL is needed"
-    if "body" in job and not receivers.notify(
-        job["body"], job["title"], apprise.NotifyType(job["kind"]), apprise.NotifyFormat.TEXT
-    ):
-        return reasons.last or "the receiver did not accept the message"
-    return ""
+    if "body" not in job:
+        return ""
+    if job["incident"]:
+        accepted = send_event(job["url"], asset, job["incident"], job["kind"], job["title"], job["body"])
+    else:
+        kind = apprise.NotifyType(job["kind"])
+        accepted = bool(receivers.notify(job["body"], job["title"], kind, apprise.NotifyFormat.TEXT))
+    return "" if accepted else reasons.last or "the receiver did not accept the message"
 
 
 def main() -> None:

@@ -1,6 +1,7 @@
 """Problems of the monitoring itself."""
 
 from flota.manager.problems.model import ADVICE, SWARM, WARNING, Code, Findings, View, whole_swarm
+from flota.specs.notifications import is_heartbeat
 from flota.v1.problems_pb2 import Problem
 
 CHECK_FAILED = Code(
@@ -29,5 +30,5 @@ def failed_check(rule: str, error: Exception) -> Problem:
 @whole_swarm("notifier", "service")
 def no_notifier(view: View) -> Findings:
     # A heartbeat tells only whether the swarm has a leader.
-    if len(view.store.services) and all(one.topics == ["heartbeat"] for one in view.store.notifiers):
+    if len(view.store.services) and all(map(is_heartbeat, view.store.notifiers)):
         yield NO_NOTIFIER.problem(SWARM, "the swarm has no notifier: nobody is alerted", "flota notify add URL")

@@ -58,6 +58,8 @@ USER_CERTIFICATES = Feature(4, "a further certificate of a user")
 VOLUME_HOMES = Feature(4, "the home of a volume")
 VOLUME_MOVES = Feature(4, "moving a volume")
 
+DEPLOY_NOTIFICATIONS = Feature(5, "a notifier with the topic all or deployed")
+HEARTBEATS = Feature(5, "a heartbeat")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

@@ -48,6 +48,27 @@ class Notifier(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AnnouncedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _timestamp_pb2.Timestamp: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _timestamp_pb2.Timestamp | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -64,6 +85,8 @@ class Notifier(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     FAILED_AT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    ADDED_BY_FIELD_NUMBER: _builtins.int
+    ANNOUNCED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     secret_id: _builtins.str
@@ -77,15 +100,21 @@ class Notifier(_message.Message):
     failures: _builtins.int
     """Deliveries that failed in a row; when and why the last one did."""
     error: _builtins.str
+    added_by: _builtins.str
+    """The user who added it; empty = root on a manager. The notifier does not depend on this user."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The topics that it gets; empty = all, also those of later releases."""
+        """The topics that it gets. Empty, or `all`: every topic of problems, also those of later releases. `deployed`: successful
+        deploys. `heartbeat`, alone: the URL gets a request every minute instead of messages.
+        """
 
     @_builtins.property
     def owner(self) -> _users_pb2.Owner:
-        """It gets messages while this user is an admin."""
+        """Set by release 0.2.0, which sent only while this user was an admin. The leader clears it if the user still is one; until then
+        the notifier sends nothing.
+        """
 
     @_builtins.property
     def alerts(self) -> _containers.MessageMap[_builtins.str, Global___Alert]:
@@ -103,6 +132,10 @@ class Notifier(_message.Message):
 
     @_builtins.property
     def failed_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def announced(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
+        """The recent deploys that were announced, by id, and when they finished."""
+
     def __init__(
         self,
         *,
@@ -122,10 +155,12 @@ class Notifier(_message.Message):
         failures: _builtins.int = ...,
         failed_at: _timestamp_pb2.Timestamp | None = ...,
         error: _builtins.str = ...,
+        added_by: _builtins.str = ...,
+        announced: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "meta", b"meta", "owner", b"owner", "paid_until", b"paid_until", "sent_at", b"sent_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alerts", b"alerts", "dropped", b"dropped", "error", b"error", "failed_at", b"failed_at", "failures", b"failures", "id", b"id", "last_notice", b"last_notice", "meta", b"meta", "name", b"name", "outbox", b"outbox", "owner", b"owner", "paid_until", b"paid_until", "scheme", b"scheme", "secret_id", b"secret_id", "sent_at", b"sent_at", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by", b"added_by", "alerts", b"alerts", "announced", b"announced", "dropped", b"dropped", "error", b"error", "failed_at", b"failed_at", "failures", b"failures", "id", b"id", "last_notice", b"last_notice", "meta", b"meta", "name", b"name", "outbox", b"outbox", "owner", b"owner", "paid_until", b"paid_until", "scheme", b"scheme", "secret_id", b"secret_id", "sent_at", b"sent_at", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -142,11 +177,14 @@ class Alert(_message.Message):
     REPORTED_FIELD_NUMBER: _builtins.int
     ABSENT_SINCE_FIELD_NUMBER: _builtins.int
     EPISODE_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     reported: _builtins.bool
     """Its beginning has been put into the outbox."""
     episode: _builtins.str
     """Another value is another failure of the same subject, and is reported again."""
+    warning: _builtins.bool
+    """It was reported as a warning, not as critical."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When it was first seen."""
@@ -163,10 +201,11 @@ class Alert(_message.Message):
         reported: _builtins.bool = ...,
         absent_since: _timestamp_pb2.Timestamp | None = ...,
         episode: _builtins.str = ...,
+        warning: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["absent_since", b"absent_since", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_since", b"absent_since", "episode", b"episode", "reported", b"reported", "since", b"since", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_since", b"absent_since", "episode", b"episode", "reported", b"reported", "since", b"since", "text", b"text", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -182,9 +221,18 @@ class Notice(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
     OVER_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    ANNOUNCEMENT_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     text: _builtins.str
     over: _builtins.bool
+    key: _builtins.str
+    """The key of its alert, from which a pager's deduplication key is derived."""
+    warning: _builtins.bool
+    """As in Alert."""
+    announcement: _builtins.bool
+    """It announces a successful deploy, and has no alert."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -194,10 +242,13 @@ class Notice(_message.Message):
         at: _timestamp_pb2.Timestamp | None = ...,
         text: _builtins.str = ...,
         over: _builtins.bool = ...,
+        key: _builtins.str = ...,
+        warning: _builtins.bool = ...,
+        announcement: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "number", b"number", "over", b"over", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announcement", b"announcement", "at", b"at", "key", b"key", "number", b"number", "over", b"over", "text", b"text", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -213,7 +264,7 @@ class CreateNotifierRequest(_message.Message):
     name: _builtins.str
     """Empty = the URL's scheme, with a number if that is taken."""
     url: _builtins.str
-    """In Apprise's form."""
+    """In Apprise's form; for a heartbeat, an HTTP or HTTPS URL."""
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(

@@ -80,6 +80,11 @@ class UsersStub:
                 request_serializer=flota_dot_v1_dot_users__pb2.RemoveUserRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_users__pb2.RemoveUserResponse.FromString,
                 _registered_method=True)
+        self.TransferOwnership = channel.unary_unary(
+                '/flota.v1.Users/TransferOwnership',
+                request_serializer=flota_dot_v1_dot_users__pb2.TransferOwnershipRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_users__pb2.TransferOwnershipResponse.FromString,
+                _registered_method=True)
         self.HoldRight = channel.unary_stream(
                 '/flota.v1.Users/HoldRight',
                 request_serializer=flota_dot_v1_dot_users__pb2.HoldRightRequest.SerializeToString,
@@ -152,6 +157,13 @@ class UsersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def TransferOwnership(self, request, context):
+        """Gives a user's schedules, followed stacks and followed images to another user: all of them, or none.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def HoldRight(self, request, context):
         """Whether a user may call a method of the machine that asks. One message says yes; the stream ends when the user may no
         longer.
@@ -207,6 +219,11 @@ def add_UsersServicer_to_server(servicer, server):
                     servicer.RemoveUser,
                     request_deserializer=flota_dot_v1_dot_users__pb2.RemoveUserRequest.FromString,
                     response_serializer=flota_dot_v1_dot_users__pb2.RemoveUserResponse.SerializeToString,
+            ),
+            'TransferOwnership': grpc.unary_unary_rpc_method_handler(
+                    servicer.TransferOwnership,
+                    request_deserializer=flota_dot_v1_dot_users__pb2.TransferOwnershipRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_users__pb2.TransferOwnershipResponse.SerializeToString,
             ),
             'HoldRight': grpc.unary_stream_rpc_method_handler(
                     servicer.HoldRight,
@@ -458,6 +475,33 @@ class Users:
             '/flota.v1.Users/RemoveUser',
             flota_dot_v1_dot_users__pb2.RemoveUserRequest.SerializeToString,
             flota_dot_v1_dot_users__pb2.RemoveUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TransferOwnership(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Users/TransferOwnership',
+            flota_dot_v1_dot_users__pb2.TransferOwnershipRequest.SerializeToString,
+            flota_dot_v1_dot_users__pb2.TransferOwnershipResponse.FromString,
             options,
             channel_credentials,
             insecure,

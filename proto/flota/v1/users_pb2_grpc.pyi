@@ -51,6 +51,8 @@ class UsersStub:
     ListUsers: _grpc.UnaryUnaryMultiCallable[_users_pb2.ListUsersRequest, _users_pb2.ListUsersResponse]
     RemoveUser: _grpc.UnaryUnaryMultiCallable[_users_pb2.RemoveUserRequest, _users_pb2.RemoveUserResponse]
     """The user is refused from then on, on every manager and on connections that are open."""
+    TransferOwnership: _grpc.UnaryUnaryMultiCallable[_users_pb2.TransferOwnershipRequest, _users_pb2.TransferOwnershipResponse]
+    """Gives a user's schedules, followed stacks and followed images to another user: all of them, or none."""
     HoldRight: _grpc.UnaryStreamMultiCallable[_users_pb2.HoldRightRequest, _users_pb2.HoldRightResponse]
     """Whether a user may call a method of the machine that asks. One message says yes; the stream ends when the user may no
     longer.
@@ -77,6 +79,8 @@ class UsersAsyncStub(UsersStub):
     ListUsers: _aio.UnaryUnaryMultiCallable[_users_pb2.ListUsersRequest, _users_pb2.ListUsersResponse]  # type: ignore[assignment]
     RemoveUser: _aio.UnaryUnaryMultiCallable[_users_pb2.RemoveUserRequest, _users_pb2.RemoveUserResponse]  # type: ignore[assignment]
     """The user is refused from then on, on every manager and on connections that are open."""
+    TransferOwnership: _aio.UnaryUnaryMultiCallable[_users_pb2.TransferOwnershipRequest, _users_pb2.TransferOwnershipResponse]  # type: ignore[assignment]
+    """Gives a user's schedules, followed stacks and followed images to another user: all of them, or none."""
     HoldRight: _aio.UnaryStreamMultiCallable[_users_pb2.HoldRightRequest, _users_pb2.HoldRightResponse]  # type: ignore[assignment]
     """Whether a user may call a method of the machine that asks. One message says yes; the stream ends when the user may no
     longer.
@@ -154,6 +158,14 @@ class UsersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_users_pb2.RemoveUserResponse, _abc.Awaitable[_users_pb2.RemoveUserResponse]]:
         """The user is refused from then on, on every manager and on connections that are open."""
+
+    @_abc_1.abstractmethod
+    def TransferOwnership(
+        self,
+        request: _users_pb2.TransferOwnershipRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_users_pb2.TransferOwnershipResponse, _abc.Awaitable[_users_pb2.TransferOwnershipResponse]]:
+        """Gives a user's schedules, followed stacks and followed images to another user: all of them, or none."""
 
     @_abc_1.abstractmethod
     def HoldRight(

@@ -1,7 +1,6 @@
 """Notifications on virtual time: the real store, conditions and loop, with a list in the receiver's place."""
 
 import asyncio
-from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 
 import pytest
@@ -9,8 +8,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from flota.manager.clock import timestamp
-from flota.manager.controllers.notifications import decide
+from flota.manager.controllers.notifications import outbox
 from flota.manager.operations import files, notifiers, services
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, PermissionDenied
 from flota.v1.backups_pb2 import BackupStatus
@@ -18,33 +16,12 @@ from flota.v1.front_door import CERTIFICATE, PURPOSE
 from flota.v1.objects_pb2 import Node, Secret
 from flota.v1.types_pb2 import NodePressure, NodeState
 from flota.v1.users_pb2 import User, UserRole
-from tests.simulation.orchestration.receiver import Receiver
-from tests.simulation.orchestration.scheduled import HOURLY, change_cluster, jobs
+from tests.simulation.orchestration.receiver import DOWN, READY, notified, set_state
+from tests.simulation.orchestration.scheduled import HOURLY, change_cluster
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import on_virtual_time
 
-DOWN, READY = NodeState.NODE_STATE_DOWN, NodeState.NODE_STATE_READY
 BAD = 'task { container { image: "bad" } }'
-
-
-@asynccontextmanager
-async def notified(*topics, nodes=2, seed=1):
-    async with jobs(nodes, seed) as world:
-        receiver = Receiver(world)
-        receiver.lead()
-        await world.do(notifiers.create_notifier, "n1", "", "json://receiver", topics)
-        try:
-            yield world, receiver
-        finally:
-            receiver.loop.cancel()
-
-
-async def set_state(world, state, node_id=None):
-    def change(node):
-        node.status.state = state
-        node.status.silent_since.CopyFrom(timestamp(world.clock.now()))
-
-    await world.change_node(node_id or next(iter(world.agents)), change)
 
 
 @pytest.mark.parametrize("seed", seeds(1))
@@ -89,8 +66,8 @@ async def test_a_node_that_comes_and_goes_all_day_is_no_flood():
             await set_state(world, READY)
             await asyncio.sleep(45)
             receiver.lead()
-        assert len(receiver.messages) <= decide.BURST + 3600 / decide.PERIOD
-        await asyncio.sleep(decide.PERIOD)
+        assert len(receiver.messages) <= outbox.BURST + 3600 / outbox.PERIOD
+        await asyncio.sleep(outbox.PERIOD)
         lines = receiver.take()
         assert [line.startswith("Resolved") for line in lines] == [True, False] * 39 + [True]
 
@@ -240,8 +217,8 @@ def certificate(host, begin, end):
 
 
 @on_virtual_time
-async def test_the_url_is_an_admins_secret_and_a_removed_admin_gets_no_news():
-    async with notified() as (world, receiver):
+async def test_the_url_is_an_admins_secret():
+    async with notified() as (world, _):
         for name, role in (("ann", UserRole.USER_ROLE_ADMIN), ("ben", UserRole.USER_ROLE_OPERATOR)):
             user = User(name=name, role=role, serial="1")
             await change_cluster(world, lambda cluster, user=user: cluster.users[user.name].CopyFrom(user))
@@ -255,9 +232,3 @@ async def test_the_url_is_an_admins_secret_and_a_removed_admin_gets_no_news():
             await world.do(notifiers.create_notifier, "n2", "", "json://receiver", ())
         await world.do(notifiers.remove_notifier, "json")
         assert not len(world.store.secrets)
-        await world.do(notifiers.create_notifier, "n2", "", "json://ann", (), user="ann")
-        await change_cluster(world, lambda cluster: cluster.users.pop("ann"))
-        await set_state(world, DOWN)
-        await asyncio.sleep(60)
-        assert not receiver.attempts
-        assert "user ann was removed" in world.store.notifiers.get("n2").error

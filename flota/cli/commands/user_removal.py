@@ -1,0 +1,59 @@
+"""`flota user rm` and `flota user transfer`."""
+
+from __future__ import annotations
+
+import click
+
+from flota.cli import completion
+from flota.cli.failures import BadFlag
+from flota.cli.groups import Command
+from flota.cli.session import Session, talks
+from flota.specs.delegations import described, removal_effects
+
+
+@click.command(cls=Command, examples=["flota user rm ann", "flota user rm --transfer-to ben ann"])
+@click.option(
+    "--transfer-to",
+    "successor",
+    metavar="USER",
+    shell_complete=completion.users,
+    help="First give the users' schedules, followed stacks and followed images to this user.",
+)
+@click.argument("names", metavar="NAME...", nargs=-1, required=True, shell_complete=completion.users)
+@talks
+async def rm(session: Session, names: tuple[str, ...], successor: str | None) -> None:
+    """Remove users, and list what ran with their rights. Every manager refuses them at once."""
+    from flota.cli.batch import remove_each
+    from flota.v1.users_pb2 import RemoveUserRequest
+
+    if successor in names:
+        raise BadFlag(f"invalid --transfer-to {successor!r}: that user is being removed")
+
+    async def remove(name: str) -> None:
+        # The transfer is a call of its own: an older leader would ignore a new field, and remove the user anyway.
+        for line in await _transfer(session, name, successor) if successor is not None else ():
+            click.echo(line, err=True)
+        for line in removal_effects(name, await session.users.RemoveUser(RemoveUserRequest(name=name))):
+            click.echo(f"flota: warning: {line}", err=True)
+
+    await remove_each(session, names, remove)
+
+
+@click.command(cls=Command, examples=["flota user transfer ann ben"])
+@click.argument("name", shell_complete=completion.users)
+@click.argument("successor", metavar="USER", shell_complete=completion.users)
+@talks
+async def transfer(session: Session, name: str, successor: str) -> None:
+    """Give the schedules, followed stacks and followed images of NAME to USER. NAME may have been removed.
+
+    They run with the rights of USER from then on. Whoever can push to a followed repository gets those rights, so
+    choose a user who has no more rights than the stack needs.
+    """
+    click.echo("\n".join(await _transfer(session, name, successor)) or f"{name} owns nothing that can be transferred")
+
+
+async def _transfer(session: Session, name: str, successor: str) -> list[str]:
+    from flota.v1.users_pb2 import TransferOwnershipRequest
+
+    answer = await session.users.TransferOwnership(TransferOwnershipRequest(name=name, to=successor))
+    return [f"the {described(one.kind, one.name)} now belongs to {successor}" for one in answer.transferred]

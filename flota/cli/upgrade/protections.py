@@ -1,0 +1,23 @@
+"""The end of `flota upgrade`: lists the protections that the upgraded swarm has not switched on yet."""
+
+import click
+import grpc
+
+from flota.cli.session import Session
+from flota.client.errors import ClientError
+from flota.client.problems import list_problems
+from flota.specs.problems import NO_LEADER_CODE, PROTECTION, no_leader
+
+
+async def print_missing_protections(session: Session) -> None:
+    """The upgrade has succeeded by now, so a failure to get the list is only a warning."""
+    try:
+        problems = await list_problems(session)
+    except (grpc.aio.AioRpcError, ClientError):
+        problems = [no_leader()]
+    if any(one.code == NO_LEADER_CODE for one in problems):
+        click.echo("flota: warning: cannot check which protections are still off; run flota status", err=True)
+    elif missing := [one for one in problems if one.code.startswith(PROTECTION)]:
+        click.echo("These protections are not switched on yet:")
+        for one in missing:
+            click.echo(f"  {one.text}\n    → {one.fix}")

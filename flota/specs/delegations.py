@@ -1,0 +1,26 @@
+"""The kinds of things that run with a stored user's rights, in the words that managers and clients print."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from flota.v1.users_pb2 import RemoveUserResponse
+
+SCHEDULE, FOLLOWED_IMAGE, FOLLOWED_STACK, WEBHOOK = "schedule", "followed image", "followed stack", "webhook"
+
+
+def described(kind: str, name: str) -> str:
+    return f"{kind} {name}" if kind == FOLLOWED_STACK else f"{kind} of service {name}"
+
+
+def removal_effects(user: str, removal: RemoveUserResponse) -> Iterator[str]:
+    """One line for each thing that the removal of a user has stopped, removed or left running."""
+    for one in removal.delegations:
+        if one.kind == WEBHOOK:
+            yield f"the {described(one.kind, one.name)} is removed with its owner {user}"
+        else:
+            yield f"the {described(one.kind, one.name)} stops until it has an owner: flota user transfer {user} USER"
+    for name in removal.notifiers:
+        yield f"notifier {name}, which {user} added, keeps sending; to stop it: flota notify rm {name}"

@@ -1,0 +1,168 @@
+"""A notifier's outbox: which message is sent next, and when. Pure.
+
+Chat, mail and webhooks get all waiting notices in one message, under a rate limit. A pager gets one event for each
+notice, with a deduplication key. A heartbeat has no notices, and is due every minute.
+"""
+
+import hashlib
+import math
+from dataclasses import dataclass
+
+from flota.manager.clock import seconds, timestamp
+from flota.specs.notifications import is_heartbeat, is_pager, topics_text
+from flota.v1.notifications_pb2 import Notice, Notifier
+
+# Seconds that a notice waits for others with the same cause.
+GATHER = 2.0
+# The rate limit: at most BURST messages at once, and then one every PERIOD seconds.
+BURST, PERIOD = 10, 300.0
+FIRST_RETRY, MAX_RETRY = 5.0, 600.0
+# healthchecks.io may ignore more than five requests a minute.
+HEARTBEAT_INTERVAL, HEARTBEAT_RETRY = 60.0, 15.0
+# A notifier must fit into a Raft entry many times over.
+MAX_NOTICES = 200
+_MAX_LINES, _MAX_TEXT = 20, 300
+
+
+@dataclass(frozen=True)
+class Message:
+    title: str
+    body: str
+    # Apprise's notification type: failure, warning, success or info. For an incident, success resolves it.
+    kind: str
+    # The deduplication key of a pager's incident.
+    incident: str = ""
+
+
+HEARTBEAT_MESSAGE = Message("", "", "heartbeat")
+
+
+def one_line(text: str) -> str:
+    return " ".join(text.split())[:_MAX_TEXT]
+
+
+def post(notifier: Notifier, notice: Notice, now: float) -> None:
+    """Append the notice to the outbox. For a pager it replaces the waiting notice of the same alert."""
+    if is_pager(notifier):
+        _remove(notifier, {waiting.number for waiting in notifier.outbox if waiting.key == notice.key})
+    notifier.last_notice += 1
+    added = notifier.outbox.add(number=notifier.last_notice, at=timestamp(now))
+    added.MergeFrom(notice)
+    added.text = one_line(notice.text)
+    if len(notifier.outbox) > MAX_NOTICES:
+        del notifier.outbox[0]
+        notifier.dropped += 1
+
+
+def _remove(notifier: Notifier, numbers: set[int]) -> None:
+    for index in reversed(range(len(notifier.outbox))):
+        if notifier.outbox[index].number in numbers:
+            del notifier.outbox[index]
+
+
+def send_at(notifier: Notifier, now: float) -> float:
+    """The wall time at which the next message is due; infinite if there is none."""
+    if is_heartbeat(notifier):
+        return _heartbeat_at(notifier, now)
+    if not notifier.outbox:
+        return math.inf
+    if is_pager(notifier):
+        due = _event_at(notifier, _next_event(notifier))
+    else:
+        due = max(seconds(notifier.outbox[0].at) + GATHER, _limited_until(notifier))
+    retry = min(MAX_RETRY, FIRST_RETRY * 2.0 ** min(notifier.failures - 1, 10))
+    return max(due, seconds(notifier.failed_at) + retry if notifier.failures else 0.0)
+
+
+def _heartbeat_at(notifier: Notifier, now: float) -> float:
+    last = seconds(notifier.failed_at if notifier.failures else notifier.sent_at)
+    if last > now:
+        # The clock was set back, or the previous leader's clock was ahead.
+        return now
+    if notifier.failures:
+        return last + HEARTBEAT_RETRY
+    # Heartbeats follow a fixed schedule, so the duration of a request does not add to the interval.
+    return last + HEARTBEAT_INTERVAL - (last - seconds(notifier.meta.created_at)) % HEARTBEAT_INTERVAL
+
+
+def _limited_until(notifier: Notifier) -> float:
+    return seconds(notifier.paid_until) - (BURST - 1) * PERIOD
+
+
+def _event_at(notifier: Notifier, notice: Notice) -> float:
+    """The rate limit never delays a page. It delays resolve events, so that a flapping problem stays one incident."""
+    at = seconds(notice.at)
+    return at + PERIOD if notice.over and at < _limited_until(notifier) else at
+
+
+def _next_event(notifier: Notifier) -> Notice:
+    """Critical problems come first, then warnings, then resolve events."""
+    return min(notifier.outbox, key=lambda notice: (notice.over, notice.warning, _event_at(notifier, notice)))
+
+
+def _incident(cluster_id: str, key: str) -> str:
+    """The key is the same under every leader, and differs between swarms that share a pager."""
+    return "flota-" + hashlib.sha256(f"{cluster_id} {key}".encode()).hexdigest()[:32]
+
+
+def message_of(notifier: Notifier, cluster_id: str) -> Message:
+    """The next message of a notifier that has one."""
+    if is_heartbeat(notifier):
+        return HEARTBEAT_MESSAGE
+    if not is_pager(notifier):
+        return _digest(notifier)
+    notice = _next_event(notifier)
+    kind = "success" if notice.over else "warning" if notice.warning else "failure"
+    # Notices that a leader of release 0.2.0 stored have no key.
+    return Message(_title(notice), _line(notice), kind, _incident(cluster_id, notice.key or notice.text))
+
+
+def _line(notice: Notice) -> str:
+    return f"Resolved: {notice.text}" if notice.over else notice.text
+
+
+def _title(notice: Notice) -> str:
+    return f"flota: {notice.text.partition(': ')[0]}"
+
+
+def _digest(notifier: Notifier) -> Message:
+    """The whole outbox as one message. If there are too many lines, the oldest are only counted."""
+    notices = notifier.outbox
+    resolved, deployed = sum(one.over for one in notices), sum(one.announcement for one in notices)
+    counts = {"new": len(notices) - resolved - deployed, "resolved": resolved, "deployed": deployed}
+    summary = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
+    title = _title(notices[0]) if len(notices) == 1 and not resolved else f"flota: {summary}"
+    lines = [_line(notice) for notice in notices]
+    if left_out := max(0, len(lines) - _MAX_LINES) + notifier.dropped:
+        lines = [*lines[-_MAX_LINES:], f"and {left_out} more; what is still wrong: flota notify alerts"]
+    return Message(title, "\n".join(lines), "failure" if counts["new"] else "success")
+
+
+def messages_for_test(notifier: Notifier) -> list[Message]:
+    """The messages of `flota notify test`. A pager gets an incident, which is then resolved."""
+    if is_heartbeat(notifier):
+        return [HEARTBEAT_MESSAGE]
+    title, body = "flota: test", f"Notifier {notifier.name} works. Its topics: {topics_text(notifier)}."
+    if is_pager(notifier):
+        return [Message(title, body, kind, _incident(notifier.id, "test")) for kind in ("warning", "success")]
+    return [Message(title, body, "info")]
+
+
+def after_delivery(stored: Notifier, sent: Notifier, error: str, now: float) -> Notifier:
+    """Record the result of a delivery. `sent` is the notifier from which the message was made; newer notices stay."""
+    notifier = Notifier()
+    notifier.CopyFrom(stored)
+    notifier.error = one_line(error)
+    if error:
+        notifier.failures += 1
+        notifier.failed_at.CopyFrom(timestamp(now))
+        return notifier
+    delivered = [_next_event(sent)] if is_pager(sent) else sent.outbox
+    _remove(notifier, {notice.number for notice in delivered})
+    notifier.failures = 0
+    notifier.dropped = max(0, stored.dropped - sent.dropped)
+    notifier.sent_at.CopyFrom(timestamp(now))
+    if any(not (is_pager(sent) and notice.over) for notice in delivered):
+        paid_until = min(max(now, seconds(stored.paid_until)) + PERIOD, now + BURST * PERIOD)
+        notifier.paid_until.CopyFrom(timestamp(paid_until))
+    return notifier
