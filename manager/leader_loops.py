@@ -16,7 +16,7 @@ from flota.manager.control.servicer import Control
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.features import Features
 from flota.manager.controllers.image_updates import FollowedImages
-from flota.manager.controllers.notifications.loop import Notifications
+from flota.manager.controllers.notifications.loop import Deliveries, Notifications
 from flota.manager.controllers.prefetching import Prefetcher
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.schedules.loop import Schedules
@@ -118,7 +118,8 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         _alone(lambda: UnjoinedNodeReaper(store, raft, clock, lambda: raft.members)),
         _alone(lambda: BackupLoop(parts.backups)),
         _alone(lambda: RootRotator(store)),
-        _alone(lambda: Notifications(operations, parts.problems)),
+        _alone(lambda: Notifications(store, clock, parts.problems)),
+        _alone(lambda: Deliveries(store, clock)),
         _alone(lambda: CertificateLoop(operations, parts.node_id)),
         _alone(lambda: RoleManager(store, raft, parts.node_id, dispatcher.knows_managers)),
     ]

@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeVar
 
 from flota.manager.store import volume_summaries
 from flota.specs.git_sync import state_of
+from flota.specs.notifications import is_heartbeat
 from flota.specs.ownership import STACK
 from flota.specs.schedules import run_name, state_word
 from flota.specs.services.replicas import replicas_of
@@ -163,7 +164,7 @@ def of_notifier(notifier: Notifier, change: Change) -> Summary:
     made = {"name": notifier.name}
     if not isinstance(old := change.old, Notifier):
         return change.action, made
-    if notifier.sent_at != old.sent_at:
+    if notifier.sent_at != old.sent_at and (old.failures or not is_heartbeat(notifier)):
         return change.action, made | {"delivery": "sent"}
     return (change.action, made | {"delivery": "failed"}) if notifier.failures > old.failures else None
 

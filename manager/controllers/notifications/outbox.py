@@ -8,6 +8,7 @@ import hashlib
 import math
 from dataclasses import dataclass
 
+from flota.base.backoff import doubled
 from flota.manager.clock import seconds, timestamp
 from flota.specs.notifications import is_heartbeat, is_pager, topics_text
 from flota.v1.notifications_pb2 import Notice, Notifier
@@ -66,12 +67,16 @@ def send_at(notifier: Notifier, now: float) -> float:
         return _heartbeat_at(notifier, now)
     if not notifier.outbox:
         return math.inf
-    if is_pager(notifier):
-        due = _event_at(notifier, _next_event(notifier))
-    else:
-        due = max(seconds(notifier.outbox[0].at) + GATHER, _limited_until(notifier))
-    retry = min(MAX_RETRY, FIRST_RETRY * 2.0 ** min(notifier.failures - 1, 10))
-    return max(due, seconds(notifier.failed_at) + retry if notifier.failures else 0.0)
+    retry_at = (
+        seconds(notifier.failed_at) + doubled(FIRST_RETRY, MAX_RETRY, notifier.failures - 1)
+        if notifier.failures
+        else 0.0
+    )
+    if not is_pager(notifier):
+        return max(seconds(notifier.outbox[0].at) + GATHER, _limited_until(notifier), retry_at)
+    # A new event does not wait for the backoff of an earlier one, which the service may refuse for good.
+    due = _event_at(notifier, _next_event(notifier))
+    return due if due > seconds(notifier.failed_at) else max(due, retry_at)
 
 
 def _heartbeat_at(notifier: Notifier, now: float) -> float:

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 from flota.manager.clock import timestamp
-from flota.manager.controllers.notifications.loop import Notifications
+from flota.manager.controllers.notifications.loop import Deliveries, Notifications
 from flota.manager.operations import notifiers
 from flota.manager.problems.loop import Problems
 from flota.v1.types_pb2 import NodeState
@@ -35,8 +35,10 @@ class Receiver:
         self.loop = self.world._group.create_task(self._run())
 
     async def _run(self):
-        problems = Problems(self.world.store, self.world.clock)
-        await asyncio.gather(problems.run(), Notifications(self.world.operations, problems, self.deliver).run())
+        store, clock = self.world.store, self.world.clock
+        problems = Problems(store, clock)
+        loops = problems, Notifications(store, clock, problems), Deliveries(store, clock, self.deliver)
+        await asyncio.gather(*(loop.run() for loop in loops))
 
     def take(self):
         lines = [line for message in self.messages for line in message.body.splitlines()]

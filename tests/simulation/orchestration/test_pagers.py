@@ -76,6 +76,21 @@ async def test_a_pager_that_was_unreachable_gets_only_the_present_state():
 
 
 @on_virtual_time
+async def test_a_resolve_event_that_is_refused_for_good_delays_no_page():
+    async with notified(url=PAGER) as (world, receiver):
+        first, second = world.agents
+        await set_state(world, DOWN, first)
+        await asyncio.sleep(60)
+        receiver.error = "status 404"
+        await set_state(world, READY, first)
+        await asyncio.sleep(700)
+        attempts = receiver.attempts
+        await set_state(world, DOWN, second)
+        await asyncio.sleep(20)
+        assert receiver.attempts == attempts + 1
+
+
+@on_virtual_time
 async def test_a_flapping_node_pages_a_limited_number_of_times_and_delays_no_other_page():
     async with notified("node", url=PAGER) as (world, receiver):
         first, second = world.agents
