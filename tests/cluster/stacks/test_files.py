@@ -18,12 +18,12 @@ JOBS = ("replicated-job", "global-job")
 # What names machines, images or programs that are not here.
 _ELSEWHERE = (
     *("entrypoint", "healthcheck", "user", "group_add", "volumes", "dns", "platform", "logging", "devices"),
-    *("memswap_limit", "mem_swappiness", "ulimits", "oom_score_adj", "sysctls"),
+    *("memswap_limit", "mem_swappiness", "ulimits", "oom_score_adj", "sysctls", "gpus"),
 )
 
 
-def replacement_task(service: Any) -> Any:
-    """What goes over a service, so that it runs anywhere."""
+def portable(service: Any) -> Any:
+    """Return the overrides that let a service run in a lab."""
     deploy = service.get("deploy", {})
     job = deploy.get("mode") in JOBS
     return {
@@ -38,7 +38,7 @@ def replacement_task(service: Any) -> Any:
 
 def override(case: Case) -> str:
     """A file that goes over a case's: the tags are not data, so they are written in by hand."""
-    services = {name: replacement_task(service) for name, service in case.load().tree["services"].items()}
+    services = {name: portable(service) for name, service in case.load().tree["services"].items()}
     text = any_to_yaml({"services": services})
     for tag in ("!reset null", "!override"):
         text = text.replace(f'"{tag}', tag).replace(f"'{tag}", tag)
