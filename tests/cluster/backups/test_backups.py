@@ -120,7 +120,6 @@ def test_another_swarm_restores_from_s3(lab: Lab, make_lab: Callable[..., Lab], 
     assert described(data_of(other, "by-s3")) == described(data)
 
 
-@pytest.mark.slow
 def test_a_schedule_runs_commands_keeps_some_and_reports_failures(lab: Lab, tmp_path: Path) -> None:
     m1, w1, share = lab.nodes["m1"], lab.nodes["w1"], tmp_path / "share"
     target(m1, "nas", str(share))
@@ -186,7 +185,6 @@ def test_the_swarms_own_backup_is_fetched_without_a_swarm(lab: Lab, tmp_path: Pa
     assert shape["Objects"]["backup_target"] >= 1
 
 
-@pytest.mark.slow
 def test_a_new_volume_of_the_same_name_pushes_out_no_backup(lab: Lab, tmp_path: Path) -> None:
     m1 = lab.nodes["m1"]
     target(m1, "kept", str(tmp_path), "--swarm-backup", "schedule=@every 2s,keep-last=1")

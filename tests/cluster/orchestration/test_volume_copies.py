@@ -42,7 +42,6 @@ def test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it(make_lab) 
         assert not list(there.glob("*/fallback*"))
 
 
-@pytest.mark.slow
 def test_a_stalled_node_loses_its_writers_and_they_go_on_from_their_copies(make_lab) -> None:
     # The lab's nodes see /var/tmp.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, Swarm(make_lab(1, 1)) as swarm:
