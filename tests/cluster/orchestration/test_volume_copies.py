@@ -6,8 +6,6 @@ import tempfile
 from itertools import groupby
 from pathlib import Path
 
-import pytest
-
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.storm.faults import suspended

@@ -145,6 +145,7 @@ def test_a_log_that_goes_on_after_a_run_is_bounded(conmon: Conmon) -> None:
     conmon.write("little")
     chain.begin(conmon.path, 1000, 1)
     assert lines(conmon.path) == ["little"]
+    assert not chain.full(conmon.path), "a file that is less than half full is not rotated"
     conmon.write("x" * 600)
     chain.begin(conmon.path, 1000, 1)
     assert not conmon.path.exists()

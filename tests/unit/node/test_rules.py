@@ -11,11 +11,12 @@ import pytest
 from cryptography import x509
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
+from flota.node import leave
 from flota.node.cluster_sync import renewal_time
 from flota.node.daemon import READY, Notifier
 from flota.node.join import check_init
 from flota.node.leave import check_departure
-from flota.rpc.errors import FlotaError
+from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.types_pb2 import NodeRole
@@ -110,3 +111,13 @@ def test_a_service_manager_hears_of_it_when_there_is_one(tmp_path: Path, monkeyp
             assert manager.recv(100) == b"READY=1"
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "nobody"))
     Notifier().notify(READY)
+
+
+async def test_a_manager_that_reaches_no_leader_leaves_only_when_forced(monkeypatch) -> None:
+    async def without_leader(node) -> None:
+        raise Unavailable("the swarm has no leader")
+
+    monkeypatch.setattr(leave, "_demote", without_leader)
+    with pytest.raises(FailedPrecondition, match=r"may lose the consensus of your cluster \(the swarm has no leader"):
+        await leave._demote_or_fail(None, force=False)
+    await leave._demote_or_fail(None, force=True)
