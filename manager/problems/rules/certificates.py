@@ -26,7 +26,7 @@ from flota.specs.dashboard import as_service, host_of
 from flota.v1.objects_pb2 import Node, Service
 
 _USER_WARNING = 14 * 86400
-_REPLACE = "flota secret create --label flota.front-door=certificate NAME FILE; for ACME: flota route ls"
+_REPLACE = "flota secret create --label flota.front-door=certificate NAME FILE"
 
 EXPIRES = Code(
     "certificate-expires",

@@ -146,4 +146,5 @@ def wrong_address(view: View, node: Node) -> Findings:
     if advertised and seen and advertised != seen and (is_private(advertised) or not is_private(seen)):
         name = node_name(node)
         text = f"{name} advertises {advertised}, which none of its interfaces has, and the managers see it at {seen}"
-        yield ADDRESS.problem(node, text, f"on {name}: flota swarm join --advertise-addr {seen} MANAGER")
+        leader = next((one.address for one in view.facts.members() if one.leader), "MANAGER")
+        yield ADDRESS.problem(node, text, f"on {name}: flota swarm join --advertise-addr {seen} {leader}")

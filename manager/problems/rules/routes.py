@@ -153,6 +153,5 @@ def floating_addresses(view: View) -> Findings:
         holders = {held.address: view.store.nodes.get(held.node_id) for held in cluster.floating_addresses}
         for address in cluster.spec.floating_addresses:
             if (node := holders.get(address)) is None or node.status.state == NodeState.NODE_STATE_DOWN:
-                fix = "flota node ls: one must be ready, not drained, and have an interface in that subnet"
-                text = f"no node can hold the floating address {address}"
-                yield FLOATING_ADDRESS.problem(Subject("address", address), text, fix)
+                text = f"no node can hold the floating address {address}: none that is active is in its subnet"
+                yield FLOATING_ADDRESS.problem(Subject("address", address), text, "flota node ls")

@@ -131,6 +131,7 @@ def _loops(current: Task, crashes: Sequence[Task], now: float) -> bool:
 @each_service
 def image_on_one_node(view: View, service: Service) -> Findings:
     if service.only_copies:
-        image = min(service.only_copies).partition("@")[0]
-        fix = f"on {service.only_copies[min(service.only_copies)]}: flota image push {image}, under a registry's name"
+        image, node = min(service.only_copies.items())
+        name = image.partition("@")[0]
+        fix = f"on {node}: flota image tag {name} REGISTRY/NAME && flota image push REGISTRY/NAME"
         yield IMAGE_ON_ONE_NODE.problem(service, only_copy_warnings(service)[0], fix)

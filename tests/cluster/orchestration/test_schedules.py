@@ -1,35 +1,18 @@
 """Scheduled jobs and notifications with real daemons, containers, Apprise, and a receiver on a node of the lab."""
 
 import json
-import subprocess
 import sys
-import threading
-from contextlib import contextmanager
 from pathlib import Path
 
 import docker
 import pytest
 
-from flota.lab import machine
 from flota.v1.control_pb2 import GetServiceRequest
 from flota.v1.schedules_pb2 import JobRun
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
+from tests.cluster.webhook import receiver
 
-_RECEIVER = """
-import http.server, sys, threading
-class Handler(http.server.BaseHTTPRequestHandler):
-    def do_POST(self):
-        body = self.rfile.read(int(self.headers["Content-Length"]))
-        if self.path == "/t0ken":
-            print(body.decode(), flush=True)
-        self.send_response(200 if self.path == "/t0ken" else 403)
-        self.end_headers()
-server = http.server.HTTPServer(("", 0), Handler)
-print(server.server_port, flush=True)
-threading.Thread(target=server.serve_forever, daemon=True).start()
-sys.stdin.read()
-"""
 STACK = """
 services:
   new:
@@ -46,22 +29,6 @@ services:
 """
 JOB = ("service", "create", "--mode", "replicated-job", "--restart-condition", "none")
 NEVER = ("--schedule", "0 3 29 2 *", "--time-zone", "Europe/Madrid")
-
-
-@contextmanager
-def receiver(node):
-    """A webhook on the node: its URL, and the messages that it has got."""
-    argv = machine.entering(node.pid, [sys.executable, "-c", _RECEIVER])
-    messages = []
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        port = int(process.stdout.readline())
-        reader = threading.Thread(target=lambda: [messages.append(json.loads(line)) for line in process.stdout])
-        reader.start()
-        try:
-            yield f"json://{node.address}:{port}/t0ken", messages
-        finally:
-            process.stdin.close()
-            reader.join()
 
 
 def history(swarm, name, via="m1"):

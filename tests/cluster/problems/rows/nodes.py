@@ -1,0 +1,105 @@
+"""Rows for nodes and managers."""
+
+import json
+import shutil
+
+from tests.cluster.problems.frame import row
+from tests.cluster.waiting import wait_until
+
+
+@row("node-down", "nodes", "w1", "node w1 is lost")
+def power_loss(scene):
+    scene.lab.kill("w1")
+    yield
+    scene.lab.start("w1")
+
+
+@row("node-offline", "advice", "w3", "node w3 has left the swarm")
+def node_that_left(scene):
+    scene.nodes["w3"].flota("swarm", "leave")
+    scene.run_fix((yield))
+
+
+@row("node-disk-full", "nodes", "w2", "the disk of node w2 is nearly full", stage=1)
+def full_disk(scene):
+    w2 = scene.nodes["w2"]
+    state = w2.flota("info", "--format", "{{.DockerRootDir}}").strip()
+    # The mount is in the node's own namespace, and goes with it.
+    small = f"mkdir /run/small && mount -t tmpfs -o size=32m small /run/small && cp -a {state}/. /run/small"
+    w2.exec(["sh", "-c", f"{small} && mount --bind /run/small {state} && ! cat /dev/zero >{state}/filler"])
+    scene.run_fix((yield))
+    w2.exec(["rm", f"{state}/filler"])
+
+
+@row("node-address", "nodes", "w2", "w2 advertises 10.99.0.1")
+def wrong_address(scene):
+    scene.nodes["w2"].flota("swarm", "join", "--advertise-addr", "10.99.0.1", scene.nodes["m1"].address)
+    scene.run_fix((yield))
+
+
+@row("node-clone", "nodes", "w3", "is a clone of w3")
+def clone(scene):
+    original, copy = scene.nodes["w3"], scene.nodes["w4"]
+    scene.lab.kill("w4")
+    shutil.rmtree(copy.disk / "flota/identity")
+    shutil.copytree(original.disk / "flota/identity", copy.disk / "flota/identity", symlinks=True)
+    shutil.copy(original.disk / "flota/node.json", copy.disk / "flota")
+    scene.lab.start("w4")
+    assert "flota swarm leave" in (yield)["Advice"]
+    copy.flota("swarm", "leave")
+
+
+@row("node-hostname-shared", "nodes", "w4", "the hostname w4 is ambiguous", stage=1)
+def machine_that_joins_again(scene):
+    w4 = scene.nodes["w4"]
+    w4.flota("swarm", "leave", check=False)
+    # From its former address it would take the place of its former node.
+    address = f"{w4.address.rpartition('.')[0]}.99"
+    w4.exec(["sh", "-c", f"ip address del {w4.address}/24 dev eth0; ip address add {address}/24 dev eth0"])
+    w4.flota(
+        "swarm",
+        "join",
+        "--token",
+        scene.flota("swarm", "join-token", "-q", "worker").strip(),
+        scene.nodes["m1"].address,
+    )
+    assert "flota node replace w4" in (yield)["Advice"]
+    scene.flota("node", "replace", "w4")
+
+
+@row("manager-count", "advice", "swarm", "only one manager", stage=1)
+def single_manager(scene):
+    scene.run_fix((yield))
+    wait_until(
+        lambda: json.loads(scene.flota("status", "--format", "json"))["Managers"]["Total"] == 3, "three managers"
+    )
+
+
+@row("no-notifier", "advice", "swarm", "no notifier", stage=1)
+def no_notifier(scene):
+    scene.service("watched", "--replicas", "0")
+    scene.run_fix((yield), URL=f"json://{scene.nodes['m1'].address}:9/")
+
+
+@row("manager-unreachable", "managers", "m3", "manager m3 is unreachable; 2 of 3")
+def firewall_between_managers(scene):
+    m3 = scene.nodes["m3"]
+    chain = "add chain inet wall in { type filter hook input priority 0; }"
+    m3.exec(["nft", f"add table inet wall; {chain}; add rule inet wall in iif eth0 tcp dport 2377 drop"])
+    problem = yield
+    assert "2377/tcp" in problem["Advice"]
+    scene.flota("problem", "ack", "--for", "1h", "--reason", "new firewall", "manager-unreachable", "m3")
+    assert scene.flota("status", "--check").startswith("FLOTA OK - 1 acknowledged")
+    assert "manager-unreachable m3 for 3600s: new firewall" in scene.flota("audit", "--format", "json")
+    m3.exec(["nft", "delete table inet wall"])
+
+
+@row("no-leader", "managers", "swarm", "the swarm has no leader", stage=1)
+def lost_quorum(scene):
+    scene.lab.kill("m2")
+    scene.lab.kill("m3")
+    assert "start the managers that are down" in (yield)["Advice"]
+    checked = scene.nodes["m1"].exec(["flota", "status", "--check"], check=False)
+    assert (checked.returncode, checked.stdout.startswith("FLOTA CRITICAL")) == (2, True)
+    scene.lab.start("m2")
+    scene.lab.start("m3")

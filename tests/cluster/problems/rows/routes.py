@@ -1,0 +1,77 @@
+"""Rows for the reverse proxy and certificates."""
+
+from tests.certificates import certificate_for
+from tests.cluster.problems.frame import row
+
+SERVER = "exec httpd -f -h /etc -p {port}"
+
+
+@row("route-no-backend", "services", "scaled", "route scaled.test answers 503")
+def scaled_to_zero(scene):
+    scene.service("scaled", "--replicas", "0", "--route", "scaled.test", script=SERVER.format(port=80))
+    scene.run_fix((yield))
+
+
+@row("route-no-backend", "services", "deaf", "no program listens at port 80.*service deaf")
+def wrong_port(scene):
+    scene.service("deaf", "--route", "deaf.test", script=SERVER.format(port=8080))
+    assert "no program listens" in scene.nodes["m1"].exec(["sh", "-c", f"{(yield)['Advice']} 2>&1"]).stdout
+    scene.flota("service", "update", "--route-rm", "deaf.test", "--route-add", "deaf.test:8080", "deaf")
+
+
+@row("route-misconfigured", "services", "closed", r"service closed: route .* is closed \(403\)")
+def missing_middleware(scene):
+    router = "traefik.http.routers.closed"
+    labels = ("traefik.enable=true", f"{router}.rule=Host(`closed.test`)", f"{router}.middlewares=absent@file")
+    labels += ("traefik.http.services.closed.loadbalancer.server.port=80",)
+    scene.service("closed", *(f"--label={label}" for label in labels), script=SERVER.format(port=80))
+    assert "closed" in scene.run_fix((yield))
+    scene.flota("service", "update", "--label-rm", f"{router}.middlewares", "closed")
+
+
+@row("proxy-down", "nodes", "swarm", "no node answers routes", stage=1)
+def no_proxy(scene):
+    scene.service("routed", "--constraint", "node.hostname==m1", "--route", "a.test", script=SERVER.format(port=80))
+    scene.flota("swarm", "update", "--front-door-constraint", "node.labels.none==such")
+    scene.run_fix((yield), CONSTRAINT="node.hostname==m1")
+
+
+@row("floating-address-unassigned", "services", "192.0.2.9/24", "no node can hold the floating address")
+def floating_address(scene):
+    scene.flota("swarm", "update", "--floating-address", "192.0.2.9/24")
+    scene.run_fix((yield))
+    scene.nodes["w1"].exec(["ip", "address", "add", "192.0.2.2/24", "dev", "eth0"])
+
+
+def replace_certificate(scene, name, days):
+    host, file = f"{name}.test", scene.folder / f"{name}.pem"
+    file.write_bytes(certificate_for(host, days=days))
+    scene.flota("secret", "create", "--label", "flota.front-door=certificate", name, str(file))
+    scene.service(name, "--route", host, script=SERVER.format(port=80))
+    problem = yield
+    file.write_bytes(certificate_for(host, days=(-1, 90)))
+    scene.run_fix(problem, NAME=f"{name}-2", FILE=str(file))
+
+
+@row("certificate-expires", "services", "ending", "certificate ending for ending.test ends")
+def expiring_certificate(scene):
+    yield from replace_certificate(scene, "ending", (-80, 1))
+
+
+@row("certificate-invalid", "services", "ended", "certificate ended for ended.test expired")
+def expired_certificate(scene):
+    yield from replace_certificate(scene, "ended", (-80, 20 / 86400))
+
+
+@row("certificate-missing", "nodes", "swarm", "dashboard at https://admin.corp.test does not answer", stage=1)
+def dashboard_without_certificate(scene):
+    scene.flota("dashboard", "--route", "admin.corp.test")
+    assert "--internal-domain" in (yield)["Advice"]
+    scene.flota("swarm", "update", "--internal-domain", "corp.test")
+
+
+@row("user-certificate-expires", "services", "ann", "the certificate of user ann ends")
+def expiring_user(scene):
+    scene.flota("user", "create", "--role", "viewer", "--expires", "1m", "ann", str(scene.folder / "ann"))
+    invitation = scene.run_fix((yield)).strip().split()[-1]
+    scene.nodes["w1"].exec(["env", f"HOME={scene.folder}/home", "flota", "context", "add", invitation])

@@ -1,0 +1,132 @@
+"""Rows for services, jobs, updates and deploys."""
+
+from tests.cluster.following.repository import Repository
+from tests.cluster.problems.frame import row
+from tests.cluster.waiting import wait_until
+
+NOWHERE = "node.labels.none==such"
+STACK = "services: {{app: {{image: busybox, command: sleep 1d, stop_grace_period: 0s, {more}}}}}"
+
+
+def switch(scene, name):
+    """A file that a test creates and removes, and the flags that show it to a task as /switch/on."""
+    (folder := scene.folder / name).mkdir()
+    return folder / "on", ("--mount", f"type=bind,src={folder},dst=/switch")
+
+
+@row("service-replicas", "services", "unready", "service unready has 0 of 2 replicas ready")
+def unready_tasks(scene):
+    healthy, mount = switch(scene, "unready")
+    healthy.touch()
+    check = ("--health-cmd", "test -e /switch/on", "--health-interval", "2s", "--health-retries", "1")
+    scene.service("unready", "--replicas", "2", *mount, *check, "--health-action", "unready")
+    healthy.unlink()
+    problem = yield
+    assert scene.nodes["m1"].exec(["flota", "status", "--check"], check=False).returncode == 2
+    assert problem["What"] in scene.flota("service", "explain", "unready")
+    assert "not ready" in scene.run_fix(problem)
+    healthy.touch()
+
+
+@row("service-crashing", "services", "crashes", "service crashes crash again and again")
+def crashes(scene):
+    works, mount = switch(scene, "crashes")
+    scene.service(
+        "crashes", *mount, script="[ -e /switch/on ] && exec sleep 1d; echo oops; sleep 12; exit 3", wait=False
+    )
+    problem = yield
+    assert "oops" in scene.run_fix(problem)
+    works.touch()
+
+
+@row("service-crashing", "services", "hungry", "service hungry run out of memory")
+def out_of_memory(scene):
+    script = "sleep 2; mkfifo /f; exec 3<>/f; exec dd if=/dev/zero of=/f bs=40M count=1"
+    scene.service("hungry", "--limit-memory", "32M", script=script, wait=False)
+    scene.run_fix((yield))
+
+
+@row("job-failed", "services", "job", "job job failed")
+def failed_job(scene):
+    works, mount = switch(scene, "job")
+    flags = ("--mode", "replicated-job", "--restart-condition", "none", *mount)
+    scene.flota(
+        "service", "create", "-d", "--name", "job", *flags, "busybox", "sh", "-c", "echo oops; test -e /switch/on"
+    )
+    assert "oops" in scene.run_fix((yield))
+    works.touch()
+    scene.flota("service", "update", "--force", "job")
+
+
+@row("update-failed", "services", "failing", "service failing was rolled back")
+def failed_update(scene):
+    scene.service("failing", "--update-failure-action", "rollback")
+    scene.flota("service", "update", "--args", "false", "failing", check=False)
+    assert "failure:" in scene.run_fix((yield))
+    scene.flota("service", "update", "--env-add", "VERSION=2", "failing")
+
+
+@row("update-paused", "services", "paused", "service paused is paused")
+def paused_update(scene):
+    scene.service("paused", "--replicas", "2", "--update-delay", "30s")
+    scene.flota("service", "update", "-d", "--env-add", "VERSION=2", "paused")
+    scene.flota("service", "pause", "paused")
+    scene.run_fix((yield))
+
+
+@row("update-stalled", "services", "stalled", "service stalled has made no progress.*no suitable node")
+def stalled_update(scene):
+    scene.service("stalled", "--update-order", "start-first", "--rollback-monitor", "1s")
+    scene.flota("service", "update", "-d", "--constraint-add", NOWHERE, "stalled")
+    assert "node.labels.none" in scene.run_fix((yield))
+    scene.flota("service", "rollback", "stalled")
+
+
+@row("deploy-stalled", "services", "stuck", "stack stuck has made no progress")
+def stalled_deploy(scene):
+    stack = STACK.format(more="deploy: {placement: {constraints: [node.labels.stuck==no]}}")
+    deploying = scene.nodes["m1"].exec(
+        ["sh", "-c", "timeout 20 flota stack deploy -c - stuck"], input=stack, check=False
+    )
+    assert deploying.returncode == 124, deploying
+    assert "no suitable node" in scene.run_fix((yield))
+    scene.flota("node", "update", "--label-add", "stuck=no", "m1")
+
+
+@row("commit-failed", "services", "pushed", "of stack pushed failed")
+def failed_commit(scene):
+    repository = follow(scene, "pushed", 9418)
+    repository.commit({"compose.yml": "services: {app: {imgae: busybox}}"})
+    assert "failed" in scene.run_fix((yield))
+    repository.commit({"compose.yml": STACK.format(more="init: true")})
+
+
+@row("source-unreadable", "services", "moved", "stack moved cannot follow its repository")
+def unreadable_repository(scene):
+    follow(scene, "moved", 9419)
+    served = scene.folder / "git-moved/moved"
+    away = served.rename(scene.folder / "away")
+    problem = yield
+    away.rename(served)
+    scene.run_fix(problem)
+
+
+def follow(scene, name, port):
+    repository, server = Repository(scene.folder / f"git-{name}/{name}"), scene.nodes["m1"]
+    repository.commit({"compose.yml": STACK.format(more="init: false")})
+    place = (f"--listen={server.address}", f"--port={port}", f"--base-path={scene.folder}/git-{name}")
+    server.exec(["git", "daemon", "--detach", "--export-all", *place])
+    url = f"git://{server.address}:{port}/{name}"
+    wait_until(lambda: not server.exec(["git", "ls-remote", url], check=False).returncode, "git serves", step=0.3)
+    scene.flota("stack", "follow", name, "--git", url, "--every", "5s")
+    return repository
+
+
+@row("image-on-one-node", "services", "local", "only node m1 has the image mine:1")
+def image_on_one_node(scene):
+    m1 = scene.nodes["m1"]
+    m1.exec(["sh", "-c", "cd /tmp && echo 1 >only && tar -c only | flota image import - mine:1"])
+    flags = ("--replicas", "0", "--constraint", "node.hostname==m1")
+    scene.flota("service", "create", "-d", "--name", "local", *flags, "mine:1", "/only")
+    yield
+    scene.flota("service", "update", "-d", "--constraint-rm", "node.hostname==m1", "local")
