@@ -71,6 +71,7 @@ nav:
           - guides/logs.md
           - guides/monitoring.md
           - guides/notifications.md
+          - guides/problems.md
           - guides/troubleshooting.md
   - Reference:
       - Command line:

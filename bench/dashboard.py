@@ -12,9 +12,10 @@ import time
 
 from flota.dashboard import overview
 from flota.dashboard.cluster import Tables
+from flota.dashboard.headline import summarize
 from flota.dashboard.pages import environment, parts_of
 from flota.dashboard.rights import Rights
-from flota.dashboard.view_models import Views, summarize
+from flota.dashboard.view_models import Views
 from flota.v1.enums import settle_enums
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -62,9 +63,9 @@ def main() -> None:
         services = views.services(tables)
         nodes = views.nodes(tables)
         text = template.render(
-            summary=summarize(services, nodes), services=services, nodes=nodes, waiting=[], events=[], charts=[],
+            summary=summarize(services, nodes, []), services=services, nodes=nodes, waiting=[], events=[], charts=[],
             small=overview.is_small(nodes), bars=overview.bars, far=False, path="/", csrf="", theme="", trouble="",
-            heard=0, missing=[], whole=False, live=True, storage=[], own=[], may=Rights(),
+            heard=0, missing=[], whole=False, live=True, own=[], may=Rights(),
         )  # fmt: skip
         return time.perf_counter() - begun, text
 

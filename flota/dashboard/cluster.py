@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from flota.base.background import TaskGroup, lasting
+from flota.client.problems import list_problems
 from flota.client.session import failure_of
 from flota.dashboard.storage import Storage, read_storage
 from flota.rpc.staleness import stale_reason
@@ -33,6 +34,7 @@ from flota.v1.control_pb2 import (
     WatchRequest,
 )
 from flota.v1.objects_pb2 import Cluster, Config, ManagerStatus, Network, Node, Secret, Service, Task
+from flota.v1.problems_pb2 import Problem
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
 
 if TYPE_CHECKING:
@@ -42,8 +44,8 @@ KINDS = ("node", "service", "task", "network", "secret", "config", "cluster")
 # Seconds between requests for data that the stream does not have: the leader, reachable managers, resource usage of
 # nodes.
 _POLL_INTERVAL = 1.0
-# From this many nodes on, the requests are less frequent.
-_MANY_NODES = 100
+# From this many nodes or problems on, the requests are less frequent.
+_MANY_NODES, _MANY_PROBLEMS = 100, 500
 _RETRY_SECONDS = 0.3
 _CALL_SECONDS = 10.0
 _MAX_EVENTS = 200
@@ -111,6 +113,7 @@ class Watched:
         self.session = session
         self.tables = Tables()
         self.storage = Storage()
+        self.problems: list[Problem] = []
         self.events: list[SwarmEvent] = []
         # Why the shown state may be old; empty while it is current.
         self.trouble = "not heard of the cluster yet"
@@ -176,7 +179,7 @@ class Watched:
     async def run(self) -> None:
         """Follow until cancelled."""
         async with TaskGroup() as group:
-            for each in (self._watch, self._poll, self._check_storage, self._listen):
+            for each in (self._watch, self._poll, self._check_storage, self._poll_problems, self._listen):
                 group.create_task(lasting(functools.partial(self._again, each), f"dashboard: {each.__name__}"))
 
     async def _again(self, once: Callable[[], Any]) -> None:
@@ -190,6 +193,8 @@ class Watched:
 
     async def _watch(self) -> None:
         """Read one stream: first all objects, then changes."""
+        # No page may say that all is well before the problems are known.
+        await self._read_problems()
         selectors = [WatchRequest.Selector(kind=kind) for kind in KINDS]
         request = WatchRequest(selectors=selectors, include_existing=True, in_batches=True)
         stream = self.session.control.Watch(request)
@@ -277,6 +282,18 @@ class Watched:
                 self.storage = storage
                 self.touch()
             await asyncio.sleep(_POLL_INTERVAL * (2 + len(storage.homes) // _MANY_NODES))
+
+    async def _poll_problems(self) -> None:
+        while True:
+            await asyncio.sleep(_POLL_INTERVAL * (1 + len(self.problems) // _MANY_PROBLEMS))
+            await self._read_problems()
+
+    async def _read_problems(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CALL_SECONDS):
+                if (problems := await list_problems(self.session)) != self.problems:
+                    self.problems = problems
+                    self.touch()
 
     async def _listen(self) -> None:
         """Keep the recent events."""

@@ -14,11 +14,10 @@ from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL
+from flota.dashboard.headline import summarize
 from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, segment, show, visitor_of
-from flota.dashboard.storage import Storage, following
-from flota.dashboard.view_models import NodeView, ServiceView, summarize
-from flota.specs.volumes.backup_status import problem
-from flota.specs.volumes.backup_status import state as backup_state
+from flota.dashboard.view_models import NodeView, ServiceView
+from flota.specs.problems import may_see
 from flota.v1.stack_records import is_record
 from flota.v1.store_pb2 import SwarmEvent
 from flota.v1.task_states import is_wanted
@@ -44,10 +43,9 @@ async def overview(request: web.Request) -> web.StreamResponse:
         tables, rights = app[CLUSTER].tables, visitor_of(request).rights
         services = app[VIEWS].services(tables)
         nodes = app[VIEWS].nodes(tables)
-        alerts = storage_alerts(app[CLUSTER].storage)
+        problems = [one for one in app[CLUSTER].problems if may_see(one, visitor_of(request).name, rights.admin)]
         return {
-            "summary": summarize(services, nodes, (alert.kind for alert in alerts)),
-            "storage": alerts,
+            "summary": summarize(services, nodes, problems),
             "services": rights.own_first(services, lambda each: each.stack),
             "own": [(name, [each for each in services if each.stack == name]) for name in rights.stacks],
             "nodes": nodes,
@@ -60,27 +58,6 @@ async def overview(request: web.Request) -> web.StreamResponse:
         }
 
     return await show(request, "overview.html", make)
-
-
-class Alert(NamedTuple):
-    """Something unhealthy that is no service and no node."""
-
-    kind: str
-    link: str
-    name: str
-    words: str
-
-
-def storage_alerts(storage: Storage) -> list[Alert]:
-    """Copies that are behind, backups that have failed or are overdue, and stacks that lack their newest commit."""
-    behind = (home.name for home in storage.homes if home.copy_trouble)
-    backups = ((one.volume or "The swarm", backup_state(one)) for one in storage.backups if problem(one))
-    stacks = ((name, following(one)) for name, one in sorted(storage.followed.items()))
-    return [
-        *(Alert("volume", "/resources/volumes", name, "copy behind") for name in behind),
-        *(Alert("backup", "/resources/backups", name, f"backup {state}") for name, state in backups),
-        *(Alert("stack", f"/stacks/{segment(name)}", name, git.note) for name, git in stacks if git.tone == "bad"),
-    ]
 
 
 def is_small(nodes: list[NodeView]) -> bool:

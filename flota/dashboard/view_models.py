@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -369,40 +368,3 @@ def view_node(node: Node, cells: tuple[Cell, ...]) -> NodeView:
 
 def _share(free: int, total: int) -> int | None:
     return round(100 * (1 - free / total)) if total else None
-
-
-@dataclass(frozen=True)
-class Summary:
-    """The cluster's health, and its problems."""
-
-    tone: str
-    title: str
-    text: str
-    services: tuple[ServiceView, ...]
-    nodes: tuple[NodeView, ...]
-
-
-def summarize(services: list[ServiceView], nodes: list[NodeView], others: Iterable[str] = ()) -> Summary:
-    """Summarize whether the user must act. `others` has the kind of each further thing unhealthy."""
-    bad_services = tuple(each for each in services if each.tone == "bad")
-    bad_nodes = tuple(each for each in nodes if each.tone == "bad")
-    running = sum(cell.style in ("ok", "new", "old", "unready") for each in services for cell in each.cells)
-    text = f"{_count(running, 'task')} of {_count(len(services), 'service')} on {_count(len(nodes), 'node')}"
-    busy = [each for each in services if each.tone == "busy"]
-    if kinds := Counter(["service"] * len(bad_services) + ["node"] * len(bad_nodes) + list(others)):
-        *first, last = (_count(number, kind) for kind, number in kinds.items())
-        what = f"{', '.join(first)} and {last}" if first else last
-        return Summary(
-            "bad", f"{what} need{'s' if kinds.total() == 1 else ''} attention", text, bad_services, bad_nodes
-        )
-    if busy:
-        names = busy[0].name if len(busy) == 1 else f"{len(busy)} services"
-        verb = "updating" if all(each.updating for each in busy) else "on the way"
-        return Summary("busy", f"{names} {'is' if len(busy) == 1 else 'are'} {verb}", text, (), ())
-    if not services:
-        return Summary("ok", "Ready for its first service", text, (), ())
-    return Summary("ok", "Everything runs", text, (), ())
-
-
-def _count(number: int, thing: str) -> str:
-    return f"{number:,} {thing}{'' if number == 1 else 's'}"

@@ -27,6 +27,9 @@ class ProblemMetrics(Collector):
             (one.code, severity_word(one), state_word(one), one.kind, one.name, one.stack)
             for one in (latest.problems if latest is not None else ())
         )
+        if latest is not None:
+            # A series without labels distinguishes an empty list from a leader that has none.
+            family.add_metric((), 0)
         for labels, count in counts.items():
             family.add_metric(labels, count)
         yield family

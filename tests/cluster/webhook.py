@@ -18,6 +18,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
             os.write(1, body + b"\\n")
         self.send_response(200 if is_known else 403)
         self.end_headers()
+    def log_message(self, *_):
+        pass
 server = http.server.ThreadingHTTPServer(("", 0), Handler)
 print(server.server_port, flush=True)
 threading.Thread(target=server.serve_forever, daemon=True).start()

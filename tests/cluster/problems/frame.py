@@ -36,8 +36,10 @@ from tests.cluster.waiting import wait_until
 LABS = {"services": (1, 1), "advice": (1, 3), "nodes": (1, 5), "managers": (3, 0)}
 # Codes that no lab can cause → the test that covers them instead.
 WITHOUT_ROW = {
-    "check-failed": "needs a defect in a rule: tests/unit/problems/test_list.py",
+    "check-failed": "needs a defect in a rule: tests/simulation/orchestration/test_problems.py",
+    "controller-failing": "needs a defect in a controller: ",
     "manager-stalled": "needs a disk that hangs: tests/unit/problems/test_rules.py",
+    "user-certificate-expires": "needs 45 minutes with the shortest certificate: tests/unit/problems/test_rules.py",
 }
 # A problem with a longer delay is only seen pending.
 _MAX_DELAY = 120

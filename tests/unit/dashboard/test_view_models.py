@@ -8,7 +8,7 @@ from flota.dashboard.figures import ALL, FAR, NEAR, STEP, Figures, Line, Used
 from flota.dashboard.pages import parts_of
 from flota.dashboard.services import question
 from flota.dashboard.tailing import plain
-from flota.dashboard.view_models import HUES, Views, summarize
+from flota.dashboard.view_models import HUES, Views
 from flota.v1.control_pb2 import NodeVerdict
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.tasks_pb2 import TaskStats
@@ -46,7 +46,6 @@ def put_task(
 
 def test_an_update_moves_through_the_cells() -> None:
     tables, views = cluster(), Views()
-    assert summarize(views.services(tables), views.nodes(tables)).title == "Everything runs"
     service = Service()
     service.CopyFrom(tables.services["service0"])
     service.update_status.state = UpdateStatus.STATE_UPDATING
@@ -66,10 +65,9 @@ def test_a_node_that_is_gone_needs_attention() -> None:
     node.CopyFrom(tables.nodes["node1"])
     node.status.state = NodeState.NODE_STATE_DOWN
     tables.put("node", node)
-    found = summarize(views.services(tables), views.nodes(tables))
-    assert (found.tone, found.title) == ("bad", "1 service and 1 node need attention")
-    assert found.services[0].trouble == f"node {found.nodes[0].name} is silent"
-    assert {cell.style for cell in found.nodes[0].cells} == {"silent"}
+    (service,), (shown,) = views.services(tables), views.nodes(tables)
+    assert (service.tone, shown.tone, service.trouble) == ("bad", "bad", f"node {shown.name} is silent")
+    assert {cell.style for cell in shown.cells} == {"silent"}
 
 
 def test_services_keep_their_colours_and_share_them_evenly() -> None:

@@ -1,7 +1,6 @@
 """What the dashboard says of homes, copies, moves and backups."""
 
 from flota.dashboard.cluster import Watched
-from flota.dashboard.overview import storage_alerts
 from flota.dashboard.storage import Storage
 from flota.dashboard.volumes import volume_rows
 from flota.v1.backups_pb2 import BackupStatus
@@ -36,9 +35,3 @@ def test_a_volume_has_one_row_with_its_copies_move_and_backups() -> None:
         ("lost", "w9", "node removed", [("w2", 100)], []),
     ]
     assert "flota volume promote lost" in rows[-1].note
-
-
-def test_the_overview_names_what_is_behind() -> None:
-    homes = [home("db", "w1", copy_trouble="w2 is down"), home("fine", "w1")]
-    storage = Storage(homes, [BackupStatus(target="nas", overdue=True), BackupStatus(volume="fine", target="nas")])
-    assert [alert[2:] for alert in storage_alerts(storage)] == [("db", "copy behind"), ("The swarm", "backup overdue")]

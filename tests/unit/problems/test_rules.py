@@ -229,6 +229,14 @@ async def test_a_floating_address_that_no_node_holds(swarm):
     assert await swarm.said() == []
 
 
+@pytest.mark.parametrize(("after", "count"), [(2600, 0), (2800, 1)])
+async def test_a_user_s_certificate_in_the_last_quarter_of_its_life(swarm, after, count):
+    now = int(time.time())
+    user = f'name: "ann" created_at {{ seconds: {now} }} expires_at {{ seconds: {now + 3600} }}'
+    await swarm.change(swarm.store.cluster, f'users {{ key: "ann" value {{ {user} }} }}')
+    assert len(await swarm.said("user-certificate-expires", after=after)) == count
+
+
 async def test_a_task_s_error_stays_one_short_line(swarm):
     await swarm.add(running=1, state=FAILED, error="bad\x1b[2J\nnews " * 500)
     (line,) = await swarm.said("service-replicas")

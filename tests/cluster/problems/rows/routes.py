@@ -2,6 +2,7 @@
 
 from tests.certificates import certificate_for
 from tests.cluster.problems.frame import row
+from tests.cluster.waiting import wait_until
 
 SERVER = "exec httpd -f -h /etc -p {port}"
 
@@ -16,7 +17,7 @@ def scaled_to_zero(scene):
 def wrong_port(scene):
     scene.service("deaf", "--route", "deaf.test", script=SERVER.format(port=8080))
     assert "no program listens" in scene.nodes["m1"].exec(["sh", "-c", f"{(yield)['Advice']} 2>&1"]).stdout
-    scene.flota("service", "update", "--route-rm", "deaf.test", "--route-add", "deaf.test:8080", "deaf")
+    scene.flota("service", "update", "--route-rm", "deaf.test", "--route-add", "deaf.test,port=8080", "deaf")
 
 
 @row("route-misconfigured", "services", "closed", r"service closed: route .* is closed \(403\)")
@@ -38,9 +39,15 @@ def no_proxy(scene):
 
 @row("floating-address-unassigned", "services", "192.0.2.9/24", "no node can hold the floating address")
 def floating_address(scene):
-    scene.flota("swarm", "update", "--floating-address", "192.0.2.9/24")
+    w1 = scene.nodes["w1"]
+    interface = "ip link add lan type veth peer name lan-peer && ip link set lan up && ip link set lan-peer up"
+    w1.exec(["sh", "-c", f"{interface} && ip address add 192.0.2.2/24 dev lan"])
+    wait_until(
+        lambda: scene.flota("swarm", "update", "--floating-address", "192.0.2.9/24", check=False), "a subnet", step=1
+    )
+    w1.exec(["ip", "address", "flush", "dev", "lan"])
     scene.run_fix((yield))
-    scene.nodes["w1"].exec(["ip", "address", "add", "192.0.2.2/24", "dev", "eth0"])
+    w1.exec(["ip", "address", "add", "192.0.2.2/24", "dev", "lan"])
 
 
 def replace_certificate(scene, name, days):
@@ -68,10 +75,3 @@ def dashboard_without_certificate(scene):
     scene.flota("dashboard", "--route", "admin.corp.test")
     assert "--internal-domain" in (yield)["Advice"]
     scene.flota("swarm", "update", "--internal-domain", "corp.test")
-
-
-@row("user-certificate-expires", "services", "ann", "the certificate of user ann ends")
-def expiring_user(scene):
-    scene.flota("user", "create", "--role", "viewer", "--expires", "1m", "ann", str(scene.folder / "ann"))
-    invitation = scene.run_fix((yield)).strip().split()[-1]
-    scene.nodes["w1"].exec(["env", f"HOME={scene.folder}/home", "flota", "context", "add", invitation])

@@ -65,10 +65,8 @@ def blocked_move(scene):
     scene.flota("node", "update", "--label-add", "heavy=yes", "w5")
     scene.service("heavy", "--constraint", "node.labels.heavy==yes", "--mount", "source=heavy,target=/data")
     scene.flota("node", "update", "--label-add", "heavy=yes", "m1")
-    chain = (
-        "add chain inet wall {0} {{ type filter hook {0} priority 0; }}; add rule inet wall {0} tcp dport 7946 reject"
-    )
-    w5.exec(["nft", f"add table inet wall; {chain.format('input')}; {chain.format('output')}"])
+    chain = "add chain inet wall out { type filter hook output priority 0; }"
+    w5.exec(["nft", f"add table inet wall; {chain}; add rule inet wall out tcp dport 7954-7961 reject"])
     scene.flota("node", "update", "--availability", "drain", "w5")
     scene.run_fix((yield))
     # The row of `drain-stalled` opens the firewall.
