@@ -2,10 +2,11 @@
 
 import errno
 import os
+import shutil
 import stat
 
-# overlayfs keeps its own state in these.
-_OVERLAY_ATTRIBUTES = ("trusted.overlay.", "user.overlay.")
+# The node's own programs rely on trusted.* attributes, and overlayfs also keeps state in user.overlay.*.
+_RESERVED = ("trusted.", "user.overlay.")
 
 
 def chown(place: str | int, uid: int, gid: int) -> None:
@@ -25,8 +26,8 @@ def set_time(place: str | int, time: int) -> None:
 
 
 def set_xattr(place: str | int, name: str, value: bytes) -> None:
-    """Skips attributes that overlayfs would interpret, and those that this file system does not support."""
-    if name.startswith(_OVERLAY_ATTRIBUTES):
+    """Set an extended attribute, unless it is reserved for the node or the file system does not support it."""
+    if name.startswith(_RESERVED):
         return
     try:
         if isinstance(place, int):
@@ -47,3 +48,20 @@ def copy_attributes(source: int, target: str | int) -> int:
     for name in os.listxattr(source):
         set_xattr(target, name, os.getxattr(source, name))
     return status.st_mtime_ns
+
+
+def copy_file(directory: int, name: str, target: str) -> None:
+    """Copy anything but a directory, with its attributes, from an open directory to the new path `target`."""
+    status = os.lstat(name, dir_fd=directory)
+    if stat.S_ISREG(status.st_mode):
+        with open(os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=directory), "rb") as source:
+            with open(target, "xb") as copy:
+                shutil.copyfileobj(source, copy)
+            copy_attributes(source.fileno(), target)
+    else:
+        if stat.S_ISLNK(status.st_mode):
+            os.symlink(os.readlink(name, dir_fd=directory), target)
+        else:
+            os.mknod(target, status.st_mode, status.st_rdev)
+        chown(target, status.st_uid, status.st_gid)
+    set_time(target, status.st_mtime_ns)

@@ -254,7 +254,7 @@ class Layers:
         incoming.chmod(0o755)
         recipe = self.recipes / name
         try:
-            with tar as source, recipe.open("wb") as file:
+            with tar as source, recipe.open("w+b") as file:
                 made = unpack(_Stoppable(source, self._stopping), incoming, below, file)
             if made.diff_id != diff_id:
                 raise BadLayer(f"it is damaged: its digest is {made.diff_id}")

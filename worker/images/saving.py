@@ -73,9 +73,9 @@ class Images:
         self._write(images, _Tar(write))
         write(b"\0" * 2 * _BLOCK)
 
-    def layer(self, layer: LayerRecord, write: Write) -> None:
-        """The plain tar of one layer. Raises FailedPrecondition, OSError, and what `write` raises."""
-        tar_split.replay(self._recipes / layer.directory, self._layers / layer.directory, layer.diff_id, write)
+    def layer(self, layer: LayerRecord, write: Write, start: int = 0) -> None:
+        """Write a layer's plain tar from the byte `start` on. Raises FailedPrecondition, OSError, what `write` does."""
+        tar_split.replay(self._recipes / layer.directory, self._layers / layer.directory, layer.diff_id, write, start)
 
     def _write(self, images: Sequence[SavedImage], target: "_Tar") -> None:
         target.put("oci-layout", b'{"imageLayoutVersion": "1.0.0"}')

@@ -12,12 +12,14 @@ Files are read in a thread that is chrooted into the layer, so no link in it lea
 import hashlib
 import io
 import os
+import shutil
 import struct
 import threading
 import zlib
 from collections.abc import Callable, Iterator
+from itertools import count
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from flota.rpc.errors import FailedPrecondition
 from flota.worker.images.chroot_thread import confined
@@ -30,14 +32,24 @@ _CHUNK = 1 << 20
 _LEVEL = 1
 
 
+class _Reference(NamedTuple):
+    """A range of a file in the layer."""
+
+    path: str
+    offset: int
+    size: int
+
+
 class Writer:
-    """Writes the recipe of a tar. Raises OSError."""
+    """Writes the recipe of a tar to a file that is open for reading and writing. Methods raise OSError."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self._zlib = zlib.compressobj(_LEVEL)
         self._pending: list[bytes] = []
         self._size = 0
+        # The number of references to files so far.
+        self.references = 0
 
     def data(self, data: bytes | memoryview) -> None:
         """Add literal bytes."""
@@ -52,12 +64,36 @@ class Writer:
         self._flush()
         name = os.fsencode(path)
         self._put(_FILE + _LENGTH.pack(len(name)) + name + _PLACE.pack(offset, size))
+        self.references += 1
 
     def close(self) -> None:
         """Finish the recipe."""
         self._flush()
         self._file.write(self._zlib.flush())
         self._file.flush()
+
+    def embed(self, locate: Callable[[str, int], str | None], scratch: str) -> None:
+        """Rewrite the finished recipe so that it contains the content of files that are no longer in the layer.
+
+        `locate` takes the path and the number of a reference, and returns the file to embed or None. `scratch` is the
+        path for a temporary file.
+        """
+        with open(scratch, "x+b") as original:
+            self._file.seek(0)
+            shutil.copyfileobj(self._file, original)
+            original.seek(0)
+            self._file.seek(0)
+            self._file.truncate()
+            rewritten, numbers = Writer(self._file), count()
+            for entry in _entries(original):
+                if isinstance(entry, bytes):
+                    rewritten.data(entry)
+                elif (location := locate(entry.path, next(numbers))) is None:
+                    rewritten.content(*entry)
+                else:
+                    for part in _content(location, entry.offset, entry.size):
+                        rewritten.data(part)
+            rewritten.close()
 
     def _flush(self) -> None:
         if self._pending:
@@ -68,8 +104,10 @@ class Writer:
         self._file.write(self._zlib.compress(data))
 
 
-def replay(recipe: Path, directory: Path, diff_id: str, write: Callable[[bytes], None]) -> None:
-    """Recreate the tar of a layer and pass it to `write`, part by part. Blocks.
+def replay(recipe: Path, directory: Path, diff_id: str, write: Callable[[bytes], None], start: int = 0) -> None:
+    """Recreate the tar of a layer from the byte `start` on, and pass it to `write` in parts. Blocks.
+
+    Files before `start` are not read, so only the receiver can verify the digest of a resumed tar.
 
     Raises FailedPrecondition when the digest does not match, OSError, and what `write` raises.
     """
@@ -79,7 +117,7 @@ def replay(recipe: Path, directory: Path, diff_id: str, write: Callable[[bytes],
     def run() -> None:
         try:
             with recipe.open("rb") as file, confined(directory):
-                for part in _parts(file):
+                for part in _parts(file, start):
                     digest.update(part)
                     write(part)
         except BaseException as error:  # noqa: BLE001 - raised again by the thread that waits
@@ -90,28 +128,38 @@ def replay(recipe: Path, directory: Path, diff_id: str, write: Callable[[bytes],
     thread.join()
     if failure:
         raise failure[0]
-    if f"sha256:{digest.hexdigest()}" != diff_id:
+    if not start and f"sha256:{digest.hexdigest()}" != diff_id:
         raise FailedPrecondition(f"layer {diff_id} cannot be restored: pull or load its image again")
 
 
-def _parts(file: BinaryIO) -> Iterator[bytes]:
-    source = _Entries(file)
+def _entries(file: BinaryIO) -> Iterator[bytes | _Reference]:
+    source = _Reader(file)
     while kind := source.read(1):
         (length,) = _LENGTH.unpack(source.read(_LENGTH.size))
-        if kind == _BYTES:
-            yield source.read(length)
+        data = source.read(length)
+        yield data if kind == _BYTES else _Reference(os.fsdecode(data), *_PLACE.unpack(source.read(_PLACE.size)))
+
+
+def _parts(file: BinaryIO, start: int) -> Iterator[bytes]:
+    for entry in _entries(file):
+        size = len(entry) if isinstance(entry, bytes) else entry.size
+        skipped = min(start, size)
+        start -= skipped
+        if skipped == size:
+            continue
+        if isinstance(entry, bytes):
+            yield entry[skipped:]
         else:
-            path = source.read(length)
-            yield from _content(path, *_PLACE.unpack(source.read(_PLACE.size)))
+            yield from _content(entry.path, entry.offset + skipped, size - skipped)
 
 
-def _content(path: bytes, offset: int, size: int) -> Iterator[bytes]:
+def _content(path: str, offset: int, size: int) -> Iterator[bytes]:
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NOATIME)
     try:
         while size:
             part = os.pread(descriptor, min(size, _CHUNK), offset)
             if not part:
-                # A later entry of the tar replaced the file; the digest will not match.
+                # The file is shorter than recorded, so the digest will not match.
                 return
             yield part
             offset += len(part)
@@ -120,7 +168,7 @@ def _content(path: bytes, offset: int, size: int) -> Iterator[bytes]:
         os.close(descriptor)
 
 
-class _Entries:
+class _Reader:
     """Reads the decompressed recipe. The cost of a read depends on its size, not on the amount of buffered data."""
 
     def __init__(self, file: BinaryIO) -> None:

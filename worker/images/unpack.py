@@ -6,15 +6,16 @@ filesystems/overlayfs.rst: a whiteout (`.wh.NAME`) becomes a character device 0/
 
 A separate thread unpacks, chrooted into the directory (after unshare(CLONE_FS) its file system root and umask are
 private): no name or link in the tar can reach outside. Meanwhile the calling thread reads, decompresses and hashes.
-Two things are copied from the layers below: the attributes of directories that have no entry in the tar, and files that
-only a hard link in the tar names.
+
+Entries are applied as containerd applies them. The entry of the root directory is ignored, and a later entry replaces
+an earlier one. Two things are copied from the layers below: the attributes of directories that have no entry in the
+tar, and the targets of hard links.
 
 The caller owns the directory, and must delete it when unpacking fails.
 """
 
 import hashlib
 import os
-import shutil
 import stat
 import tarfile
 import threading
@@ -23,16 +24,18 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import cache
+from itertools import accumulate
 from pathlib import Path
 from queue import Queue
 from typing import Any, BinaryIO, TypeVar
 
 from flota.worker.images import tar_split
-from flota.worker.images.attributes import chown, copy_attributes, set_time, set_xattr
+from flota.worker.images.attributes import chown, copy_attributes, copy_file, set_time, set_xattr
 from flota.worker.images.chroot_thread import confined
 from flota.worker.images.chunks import CHUNK, ChunkStream
 from flota.worker.images.compression import Damaged, Readable
 from flota.worker.images.errors import FULL, BadLayer
+from flota.worker.images.set_aside import SetAside
 from flota.worker.overlayfs import OPAQUE, find_below
 from flota.worker.tars import BoundedTar
 
@@ -43,8 +46,9 @@ _OPAQUE = ".wh..wh..opq"
 # Private files of aufs, a union file system before overlayfs.
 _AUFS_PRIVATE = ".wh..wh."
 _XATTR = "SCHILY.xattr."
+_ACL = "system.posix_acl_"
+_MAX_ID = (1 << 32) - 2
 _NEW_FILE = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC
-_PATH_ONLY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 # About half the range of a signed 64-bit count of nanoseconds.
 _LAST_TIME = 1 << 62
 
@@ -75,7 +79,7 @@ def unpack(
 ) -> Unpacked:
     """Unpack a plain tar into an empty directory. `lowers` are the layers below it, lowest first.
 
-    The recipe for recreating the tar (tar_split.py) is written to `recipe_file`.
+    The recipe for recreating the tar (tar_split.py) is written to `recipe_file`, which must also be readable.
 
     Blocks for long: call it in a thread. Raises BadLayer, OSError (no space left, …).
     """
@@ -84,11 +88,11 @@ def unpack(
     sizes: list[int] = []
 
     def take() -> None:
-        stream = ChunkStream(chunks, tar_split.Writer(recipe_file) if recipe_file is not None else None)
+        recipe = tar_split.Writer(recipe_file) if recipe_file is not None else None
+        stream = ChunkStream(chunks, recipe)
         try:
             with _descriptors(lowers) as below, confined(directory):
-                sizes.append(_Layer(stream, below).unpack())
-                stream.finish()
+                sizes.append(_Layer(stream, recipe, below).unpack())
         except Exception as error:  # noqa: BLE001 - raised again by the thread that waits
             failure.append(error)
         stream.skip_all()
@@ -150,10 +154,11 @@ def total_size(directory: Path | str) -> int:
 class _Layer:
     """The layer being unpacked. All paths are relative to the current directory, which is the thread's root."""
 
-    def __init__(self, stream: ChunkStream, below: Callable[[], list[int]]) -> None:
+    def __init__(self, stream: ChunkStream, recipe: tar_split.Writer | None, below: Callable[[], list[int]]) -> None:
         self._stream = stream
+        self._recipe = recipe
         self._below = below
-        # Directories that exist, made by this class or reached through a link.
+        # Directories that exist. No path in these collections leads through a symbolic link.
         self._known: set[str] = {""}
         # Modification times of directories, set after the last entry is made in them.
         self._times: dict[str, int] = {}
@@ -161,11 +166,14 @@ class _Layer:
         self._implied: dict[str, None] = {}
         self._whiteouts: set[str] = set()
         self._opaque: set[str] = set()
+        self._aside = SetAside()
+        # Path of a hard link's target in a lower layer → its copy among the files set aside.
+        self._copies: dict[str, str] = {}
+        self._has_acls = False
         self._size = 0
-        self._replaced = False
 
     def unpack(self) -> int:
-        """Raises BadLayer, OSError."""
+        """Apply all entries, finish the recipe, and return the size of the files. Raises BadLayer, OSError."""
         archive = None
         try:
             archive = BoundedTar(fileobj=self._stream, encoding="utf-8", errors="surrogateescape")
@@ -180,40 +188,49 @@ class _Layer:
                 raise BadLayer(f"it is not a tar archive: {error}") from None
         if any(self._stream.last):
             raise BadLayer(f"the archive is damaged at byte {self._stream.tell() - len(self._stream.last)}")
+        self._stream.finish()
+        if self._aside.has_replaced and self._recipe is not None:
+            self._recipe.embed(self._aside.locate, self._aside.new_path())
+        self._copy_up()
+        self._aside.delete()
         try:
             for path in self._implied:
                 self._inherit(path)
             for path, time in self._times.items():
-                set_time(path or ".", time)
+                set_time(path, time)
         except OSError as error:
             raise BadLayer(f"directory {path!r}: {error.strerror}") from None
-        return total_size(".") if self._replaced else self._size
+        return total_size(".") if self._aside.has_replaced or self._copies else self._size
 
     def _take(self, entry: tarfile.TarInfo) -> None:
         try:
             path = _clean(entry.name)
+            if not path:
+                # Applying it would change the owner and mode of the container's root directory.
+                return
             folder, _, base = path.rpartition("/")
             if folder not in self._known:
+                folder = _resolved(folder)
                 self._make_parents(folder)
             if base.startswith(_WHITEOUT):
                 self._white_out(folder, base)
             else:
-                self._make(entry, path)
+                self._make(entry, os.path.join(folder, base))
         except OSError as error:
             if error.errno in FULL:
                 raise
             raise BadLayer(f"entry {entry.name!r}: {error.strerror}") from None
-        except ValueError as error:
+        except (ValueError, OverflowError) as error:
             raise BadLayer(f"entry {entry.name!r}: {error}") from None
 
     # Entries.
 
     def _make(self, entry: tarfile.TarInfo, path: str) -> None:
         mode = entry.mode & 0o7777
+        if not (0 <= entry.uid <= _MAX_ID and 0 <= entry.gid <= _MAX_ID):
+            raise ValueError(f"invalid owner {entry.uid}:{entry.gid}: allowed is 0 to {_MAX_ID}")
         if entry.isdir():
             self._make_directory(entry, path)
-        elif not path:
-            raise ValueError("the root of a layer is a directory")
         elif entry.isreg():
             descriptor = self._place(path, lambda: os.open(path, _NEW_FILE, mode & 0o777))
             try:
@@ -225,7 +242,7 @@ class _Layer:
             self._place(path, lambda: os.symlink(entry.linkname, path))
             self._set_attributes(path, entry)
         elif entry.islnk():
-            self._link(_clean(entry.linkname), path)
+            self._link(entry, path)
         elif entry.ischr() or entry.isblk() or entry.isfifo():
             kind = stat.S_IFCHR if entry.ischr() else stat.S_IFBLK if entry.isblk() else stat.S_IFIFO
             device = os.makedev(entry.devmajor, entry.devminor)
@@ -235,17 +252,16 @@ class _Layer:
             raise ValueError(f"unknown type {entry.type!r}")
 
     def _make_directory(self, entry: tarfile.TarInfo, path: str) -> None:
-        if path:
-            try:
+        try:
+            self._mkdir(path, entry.mode & 0o777)
+        except FileExistsError:
+            if not stat.S_ISDIR(os.lstat(path).st_mode):
+                self._clear(path)
                 self._mkdir(path, entry.mode & 0o777)
-            except FileExistsError:
-                if not stat.S_ISDIR(os.lstat(path).st_mode):
-                    self._clear(path)
-                    self._mkdir(path, entry.mode & 0o777)
-            self._known.add(path)
-            self._implied.pop(path, None)
-        self._set_attributes(path or ".", entry)
-        os.chmod(path or ".", entry.mode & 0o7777)
+        self._known.add(path)
+        self._implied.pop(path, None)
+        self._set_attributes(path, entry)
+        os.chmod(path, entry.mode & 0o7777)
         self._times[path] = _time(entry)
 
     def _mkdir(self, path: str, mode: int) -> None:
@@ -267,22 +283,40 @@ class _Layer:
             self._stream.copy(descriptor, path, offset, size)
         os.ftruncate(descriptor, entry.size)
 
-    def _link(self, target: str, path: str) -> None:
-        try:
+    def _link(self, entry: tarfile.TarInfo, path: str) -> None:
+        """Make a hard link, and apply the entry's attributes to the file."""
+        folder, _, base = _clean(entry.linkname).rpartition("/")
+        target = os.path.join(folder if folder in self._known else _resolved(folder), base)
+        if target in self._whiteouts or not os.path.lexists(target):
+            target = self._copy_from_below(target)
+        # GNU tar links a file to itself when it is given the same name twice.
+        if target != path:
             self._place(path, lambda: os.link(target, path, follow_symlinks=False))
-        except FileNotFoundError:
-            self._copy_from_below(target, path)
+        status = os.lstat(path)
+        # An unnecessary chown would clear capabilities, which not every writer repeats for a link.
+        if (status.st_uid, status.st_gid) != (entry.uid, entry.gid):
+            chown(path, entry.uid, entry.gid)
+        self._set_xattrs(path, entry)
+        if not stat.S_ISLNK(status.st_mode):
+            os.chmod(path, entry.mode & 0o7777)
+        set_time(path, _time(entry))
 
     def _set_attributes(self, place: str | int, entry: tarfile.TarInfo) -> None:
-        """Set owner, mode, extended attributes and time, in this order: chown clears set-id bits and capabilities."""
+        """Set the attributes of a new file. The owner comes first, as chown clears set-id bits and capabilities."""
         chown(place, entry.uid, entry.gid)
-        if entry.mode & 0o7000 and not entry.issym():
+        self._set_xattrs(place, entry)
+        # The file was created with its permissions, but its own ACL or an inherited one changes them.
+        if (entry.mode & 0o7000 or self._has_acls) and not entry.issym():
             os.chmod(place, entry.mode & 0o7777)
-        for key, value in entry.pax_headers.items():
-            if key.startswith(_XATTR):
-                set_xattr(place, key.removeprefix(_XATTR), value.encode("utf-8", "surrogateescape"))
         if not entry.isdir():
             set_time(place, _time(entry))
+
+    def _set_xattrs(self, place: str | int, entry: tarfile.TarInfo) -> None:
+        for key, value in entry.pax_headers.items():
+            if key.startswith(_XATTR):
+                name = key.removeprefix(_XATTR)
+                self._has_acls |= name.startswith(_ACL)
+                set_xattr(place, name, value.encode("utf-8", "surrogateescape"))
 
     def _white_out(self, folder: str, base: str) -> None:
         if base == _OPAQUE:
@@ -317,6 +351,8 @@ class _Layer:
                 continue
             try:
                 self._mkdir(path, 0o755)
+                # A parent's set-group-ID bit or default ACL may have changed the mode.
+                os.chmod(path, 0o755)
                 self._implied[path] = None
             except FileExistsError:
                 if path in self._whiteouts:
@@ -337,17 +373,14 @@ class _Layer:
         return made
 
     def _clear(self, path: str) -> None:
-        self._replaced = True
-        if stat.S_ISDIR(os.lstat(path).st_mode):
-            shutil.rmtree(path)
-        else:
-            os.unlink(path)
+        """Remove an entry that a later one replaces. A whiteout stays recorded, so that `_mkdir` hides what it hid."""
+        self._aside.move(path, self._recipe.references if self._recipe is not None else 0)
+        if path not in self._known:
+            return
         inside = f"{path}/"
         for names in (self._known, self._opaque, self._whiteouts, self._times, self._implied):
             for name in [one for one in names if one == path or one.startswith(inside)]:
-                # Keep the path's own whiteout in mind: it tells `_mkdir` to make an opaque directory.
-                if names is not self._whiteouts or name != path:
-                    _forget(names, name)
+                _forget(names, name)
 
     # Copies from the layers below.
 
@@ -368,28 +401,35 @@ class _Layer:
         finally:
             os.close(below)
 
-    def _copy_from_below(self, target: str, path: str) -> None:
-        """Make a hard link to a lower layer's file as a copy of it, as overlayfs does when it copies up."""
-        found = find_below(self._below(), target, self._opaque)
-        if found is None:
-            raise ValueError(f"a hard link to {target!r}, which is not there")
-        folder, name = found
-        try:
-            if not stat.S_ISREG(os.lstat(name, dir_fd=folder).st_mode):
-                raise ValueError(f"a hard link to {target!r}, which is no file")
-            below = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
-        finally:
-            os.close(folder)
-        try:
-            made = self._place(path, lambda: os.open(path, _NEW_FILE, 0o600))
+    def _copy_from_below(self, target: str) -> str:
+        """Copy a lower layer's file once, and return the path of the copy."""
+        if target not in self._copies:
+            found = find_below(self._below(), target, self._opaque)
+            if found is None:
+                raise ValueError(f"a hard link to {target!r}, which is not there")
+            folder, name = found
             try:
-                while count := os.copy_file_range(below, made, CHUNK):
-                    self._size += count
-                set_time(made, copy_attributes(below, made))
+                if stat.S_ISDIR(os.lstat(name, dir_fd=folder).st_mode):
+                    raise ValueError(f"a hard link to {target!r}, which is a directory")
+                copy_file(folder, name, copy := self._aside.new_path())
             finally:
-                os.close(made)
-        finally:
-            os.close(below)
+                os.close(folder)
+            self._copies[target] = copy
+        return self._copies[target]
+
+    def _copy_up(self) -> None:
+        """Put the copies of hard links' targets at their own paths, as overlayfs does, unless this layer hides them."""
+        for target, copy in self._copies.items():
+            parents = list(accumulate(target.split("/")[:-1], "{}/{}".format))
+            is_replaced = any(os.path.lexists(path) for path in (*parents, target) if path not in self._known)
+            if not is_replaced and target not in self._known and self._opaque.isdisjoint(("", *parents)):
+                self._make_parents(os.path.dirname(target))
+                os.link(copy, target, follow_symlinks=False)
+
+
+def _resolved(folder: str) -> str:
+    """Follow the symbolic links in a directory's path. The directory need not exist."""
+    return os.path.realpath(f"/{folder}").lstrip("/")
 
 
 def _clean(name: str) -> str:

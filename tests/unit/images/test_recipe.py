@@ -4,7 +4,9 @@ import io
 import os
 import subprocess
 import tarfile
+import tempfile
 import tracemalloc
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ from hypothesis import strategies as st
 
 from flota.rpc.errors import FailedPrecondition
 from flota.worker.images import tar_split
+from flota.worker.images.errors import BadLayer
 from flota.worker.images.unpack import unpack
 from tests.unit.images.making import directory, entry, link, sha256, tar
 
@@ -38,7 +41,7 @@ def there_and_back(data: bytes, place: Path) -> bytes:
     """Unpack and make again."""
     layer, file = place / "layer", place / "recipe"
     layer.mkdir()
-    with file.open("wb") as target:
+    with file.open("w+b") as target:
         made = unpack(io.BytesIO(data), layer, (), target)
     assert (made.diff_id, made.tar_size) == (sha256(data), len(data))
     result = bytearray()
@@ -94,11 +97,31 @@ def test_replay_does_not_copy_its_buffer_for_each_file(tmp_path: Path) -> None:
     assert sum(allocated) < 20 * len(data)
 
 
-def test_what_cannot_be_made_again_is_refused(tmp_path: Path) -> None:
-    # The first of two files of one name is nowhere any more.
-    data = tar([("twice", b"first"), ("twice", b"other")])
+def test_replaced_entries_are_restored_and_leave_nothing_in_the_layer(tmp_path: Path) -> None:
+    data = tar([("twice", b"first"), ("d/f", b"1"), ("d/f", b"22"), ("twice", b"other"), ("d", b"file")])
+    assert there_and_back(data, tmp_path) == data
+    assert {path.name: path.read_bytes() for path in (tmp_path / "layer").iterdir()} == {
+        "twice": b"other",
+        "d": b"file",
+    }
+
+
+def test_a_damaged_layer_is_refused(tmp_path: Path) -> None:
+    data = tar([("file", b"first")])
+    there_and_back(data, tmp_path)
+    (tmp_path / "layer/file").write_bytes(b"other")
     with pytest.raises(FailedPrecondition, match=f"layer {sha256(data)} cannot be restored"):
-        there_and_back(data, tmp_path)
+        tar_split.replay(tmp_path / "recipe", tmp_path / "layer", sha256(data), len)
+
+
+@pytest.mark.parametrize("start", [1212, 1536, 2100, 2748, 10240])
+def test_a_resumed_replay_does_not_read_earlier_files(tmp_path: Path, start: int) -> None:
+    data = tar([("sent", os.urandom(700)), ("rest", os.urandom(700))])
+    there_and_back(data, tmp_path)
+    (tmp_path / "layer/sent").unlink()
+    rest = bytearray()
+    tar_split.replay(tmp_path / "recipe", tmp_path / "layer", sha256(data), rest.extend, start)
+    assert rest == data[start:]
 
 
 def test_links_lead_nowhere_else(tmp_path: Path) -> None:
@@ -113,19 +136,17 @@ def test_links_lead_nowhere_else(tmp_path: Path) -> None:
 NAMES = st.sampled_from(["a", "b", "a/c", "a/d", "b/c", "a/c/e"])
 
 
-@settings(max_examples=60)
-@given(st.lists(st.tuples(NAMES, st.binary(max_size=1500), st.booleans()), max_size=8))
-def test_any_layer_is_made_again_or_refused(entries: list[tuple[str, bytes, bool]]) -> None:
-    import tempfile
+ENTRIES = (
+    st.tuples(NAMES, st.binary(max_size=20))
+    | st.builds(directory, NAMES)
+    | st.builds(link, NAMES, NAMES, st.sampled_from([tarfile.SYMTYPE, tarfile.LNKTYPE]))
+    | st.sampled_from([(".wh.a", b""), ("a/.wh.c", b"")])
+)
 
-    from flota.worker.images.errors import BadLayer
 
-    data = tar([directory(name) if folder else (name, content) for name, content, folder in entries])
-    with tempfile.TemporaryDirectory() as place:
-        try:
-            assert there_and_back(data, Path(place)) == data
-        except (FailedPrecondition, BadLayer):
-            # Only where something took another thing's place.
-            assert len(entries) > 1
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
-            assert len(entries) > 1
+@settings(max_examples=300)
+@given(st.lists(ENTRIES, max_size=8))
+def test_every_layer_that_unpacks_can_be_restored(entries) -> None:
+    data = tar(entries)
+    with tempfile.TemporaryDirectory() as place, suppress(BadLayer):
+        assert there_and_back(data, Path(place)) == data

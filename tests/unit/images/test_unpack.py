@@ -3,6 +3,7 @@
 import io
 import os
 import stat
+import struct
 import subprocess
 import tarfile
 import threading
@@ -58,17 +59,18 @@ def test_all_kinds_of_entries_with_their_attributes(target: Path) -> None:
             (setuid, b"su"),
             (timed, b"12345"),
             link("usr/link", "/usr/bin/su"),
-            link("usr/hard", "usr/bin/su", tarfile.LNKTYPE),
+            entry("usr/hard", tarfile.LNKTYPE, linkname="usr/bin/su", mode=0o4755, uid=7, gid=8),
             entry("usr/null", tarfile.CHRTYPE, devmajor=1, devminor=3, mode=0o666),
             entry("usr/disk", tarfile.BLKTYPE, devmajor=7, devminor=0, mode=0o660, gid=6),
             entry("usr/pipe", tarfile.FIFOTYPE, mode=0o600),
             ("usr/" + "long" * 60 + "é", b""),
         ]
     )
+    target.chmod(0o755)
     made = unpack(io.BytesIO(data), target)
     assert made == Unpacked(sha256(data), 7, len(data))
     root, usr, su = target.stat(), (target / "usr").stat(), (target / "usr/bin/su").stat()
-    assert (stat.S_IMODE(root.st_mode), root.st_uid) == (0o711, 3)
+    assert (stat.S_IMODE(root.st_mode), root.st_uid) == (0o755, 0), "the root's entry is ignored"
     assert (stat.S_IMODE(usr.st_mode), usr.st_uid, usr.st_gid, usr.st_mtime) == (0o1777, 5, 6, 1000)
     assert (stat.S_IMODE(su.st_mode), su.st_uid, su.st_gid, su.st_nlink) == (0o4755, 7, 8, 2)
     assert (target / "usr/timed").stat().st_mtime_ns == 1234567890_123456789
@@ -87,6 +89,7 @@ def test_extended_attributes_but_those_of_overlayfs(target: Path) -> None:
         "SCHILY.xattr.security.capability": capability.decode(),
         "SCHILY.xattr.user.odd": odd.decode("utf-8", "surrogateescape"),
         "SCHILY.xattr.trusted.overlay.redirect": "/etc",
+        "SCHILY.xattr.trusted.other": "x",
         "SCHILY.xattr.com.apple.quarantine": "x",
     }
     put(target, [entry("ping", pax_headers=headers, uid=5)])
@@ -180,17 +183,56 @@ def test_nothing_is_taken_from_what_is_hidden_below(target: Path, tmp_path: Path
     assert (own / "opaque/in").stat().st_uid == 0
 
 
-def test_a_hard_link_to_a_file_of_a_lower_layer_is_a_copy(target: Path, tmp_path: Path) -> None:
-    base = lower(tmp_path, "base", [(entry("bin/tool", mode=0o4711, uid=4, mtime=9), b"tool"), link("bin/l", "tool")])
+def hard_link(name: str, to: str) -> tarfile.TarInfo:
+    return entry(name, tarfile.LNKTYPE, linkname=to, mode=0o4711, uid=4, mtime=9)
+
+
+def test_hard_links_into_a_lower_layer_share_one_copy_with_their_target(target: Path, tmp_path: Path) -> None:
+    base = lower(tmp_path, "base", [directory("bin", uid=2), ("bin/tool", b"tool"), link("bin/l", "tool")])
     middle = lower(tmp_path, "middle", [("other", b"")], (base,))
-    made = put(target, [link("bin/alias", "bin/tool", tarfile.LNKTYPE)], (base, middle))
-    status = (target / "bin/alias").stat()
-    assert (target / "bin/alias").read_bytes() == b"tool"
-    assert (stat.S_IMODE(status.st_mode), status.st_uid, status.st_mtime, made.size) == (0o4711, 4, 9, 4)
+    made = put(
+        target, [hard_link("a", "bin/tool"), hard_link("b", "bin/tool"), hard_link("c", "bin/l")], (base, middle)
+    )
+    status = (target / "a").stat()
+    assert (target / "a").read_bytes() == b"tool"
+    assert (stat.S_IMODE(status.st_mode), status.st_uid, status.st_mtime, status.st_nlink) == (0o4711, 4, 9, 3)
+    assert (target / "b").samefile(target / "bin/tool")
+    assert (os.readlink(target / "c"), (target / "bin").stat().st_uid, made.size) == ("tool", 2, 4)
+    assert sorted(os.listdir(target)) == ["a", "b", "bin", "c"]
+    assert (base / "bin/tool").stat().st_uid == 0
     with pytest.raises(BadLayer, match="hard link to 'bin/none', which is not there"):
-        put(target, [link("x", "bin/none", tarfile.LNKTYPE)], (base,))
-    with pytest.raises(BadLayer, match="hard link to 'bin/l', which is no file"):
-        put(target, [link("x", "bin/l", tarfile.LNKTYPE)], (base,))
+        put(target, [hard_link("x", "bin/none")], (base,))
+
+
+@pytest.mark.parametrize("hiding", ["bin/.wh.tool", ".wh.bin", "bin/.wh..wh..opq"])
+def test_a_hard_link_does_not_bring_back_a_deleted_target(target: Path, tmp_path: Path, hiding: str) -> None:
+    put(target, [hard_link("a", "bin/tool"), (hiding, b"")], (lower(tmp_path, "base", [("bin/tool", b"tool")]),))
+    assert (target / "a").read_bytes() == b"tool"
+    assert not (target / "bin/tool").is_file()
+
+
+def test_a_hard_link_to_itself_keeps_the_file(target: Path) -> None:
+    put(target, [("a", b"kept"), hard_link("a", "a")])
+    assert (target / "a").read_bytes() == b"kept"
+
+
+def test_an_entry_below_a_dangling_link_creates_its_target(target: Path) -> None:
+    put(target, [link("lib", "usr/lib"), ("lib/x", b"x")])
+    assert (target / "usr/lib/x").read_bytes() == b"x"
+
+
+def test_acls_do_not_change_the_modes_of_entries(target: Path) -> None:
+    # Version 2, then rwx for the owner and nothing for the group and others.
+    acl = struct.pack("<I" + "HHi" * 3, 2, 1, 7, -1, 4, 0, -1, 32, 0, -1).decode("utf-8", "surrogateescape")
+    entries = [
+        directory("d", pax_headers={"SCHILY.xattr.system.posix_acl_default": acl}),
+        entry("d/file", mode=0o644),
+        entry("d/implied/file", mode=0o664),
+        entry("own", mode=0o640, pax_headers={"SCHILY.xattr.system.posix_acl_access": acl}),
+    ]
+    put(target, entries)
+    modes = [stat.S_IMODE((target / name).stat().st_mode) for name in ("d/file", "d/implied", "d/implied/file", "own")]
+    assert modes == [0o644, 0o755, 0o664, 0o640]
 
 
 def test_sparse_files(target: Path, tmp_path: Path) -> None:
@@ -227,7 +269,7 @@ OUTSIDE = "/etc/flota-unpack-test"
         ([entry("x", b"Z")], "unknown type"),
         ([link("loop", "loop"), ("loop/x", b"")], "'loop' above it is not a directory"),
         ([("x" * 300, b"")], "File name too long"),
-        ([("./", b"")], "the root of a layer is a directory"),
+        ([entry("x", uid=1 << 32)], "invalid owner 4294967296:0"),
     ],
 )
 def test_what_is_refused(target: Path, entries: Entries, message: str) -> None:

@@ -39,7 +39,7 @@ from flota.worker.images.index_store import IndexStore
 from flota.worker.images.layers import Layers
 from flota.worker.images.metrics import GIVEN
 from flota.worker.images.nodes.offers import Offers, Wanted
-from flota.worker.images.saving import Images, Write, parts
+from flota.worker.images.saving import Images, parts
 
 _log = structlog.get_logger("images")
 # Docker's swarm mode uses this port between nodes; the next ones are tried if it is taken.
@@ -140,7 +140,7 @@ class SharedImages:
         with self._layers.pinned([chain_id]), as_api_errors():
             # The caller may disconnect in the middle.
             async with aclosing(
-                parts(lambda write: self._saving.layer(layer, _from(offset, write)), self._threads)
+                parts(lambda write: self._saving.layer(layer, write, offset), self._threads)
             ) as reading:
                 async for part in reading:
                     yield part
@@ -277,17 +277,3 @@ def unregistered_tags(image_id: str, record: ImageRecord) -> set[str]:
     # An image from another node has its id where others have a registry's digest.
     named = {name for name, _, digest in (one.partition("@") for one in record.digests) if digest != image_id}
     return {tag for tag in record.tags if ImageReference.parse(tag).name not in named}
-
-
-def _from(offset: int, write: Write) -> Write:
-    """Skip the bytes before `offset`."""
-    left = offset
-
-    def write_rest(data: bytes) -> None:
-        nonlocal left
-        passed = min(left, len(data))
-        left -= passed
-        if passed < len(data):
-            write(data[passed:])
-
-    return write_rest
