@@ -236,6 +236,7 @@ class Builder:
 
 
 async def _end(build: Build) -> None:
+    build.pins.close()
     await in_thread(_delete, build.place)
     await build.layers.close()
 

@@ -10,8 +10,8 @@ import hashlib
 import os
 import secrets
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -34,7 +34,24 @@ class CacheMounts:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._users: Counter[str] = Counter()
+        # Key → the number of running builds that have a step with this mount.
+        self._pinned: Counter[str] = Counter()
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    @contextmanager
+    def pinned(self, key: str) -> Iterator[None]:
+        """Protect a mount from removal: a later step of the build may read what an earlier one wrote."""
+        self._pinned[key] += 1
+        try:
+            yield
+        finally:
+            self._pinned -= Counter([key])
+
+    async def empty(self, key: str) -> None:
+        """Delete the content of a mount that the caller has pinned, unless another build has pinned it too."""
+        for place in list(self._directory.glob(f"{key}-*")):
+            if self._pinned[key] == 1 and not self._users[place.name] and place.exists():
+                await self._remove(place.name)
 
     @asynccontextmanager
     async def use(self, key: str, sharing: str, fill: Callable[[Path], Awaitable[None]]) -> AsyncGenerator[Path, None]:
@@ -71,11 +88,11 @@ class CacheMounts:
         return self._directory / f"{_ASIDE}{secrets.token_hex(6)}"
 
     def last_uses(self) -> dict[str, float]:
-        """Of those that no build uses now, by name, in seconds since 1970. Incomplete ones have 0."""
+        """Return when each mount that no running build needs was last used, in Unix time (0 if it is incomplete)."""
         found = {}
         with suppress(FileNotFoundError):
             for place in self._directory.iterdir():
-                if not self._users[place.name]:
+                if not self._is_needed(place.name):
                     found[place.name] = 0.0 if place.name.startswith(_ASIDE) else place.stat().st_mtime
         return found
 
@@ -84,19 +101,24 @@ class CacheMounts:
         return await asyncio.to_thread(total_size, self._directory / name)
 
     async def remove(self, names: Collection[str]) -> int:
-        """Delete those of them that no build uses; the bytes freed."""
+        """Delete these mounts, except those that a running build needs. Returns the bytes freed."""
         freed = 0
         for name in names:
-            if self._users[name] or not (self._directory / name).exists():
-                continue
-            # The next build must not find a half-deleted one. Renaming needs no free block.
-            aside = (self._directory / name).rename(self._aside())
-            self._users[aside.name] += 1
-            try:
-                freed += await to_the_end(asyncio.to_thread(_delete, aside))
-            finally:
-                del self._users[aside.name]
+            if not self._is_needed(name) and (self._directory / name).exists():
+                freed += await self._remove(name)
         return freed
+
+    def _is_needed(self, name: str) -> bool:
+        return bool(self._users[name] or self._pinned[name.rpartition("-")[0]])
+
+    async def _remove(self, name: str) -> int:
+        # The next build must not find a half-deleted mount. Renaming needs no free block.
+        aside = (self._directory / name).rename(self._aside())
+        self._users[aside.name] += 1
+        try:
+            return await to_the_end(asyncio.to_thread(_delete, aside))
+        finally:
+            del self._users[aside.name]
 
 
 def _delete(directory: Path) -> int:

@@ -9,12 +9,13 @@ import posixpath
 import shutil
 import stat
 from collections.abc import Iterable
+from itertools import accumulate
 from pathlib import Path
 
 from flota.specs.dockerfile.modes import octal_mode, parse_mode
 from flota.worker.building import archives
 from flota.worker.building.sources import Entry, Source, attributes_of
-from flota.worker.images.attributes import chown, set_time, set_xattr
+from flota.worker.images.attributes import chown, copy_attributes, set_time, set_xattr
 from flota.worker.runtime import rootfs_paths, users
 from flota.worker.runtime.rootfs_paths import resolve
 
@@ -54,6 +55,26 @@ def make_directories(root: Path, name: str, owner: Owner | None, mode: int = 0o7
         for one in missing:
             set_time(str(one), time * 10**9)
     return path
+
+
+def copy_parents(image: Path, root: Path, sources: Iterable[Source], destination: str) -> None:
+    """Create in the empty `root` the image's directories that a copy only passes through, with their attributes.
+
+    Otherwise the layer of `COPY --link` would replace their owners and modes.
+    """
+    passed = (f"{destination}/{entry.name}" for source in sources for entry in source.entries if entry.only_parent)
+    for name in (destination, *passed):
+        for parent in accumulate(filter(None, name.split("/")), "{}/{}".format):
+            if (root / parent).exists():
+                continue
+            if (image / parent).is_symlink() or not (image / parent).is_dir():
+                break
+            (root / parent).mkdir()
+            original = os.open(image / parent, os.O_RDONLY | os.O_DIRECTORY)
+            try:
+                copy_attributes(original, str(root / parent))
+            finally:
+                os.close(original)
 
 
 class Copier:

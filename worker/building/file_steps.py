@@ -9,7 +9,7 @@ from flota.specs.dockerfile.modes import parse_mode
 from flota.specs.dockerfile.parser import Instruction, heredoc_of
 from flota.worker.building import remote, sources
 from flota.worker.building.configuration import Draft
-from flota.worker.building.copying import Copier, make_directories, owner_in
+from flota.worker.building.copying import Copier, copy_parents, make_directories, owner_in
 from flota.worker.building.sources import Source, absolute
 from flota.worker.building.steps import Build, Origins, in_thread
 from flota.worker.runtime.workspace import Tree, Workspace
@@ -125,12 +125,14 @@ def inline_file(space: Workspace, name: str, content: str, mode: int) -> Path:
 
 
 async def _write(space: Workspace, draft: Draft, wanted: _Copy, selected: list[Source]) -> Path:
-    """Copy; the directory with the changes."""
+    """Copy the selected files, and return the directory with the changes."""
     root = await space.writable(Tree(draft.snapshot.directories))
     owner = await in_thread(owner_in, root, wanted.owner)
     changes = space.upper
-    # A linked layer knows nothing of those below. BuildKit does not link one with --chmod.
+    # A linked copy does not follow the image's symbolic links. BuildKit ignores --link together with --chmod.
     if wanted.link and not wanted.mode:
-        root = changes = space.directory()
+        changes = space.directory()
+        await in_thread(copy_parents, root, changes, selected, wanted.destination)
+        root = changes
     await in_thread(Copier(root, owner, wanted.mode).copy, selected, wanted.destination)
     return changes

@@ -67,6 +67,9 @@ async def run(build: Build, draft: Draft, one: Instruction, origins: Origins, se
     """`settings` are the build's own for all its containers."""
     wanted = await _read(build, draft, one)
     origins = await in_thread(_with_seed_ids, origins, wanted.mounts)
+    # A cached step pins its mounts too, because a later step may read what it left there.
+    for cache in _cache_keys(build, wanted, origins).values():
+        build.pin_cache_mount(cache)
     bound = [(mount, origins[mount.origin]) for mount in wanted.mounts if mount.type == "bind"]
     # As in BuildKit, what secrets, agents and cache mounts hold is no part of the key.
     seeds = [origins[mount.origin].id for mount in wanted.mounts if mount.type == "cache" and mount.origin]
@@ -199,20 +202,24 @@ async def _execute(
         raise ValueError(f"exit status {status}")
 
 
-async def _caches(
-    build: Build, space: Workspace, wanted: _Run, origins: Origins, stack: AsyncExitStack
-) -> dict[RunMount, Path]:
-    """The directories of the cache mounts, in use until the stack is closed."""
+def _cache_keys(build: Build, wanted: _Run, origins: Origins) -> dict[RunMount, str]:
     namespace = build.client.options.arguments.get("BUILDKIT_CACHE_MOUNT_NS", "")
     if stack_name := build.client.options.confined_to:
         namespace = f"\0{stack_name}\0{namespace}"
-    keys = {
+    return {
         one: cache_mounts.key_of(
             namespace, one.id, one.uid, one.gid, one.mode, one.origin and (origins[one.origin].id, one.source)
         )
         for one in wanted.mounts
         if one.type == "cache"
     }
+
+
+async def _caches(
+    build: Build, space: Workspace, wanted: _Run, origins: Origins, stack: AsyncExitStack
+) -> dict[RunMount, Path]:
+    """Return the directories of the cache mounts, which are in use until the stack is closed."""
+    keys = _cache_keys(build, wanted, origins)
     found = {}
     # In one order for all builds, so that no two wait for each other's locks.
     for key, mount in sorted({key: mount for mount, key in keys.items()}.items()):
@@ -228,7 +235,7 @@ async def _caches(
 
         if not build.use_cache and key not in build.emptied:
             build.emptied.add(key)
-            await build.cache_mounts.remove([name for name in build.cache_mounts.last_uses() if name.startswith(key)])
+            await build.cache_mounts.empty(key)
         found[key] = await stack.enter_async_context(build.cache_mounts.use(key, mount.sharing, fill))
     return {mount: found[key] for mount, key in keys.items()}
 

@@ -9,7 +9,7 @@ import hashlib
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -28,7 +28,7 @@ from flota.worker.runtime.runtime import Runtime
 from flota.worker.runtime.workspace import Tree, Workspace
 
 # Raise it when the same step would make another layer than before.
-_KEY_VERSION = 2
+_KEY_VERSION = 3
 # The names of all layers must fit into the options of one mount.
 _MAX_LAYERS = 250
 
@@ -86,6 +86,15 @@ class Build:
     use_cache: bool = True
     # Keys of the cache mounts that this build has emptied.
     emptied: set[str] = field(default_factory=set)
+    # Keys of the cache mounts that stay pinned until `pins` is closed at the end of the build.
+    pinned: set[str] = field(default_factory=set)
+    pins: ExitStack = field(default_factory=ExitStack)
+
+    def pin_cache_mount(self, key: str) -> None:
+        """Keep a cache mount until the build ends."""
+        if key not in self.pinned:
+            self.pinned.add(key)
+            self.pins.enter_context(self.cache_mounts.pinned(key))
 
     def workspace(self) -> AbstractAsyncContextManager[Workspace]:
         """For one step."""

@@ -44,6 +44,10 @@ ROWS = {
     ),
     "USER owns WORKDIR, not COPY": ("USER app\nWORKDIR /w\nCOPY a .", {"/w": "755 1000:1001 /", "/w/a": A}),
     "link": ("RUN ln -s tmp /l\nCOPY --link a /l/", {"/l": DIR, "/l/a": A}),
+    "link leaves existing parents alone": (
+        "COPY --link --chown=7 a /tmp/new/\nCOPY --link --chown=7 a /etc/a",
+        {"/tmp/new": "755 7:7 /", "/tmp/new/a": "644 7:7 A", "/etc/a": "644 7:7 A"},
+    ),
     "parents": ("COPY --parents dir/*/*.go a /", {"/a": A, "/dir": "700 0:0 /", "/dir/sub": DIR, "/dir/sub/c.go": C}),
     "parents from a pivot": ("COPY --parents dir/./**/*.go none/* /", {"/sub": DIR, "/sub/c.go": C}),
     "exclude": ("COPY --exclude=sub --exclude=l* dir /\nCOPY --exclude=*.txt dir/*.* /tmp/", {"/b.txt": B}),

@@ -90,3 +90,13 @@ def test_a_build_that_finds_the_disk_full_goes_on(small: Node, monkeypatch, last
     with pytest.raises(ResourceExhausted, match="exit status 1, and no space is left"):
         small.build("FROM busybox\nRUN cat /dev/zero >big")
     assert small.left() == []
+
+
+def test_a_cache_mount_is_not_collected_between_two_steps(small: Node) -> None:
+    disk = shutil.disk_usage(small.directory / "state")
+    (small.directory / "state/data").write_bytes(bytes(disk.total * 87 // 100 - disk.used))
+    mount = "RUN --mount=type=cache,target=/work"
+    built = small.build(f"FROM busybox\n{mount} echo compiled >/work/out\n{mount} cp /work/out /out")
+    assert built.text("/out") == "compiled"
+    small.run(small.images.make_room())
+    assert not os.listdir(small.directory / "state/builds/cache/mounts")
