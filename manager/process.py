@@ -164,7 +164,7 @@ class Manager:
         state, run = Path(config.raft_directory).parent, Path(config.socket).parent
         repositories = Repositories(state / "checkouts", run / "checkouts", run / "flota.sock")
         self._followed = self._control.followed = FollowedStacks(
-            self._operations, repositories, self._control.followers
+            self._operations, repositories, self._control.followers, self._dispatcher.is_image_lost
         )
         self._here = ManagerHere()
         self._store_metrics, self._raft_metrics = StoreMetrics(self.store), RaftMetrics()

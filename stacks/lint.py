@@ -61,6 +61,8 @@ def _services(tree: Map) -> Iterator[tuple[str, Map, Spot]]:
 
 def _moving_images(tree: Map) -> Iterator[tuple[Spot, str]]:
     for _, service, spot in _services(tree):
+        if not service.get("image"):
+            continue
         image = ImageReference.parse(service["image"])
         if not image.digest and image.tag in ("", "latest"):
             yield (

@@ -46,6 +46,11 @@ class Stack:
         """Whether the client has to execute its deploy."""
         return len(self.specs) > MAX_OBJECTS or sum(spec.ByteSize() for spec in self.specs) > MAX_BYTES
 
+    def build_of(self, spec: ServiceSpec) -> Build | None:
+        """Return the build that makes a service's image, if there is one."""
+        service = spec.annotations.name.removeprefix(f"{self.name}_")
+        return next((one for one in self.builds if service in one.services), None)
+
     @classmethod
     def from_message(cls, name: str, spec: StackSpec) -> Stack:
         """The stack that a client has sent."""

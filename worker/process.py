@@ -117,6 +117,7 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, AgentServicer):
     async def Status(self, request: AgentStatusRequest, context: Any) -> AgentStatusResponse:
         """Never fails."""
         status = self._worker.status()
+        status.asks_for_build_files = True
         if request.with_address_ranges:
             status.address_ranges.extend(await asyncio.to_thread(read_ranges))
         return status

@@ -1,15 +1,16 @@
 """Builds a commit's images on the leader's node, unless an earlier commit had the same inputs."""
 
+import asyncio
 import hashlib
 import os
-from dataclasses import replace
 from pathlib import Path
 
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
 from flota.client.build_context import tar_of
-from flota.client.building import build, is_address, options_of
+from flota.client.building import Options, build, is_address
 from flota.client.session import Session
+from flota.client.stacks.building import run_builds, text_of, use_images
 from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack
 from flota.stacks.translation.builds import Build
@@ -24,31 +25,38 @@ _HOST = "built.invalid"
 async def build_all(
     stack: Stack, checkout: Checkout, request: ReadCommitRequest, output: BuildOutput
 ) -> dict[str, str]:
-    """Give the services their images; returns those by the digests of their inputs. Raises what `build` does."""
-    built: dict[str, str] = {}
-    if stack.builds:
-        _forget_times(checkout.top)
-    session = Session(f"unix://{request.socket}")
+    """Set the services' images, and return the images by the digests of their inputs. Raises what `run_builds` does."""
     for one in stack.builds:
         _check(one, checkout, request.is_admin)
-        key = _digest(one, checkout.top)
-        image = built[key] = request.built.get(key) or await _build(session, stack.name, one, request.is_admin, output)
-        for spec in stack.services:
-            if spec.annotations.labels[IMAGE] == one.names[0]:
-                spec.task.container.image = spec.annotations.labels[IMAGE] = image
-                del spec.task.placement.platforms[:]
-                spec.task.placement.platforms.add(os="linux", architecture=normal_architecture(os.uname().machine))
+        output.hide(*one.secrets.values())
+    built: dict[str, str] = {}
+    session = Session(f"unix://{request.socket}")
+
+    async def run(one: Build, options: Options) -> str:
+        key = await asyncio.to_thread(_digest, one, options, checkout.top)
+        options.confined_to = "" if request.is_admin else stack.name
+        built[key] = request.built.get(key) or await _build(session, stack.name, one, options, output)
+        return built[key]
+
+    use_images(stack, await run_builds(stack.builds, run))
+    for spec in stack.services:
+        if stack.build_of(spec) is not None:
+            spec.annotations.labels[IMAGE] = spec.task.container.image
+            del spec.task.placement.platforms[:]
+            spec.task.placement.platforms.add(os="linux", architecture=normal_architecture(os.uname().machine))
     return built
 
 
-async def _build(session: Session, stack: str, one: Build, is_admin: bool, output: BuildOutput) -> str:
+async def _build(session: Session, stack: str, one: Build, options: Options, output: BuildOutput) -> str:
     name = f"{_HOST}/{hashlib.sha256(stack.encode()).hexdigest()[:8]}/{_as_name(one.service)}:latest"
-    options, text = options_of(replace(one, names=(name,))), one.inline.encode() if one.inline else None
-    options.confined_to = "" if is_admin else stack
-    output.hide(*one.secrets.values())
-    image_id = await build(session, Path(one.context), _dockerfile(one), options, text=text, on_output=output.add)
-    output.clear()
-    return f"{name}@{image_id}"
+    options.references[:] = [name]
+    own = BuildOutput()
+    try:
+        image = await build(session, Path(one.context), _dockerfile(one), options, text=text_of(one), on_output=own.add)
+    except Exception:
+        output.take(own)
+        raise
+    return f"{name}@{image.id}"
 
 
 def _as_name(service: str) -> str:
@@ -87,19 +95,17 @@ def _check(one: Build, checkout: Checkout, is_admin: bool) -> None:
         raise ComposeError(f"service {one.service}: a build in the node's network needs the role admin")
 
 
-def _forget_times(top: Path) -> None:
-    """git keeps no times: without this each checkout would differ."""
-    for folder, folders, files in os.walk(top):
-        for name in (".", *folders, *files):
-            os.utime(os.path.join(folder, name), (0, 0), follow_symlinks=False)
+def _digest(one: Build, options: Options, top: Path) -> str:
+    """Cover all inputs of a build, including the images of other builds, but not the files' times.
 
-
-def _digest(one: Build, top: Path) -> str:
-    digest = hashlib.sha256(repr(one).replace(str(top), "").encode(errors="replace"))
+    Files have the time of the checkout, so a changed file is newer than anything that an earlier build made of it.
+    """
+    settings = repr((one, sorted(options.image_ids.items()), sorted(options.contexts.items())))
+    digest = hashlib.sha256(settings.replace(str(top), "").encode(errors="replace"))
     dockerfile = _dockerfile(one)
     if dockerfile.is_file():
         digest.update(dockerfile.read_bytes())
     for index, folder in enumerate(_folders(one)):
-        for part in tar_of(folder, "", None if index or one.inline else dockerfile):
+        for part in tar_of(folder, "", None if index or one.inline else dockerfile, times=False):
             digest.update(part)
     return digest.hexdigest()

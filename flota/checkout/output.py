@@ -32,8 +32,9 @@ class BuildOutput:
             # Whole lines: the rest of a secret would not be recognized.
             self._tail = self._tail[-_KEPT_BYTES:].partition(b"\n")[2]
 
-    def clear(self) -> None:
-        self._tail.clear()
+    def take(self, other: "BuildOutput") -> None:
+        """Adopt the output of a failed build, unless another build has failed first."""
+        self._tail = self._tail or other._tail
 
     def lines(self) -> list[str]:
         tail = bytes(self._tail)

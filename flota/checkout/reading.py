@@ -75,7 +75,7 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput) -
     with reading_through(lambda path: str(checkout.inside(path)), opened):
         try:
             sources = [Source(path, read_text(path)) for path in paths]
-            project = load(sources, os.path.dirname(paths[0]), {}, name=request.name, building=True)
+            project = load(sources, os.path.dirname(paths[0]), {}, name=request.name)
             stack = translate(project, request.name, building=True)
         except ComposeError as error:
             if os.path.basename(error.file) not in encrypted:

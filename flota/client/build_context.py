@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import stat
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from io import BytesIO
 from itertools import accumulate
 from pathlib import Path
 
+from flota.client.context_selection import Selection
 from flota.client.errors import ClientError
+from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.patterns import IGNORING, Ignored
 from flota.stacks.encodings import decoded
 
@@ -20,10 +22,18 @@ _PART = 1 << 20
 _CAPABILITY = "security.capability"
 
 
-def tar_of(directory: Path, dockerfile: str, elsewhere: Path | None = None) -> Iterator[bytes]:
-    """The tar in chunks. Raises ClientError.
+def tar_of(
+    directory: Path,
+    dockerfile: str,
+    elsewhere: Path | None = None,
+    paths: Iterable[str] = (EVERYTHING,),
+    *,
+    times: bool = True,
+) -> Iterator[bytes]:
+    """Yield a tar of `paths` in chunks, with the files' modification times unless `times` is false.
 
-    `dockerfile` is its path in the directory, if it is to be sent; else `elsewhere` is its path, if it is a file.
+    If the Dockerfile is to be included, `dockerfile` is its path in the directory. Otherwise `elsewhere` is its path,
+    if it is a file. Raises ClientError.
     """
     try:
         # DOCKERFILE.dockerignore takes precedence over .dockerignore.
@@ -34,26 +44,32 @@ def tar_of(directory: Path, dockerfile: str, elsewhere: Path | None = None) -> I
         # File names may be invalid UTF-8.
         lines = decoded(data, "surrogateescape").split("\n")
         # The builder needs both files, and excludes them itself from copies.
-        yield from _entries(
-            directory, Ignored(lines), {ignoring.relative_to(directory).as_posix(), dockerfile} if dockerfile else set()
-        )
-        yield bytes(2 * tarfile.BLOCKSIZE)
+        always = {ignoring.relative_to(directory).as_posix(), dockerfile} if dockerfile else set()
+        ignored = Ignored(lines)
+        # Each chunk costs a message and a thread switch, so small files are sent together.
+        chunk = bytearray()
+        for part in _entries(_chosen(directory, ignored, Selection(directory, paths, ignored), always), times):
+            chunk += part
+            if len(chunk) >= _PART:
+                yield bytes(chunk)
+                chunk.clear()
+        yield bytes(chunk) + bytes(2 * tarfile.BLOCKSIZE)
     except OSError as error:
         raise ClientError(f"cannot read {error.filename or directory}: {error.strerror}") from None
     except ValueError as error:
         raise ClientError(str(error)) from None
 
 
-def _entries(directory: Path, ignored: Ignored, always: set[str]) -> Iterator[bytes]:
+def _entries(files: Iterable[tuple[str, str]], times: bool) -> Iterator[bytes]:
     with tarfile.open(fileobj=BytesIO(), mode="w") as describing:
-        for path, name in _chosen(directory, ignored, always):
+        for path, name in files:
             entry = describing.gettarinfo(path, name)
             if entry is None:
                 # A socket: Docker makes an empty file of it.
                 entry, status = tarfile.TarInfo(name), os.lstat(path)
                 entry.mode, entry.mtime = stat.S_IMODE(status.st_mode), status.st_mtime
             entry.uid = entry.gid = 0
-            entry.mtime = int(entry.mtime)
+            entry.mtime = int(entry.mtime) if times else 0
             entry.uname = entry.gname = ""
             # Only Linux has the function.
             with suppress(OSError, AttributeError):
@@ -64,8 +80,8 @@ def _entries(directory: Path, ignored: Ignored, always: set[str]) -> Iterator[by
                 yield from _content(path, entry.size)
 
 
-def _chosen(directory: Path, ignored: Ignored, always: set[str]) -> Iterator[tuple[str, str]]:
-    """The path of each file, and its name in the tar."""
+def _chosen(directory: Path, ignored: Ignored, selection: Selection, always: set[str]) -> Iterator[tuple[str, str]]:
+    """Yield the path of each file, and its name in the tar."""
 
     def fail(error: OSError) -> None:
         raise error
@@ -74,10 +90,12 @@ def _chosen(directory: Path, ignored: Ignored, always: set[str]) -> Iterator[tup
     skipped: set[str] = set()
     for place, directories, files in os.walk(directory, onerror=fail):
         inside = os.path.relpath(place, directory)
-        left, folders = [], set(directories)
+        left, folders = set(), set(directories)
         for name in sorted(directories + files):
             path = os.path.join(place, name)
             within = name if inside == "." else f"{inside}/{name}"
+            if within not in selection:
+                continue
             wanted = within in always or within not in ignored
             if wanted:
                 for parent in sorted(skipped.intersection(accumulate(within.split("/"), "{}/{}".format))):
@@ -86,8 +104,8 @@ def _chosen(directory: Path, ignored: Ignored, always: set[str]) -> Iterator[tup
                 yield path, within
             elif name in folders:
                 skipped.add(within)
-            if wanted or ignored.has_exceptions or any(one.startswith(f"{within}/") for one in always):
-                left.append(name)
+            if wanted or not ignored.matches_all_of(within) or any(one.startswith(f"{within}/") for one in always):
+                left.add(name)
         directories[:] = [name for name in directories if name in left]
 
 

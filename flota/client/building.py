@@ -1,44 +1,28 @@
-"""Sends a directory with a Dockerfile to this node's worker, which builds the image: for `image build` and stacks."""
+"""Builds one image on the connected node from a local directory, for `image build` and for stacks."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from flota.client.build_context import tar_of
 from flota.client.errors import ClientError
+from flota.rpc.uploads import exchange
+from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST, DockerfileError, parse
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, NoSuchTarget, Stages, platform_arguments
-from flota.v1.local_pb2 import BuildImageRequest
+from flota.v1.local_pb2 import AgentStatusRequest, BuildImageRequest, BuildQuestion, Image
 
 if TYPE_CHECKING:
     from flota.client.session import Session
-    from flota.stacks.translation.builds import Build
 
 Options = BuildImageRequest.Options
 _ADDRESS = re.compile(r"[a-z-]+://|git@")
-
-
-def options_of(one: Build) -> Options:
-    """What the builder is told of a stack's build."""
-    return Options(
-        references=one.names,
-        arguments=one.arguments,
-        labels=one.labels,
-        target=one.target,
-        platform=one.platform,
-        pull=one.pull,
-        no_cache=one.no_cache,
-        secrets=one.secrets,
-        network=one.network,
-        contexts=one.contexts,
-        ssh_agents=one.ssh_agents,
-    )
 
 
 def is_address(context: str) -> bool:
@@ -54,8 +38,8 @@ async def build(
     *,
     text: bytes | None = None,
     on_output: Callable[[bytes], None] | None = None,
-) -> str:
-    """Build an image and return its id; build output goes to `on_output`.
+) -> Image:
+    """Build an image and return it. The build's output goes to `on_output`.
 
     `text` replaces the Dockerfile. The values of `options.contexts` may be paths of directories; an empty one of
     `options.ssh_agents` is the agent of this shell. Raises ClientError.
@@ -69,33 +53,74 @@ async def build(
         options.ssh_agents[name] = _ssh_agent(session, name, agent)
     for host, auth in _credentials(text, options, session.warn).items():
         options.registry_auths[host] = auth
-    if inside:
-        options.dockerfile = inside
-    else:
-        options.dockerfile_text = text
-
     local = {name: Path(value) for name, value in options.contexts.items() if not is_address(value)}
     for name, path in local.items():
         if not path.is_dir():
             raise ClientError(f"cannot read the build context {name}: {path} is not a directory")
         options.contexts[name] = ""
+    options.files_on_request = (await session.agent.Status(AgentStatusRequest())).asks_for_build_files
+    if inside and not options.files_on_request:
+        options.dockerfile = inside
+    else:
+        options.dockerfile_text = text
+    questions: asyncio.Queue[BuildQuestion | None] = asyncio.Queue()
+
+    async def files(context: str, paths: Iterable[str]) -> AsyncIterator[BuildImageRequest]:
+        if context:
+            parts = tar_of(local[context], "", None, paths)
+        else:
+            parts = tar_of(directory, options.dockerfile, dockerfile, paths)
+        while (part := await asyncio.to_thread(next, parts, None)) is not None:
+            yield BuildImageRequest(data=part)
 
     async def requests() -> AsyncIterator[BuildImageRequest]:
         yield BuildImageRequest(options=options)
-        for name, path in {"": directory, **local}.items():
+        if options.files_on_request:
+            while (question := await questions.get()) is not None:
+                async for request in files(question.name, question.paths):
+                    yield request
+                yield BuildImageRequest(answer=BuildImageRequest.Answer())
+            return
+        # A worker of release 0.2.0 needs the whole contexts first.
+        for name in ("", *local):
             if name:
                 yield BuildImageRequest(context=name)
-            parts = tar_of(path, "") if name else tar_of(path, inside, dockerfile)
-            while (part := await asyncio.to_thread(next, parts, None)) is not None:
-                yield BuildImageRequest(data=part)
+            async for request in files(name, [EVERYTHING]):
+                yield request
 
-    image_id = ""
-    async for message in session.agent.BuildImage(requests()):
-        if message.HasField("image"):
-            image_id = message.image.id
-        elif on_output is not None:
-            on_output(message.output)
-    return image_id
+    image = Image()
+    try:
+        async with aclosing(exchange(session.agent.BuildImage, requests())) as messages:
+            async for message in messages:
+                if message.HasField("image"):
+                    image = message.image
+                elif message.HasField("question"):
+                    questions.put_nowait(message.question)
+                elif on_output is not None:
+                    on_output(message.output)
+    finally:
+        questions.put_nowait(None)
+    return image
+
+
+def images_used(dockerfile: bytes, options: Options) -> list[str]:
+    """Return the images that a build reads, except those that ONBUILD instructions of its bases name."""
+    from flota.v1.platforms import normal_architecture
+
+    names = [
+        value.removeprefix(IMAGE_CONTEXT) for value in options.contexts.values() if value.startswith(IMAGE_CONTEXT)
+    ]
+    automatic = platform_arguments("linux", normal_architecture(os.uname().machine), "")
+    # The node reports errors in the file.
+    with suppress(DockerfileError, NoSuchTarget):
+        file = parse(dockerfile.decode(errors="replace"))
+        names += Stages(file, options.arguments, automatic, options.target, options.contexts).images()
+    return names
+
+
+def read_dockerfile(directory: Path, path: Path | None) -> bytes:
+    """Read the Dockerfile at `path`, or the directory's default one. Raises ClientError."""
+    return _found(directory, path or _default_dockerfile(directory))[1]
 
 
 def _ssh_agent(session: Session, name: str, given: str) -> str:
@@ -140,18 +165,9 @@ def _credentials(dockerfile: bytes, options: Options, warn: Callable[[str], None
     """Credentials from `flota login` or `docker login` for the registries of the images that the Dockerfile names."""
     from flota.client.registry_auth import credentials_for
     from flota.v1.image_references import ImageReference
-    from flota.v1.platforms import normal_architecture
 
-    names = [
-        value.removeprefix(IMAGE_CONTEXT) for value in options.contexts.values() if value.startswith(IMAGE_CONTEXT)
-    ]
-    automatic = platform_arguments("linux", normal_architecture(os.uname().machine), "")
-    # The node says what is wrong with the file.
-    with suppress(DockerfileError, NoSuchTarget):
-        file = parse(dockerfile.decode(errors="replace"))
-        names += Stages(file, options.arguments, automatic, options.target, options.contexts).images()
     found = {}
-    for name in names:
+    for name in images_used(dockerfile, options):
         # The node refuses invalid names.
         with suppress(ValueError):
             host = ImageReference.parse(name).host

@@ -32,6 +32,8 @@ class _Pinned(NamedTuple):
     image: str
     platforms: tuple[Platform, ...] = ()
     warning: str = ""
+    # For an image that only nodes have: when it got its name, in nanoseconds since 1970. 0 if unknown.
+    named_at: int = 0
 
 
 class _NotPinned(Exception):
@@ -62,12 +64,14 @@ async def pin_all(
     """The same for a stack's services; `there` are the existing ones. `resolve_image` is always, changed or never;
     warnings.
 
-    An image that cannot be resolved now keeps its earlier digest, if the file still names the same image.
+    If the file still names the same image, a service keeps its digest when the name cannot be resolved now, or when it
+    leads to a node's image that is older than the service's.
     """
     from flota.stacks.translation.names import IMAGE
 
     wanted: dict[str, list[ServiceSpec]] = {}
-    known: dict[str, _Pinned] = {}
+    # By service name.
+    running: dict[str, _Pinned] = {}
     for spec in specs:
         stored = there.get(spec.annotations.name)
         image = spec.task.container.image
@@ -76,21 +80,49 @@ async def pin_all(
             wanted.setdefault(image, []).append(spec)
             if same and stored is not None:
                 task = stored.spec.task
-                known[image] = _Pinned(task.container.image, tuple(task.placement.platforms))
+                running[spec.annotations.name] = _Pinned(task.container.image, tuple(task.placement.platforms))
     turns = asyncio.Semaphore(_AT_ONCE)
 
-    async def one(image: str) -> str:
+    async def one(image: str) -> list[str]:
         async with turns:
             try:
                 found = await _pinned(session, image)
-                warning = found.warning
             except _NotPinned as failure:
-                found, warning = known.get(image, _Pinned(image)), str(failure)
-        for spec in wanted[image]:
-            _set(spec, found)
-        return warning
+                known = (running[spec.annotations.name] for spec in wanted[image] if spec.annotations.name in running)
+                fallback = next(known, _Pinned(image))
+                for spec in wanted[image]:
+                    _set(spec, running.get(spec.annotations.name, fallback))
+                return [str(failure)]
+            warnings = [found.warning]
+            for spec in wanted[image]:
+                current = running.get(spec.annotations.name)
+                if current is not None and await _is_newer(session, current.image, found):
+                    _set(spec, current)
+                    warnings.append(
+                        f"service {spec.annotations.name} keeps its image, which is newer than the node's {image} "
+                        f"(to go back to the older one: image: {found.image})"
+                    )
+                else:
+                    _set(spec, found)
+            return warnings
 
-    return [warning for warning in await asyncio.gather(*map(one, wanted)) if warning]
+    return [warning for warnings in await asyncio.gather(*map(one, wanted)) for warning in warnings if warning]
+
+
+async def _is_newer(session: Session, image: str, found: _Pinned) -> bool:
+    """Whether `image` (NAME@ID) got its name later than `found`. Only images that nodes have are compared."""
+    import grpc
+
+    from flota.v1.local_pb2 import ResolveImageRequest
+
+    if not found.named_at or "@" not in image or image == found.image:
+        return False
+    try:
+        current = await _resolve(session, ResolveImageRequest(reference=image))
+    except grpc.aio.AioRpcError:
+        # No node has that image any longer, or its digest is a registry's.
+        return False
+    return current.named_at.ToNanoseconds() > found.named_at
 
 
 async def _pinned(session: Session, image: str) -> _Pinned:
@@ -122,7 +154,7 @@ async def _pinned(session: Session, image: str) -> _Pinned:
         ) from None
     # An architecture may have several variants, which managers do not distinguish.
     platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
-    return _Pinned(f"{name.familiar}@{found.digest}", tuple(platforms), found.warning)
+    return _Pinned(f"{name.familiar}@{found.digest}", tuple(platforms), found.warning, found.named_at.ToNanoseconds())
 
 
 async def _resolve(session: Session, request: ResolveImageRequest) -> ResolveImageResponse:

@@ -57,7 +57,7 @@ from flota.v1.images_pb2 import (
     GetNeededImagesResponse,
 )
 from flota.v1.objects_pb2 import NodeUsage
-from flota.v1.types_pb2 import Peer
+from flota.v1.types_pb2 import NodeState, Peer
 
 
 class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
@@ -115,6 +115,11 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     def image_holders(self) -> ImageHolders | None:
         """Which nodes have which images; None while this manager does not lead."""
         return self._term.images.holders if self._term is not None else None
+
+    def is_image_lost(self, image_id: str) -> bool:
+        """Whether it is certain that only nodes that are down, if any, have the image."""
+        alive = (node.id for node in self._store.nodes if node.status.state != NodeState.NODE_STATE_DOWN)
+        return self._term is not None and self._term.images.holders.is_lost(image_id, alive)
 
     async def credentials(self, image: str) -> str:
         """X-Registry-Auth for the registry of an image; empty without a helper. Raises Unavailable."""

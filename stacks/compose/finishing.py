@@ -29,11 +29,8 @@ def finish(
     environment: Mapping[str, str],
     profiles: Sequence[str],
     unset: dict[str, Place] | None = None,
-    building: str = "",
 ) -> list[str]:
     """Finish a merged tree, in place. Undefined variables in env files are added to `unset`.
-
-    Images are built if `building` is the stack's name: a service needs no `image` then.
 
     Returns a line for each ignored item. Raises ComposeError.
     """
@@ -50,9 +47,6 @@ def finish(
         )
     spot = top.of(tree, "services")
     for name, service in services.items():
-        if building and "build" in service and not service.get("image"):
-            # As Compose calls it.
-            service.put("image", f"{building}-{name}".lower(), service.place_of("build"))
         _finish_service(service, spot.of(services, name), environment, unset if unset is not None else {})
         warnings += _check_dependencies(service, services, written, disabled, spot.of(services, name))
     _check_references(tree, top)
@@ -79,11 +73,7 @@ def _select(services: Map, profiles: Sequence[str]) -> set[str]:
 
 
 def _finish_service(service: Map, spot: Spot, environment: Mapping[str, str], unset: dict[str, Place]) -> None:
-    if not service.get("image"):
-        if "build" in service:
-            spot.of(service, "build").fail(
-                "its image is built with flota stack deploy --build; or name one that there is: image:"
-            )
+    if not service.get("image") and "build" not in service:
         if "provider" in service:
             spot.of(service, "provider").fail("providers are not supported; name an image:")
         spot.fail("image: is missing")

@@ -98,9 +98,8 @@ def load(
     profiles: Sequence[str] = (),
     env_files: Sequence[str] = (),
     with_variables: bool = True,
-    building: bool = False,
 ) -> Project:
-    """Load, merge and finish; `building`: images are built. Raises ComposeError.
+    """Load, merge and finish. Raises ComposeError.
 
     Without `with_variables`, variables are not substituted, and the tree is not finished, as their values are unknown.
     """
@@ -114,8 +113,7 @@ def load(
             tree = loader.model(sources, folder, values)
             if with_variables:
                 enabled = [*profiles, *filter(None, values.get("COMPOSE_PROFILES", "").split(","))]
-                own = (name or str(tree.get("name", ""))) if building else ""
-                passed_over = finish(tree, values, [profile.strip() for profile in enabled], loader.unset, own)
+                passed_over = finish(tree, values, [profile.strip() for profile in enabled], loader.unset)
         except ComposeError as error:
             raise explained(error, loader.unset) from None
     return Project(tree, values, loader.unset, [*notes, *passed_over])

@@ -18,8 +18,8 @@ def adapted(asked: ServiceSpec, stored: ServiceSpec, resolve_image: str) -> Serv
         # `stack export` writes the running image with its digest: an earlier name for it is no difference.
         spec.annotations.labels[IMAGE] = stored.annotations.labels[IMAGE]
     same_image = stored.annotations.labels.get(IMAGE) == asked.annotations.labels[IMAGE]
-    if resolve_image != "always" and same_image:
-        # Keep the digest to which the image was resolved earlier.
+    if resolve_image != "always" and same_image and "@" not in asked.task.container.image:
+        # Keep the digest to which the image was resolved earlier, unless a build has provided a new one.
         spec.task.container.image = stored.task.container.image
     if same_image and not spec.task.placement.platforms:
         # The image's platforms.

@@ -1,25 +1,28 @@
-"""The builds of `stack deploy --build`: the services with `build:`, each image once."""
+"""Reads `build:` of a stack's services. Services with the same image name and settings share one build."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from flota.stacks.compose.canonical.builds import is_remote
+from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
+from flota.specs.errors import did_you_mean
+from flota.stacks.compose.canonical.builds import SERVICE_CONTEXT, is_remote
 from flota.stacks.compose.loading import Project
-from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.tree import Map, Spot, copy
 from flota.stacks.translation.objects import data_of
 
-# Keys that are passed on, and those without effect here: descriptions, or options of other builders.
+# Keys that are passed to the builder.
 _KNOWN = frozenset(
     {"args", "context", "dockerfile", "dockerfile_inline", "labels", "no_cache", "platforms", "pull", "secrets"}
-    | {"additional_contexts", "ssh", "tags", "target"}
+    | {"additional_contexts", "extra_hosts", "no_cache_filter", "shm_size", "ssh", "tags", "target", "ulimits"}
 )
 # Key → the only values that are allowed.
 _HARMLESS: Mapping[str, tuple[Any, ...]] = {
-    "isolation": ("default",),
-    "network": ("default", "host", "none"),
+    "entitlements": ([], ["network.host"]),
+    "isolation": ("", "default"),
+    "network": ("", "default", "host", "none"),
     "privileged": (False,),
     "provenance": (False, "false"),
     "sbom": (False, "false"),
@@ -32,6 +35,7 @@ _CACHES = ("cache_from", "cache_to")
 class Build:
     """One image to be built."""
 
+    # The first of `services`. It identifies the build within its stack.
     service: str
     # The service's image first, then `tags`.
     names: tuple[str, ...]
@@ -51,25 +55,68 @@ class Build:
     contexts: Mapping[str, str] = field(default_factory=dict)
     # Name → the socket of an SSH agent; empty for that of the command.
     ssh_agents: Mapping[str, str] = field(default_factory=dict)
+    no_cache_stages: tuple[str, ...] = ()
+    # NAME:ADDRESS
+    hosts: tuple[str, ...] = ()
+    # NAME=SOFT:HARD
+    ulimits: tuple[str, ...] = ()
+    shm_size_bytes: int = 0
+    # All services that run the image, including those that only name it.
+    services: tuple[str, ...] = ()
+    # Name of a context → the service whose newly built image it is.
+    service_contexts: Mapping[str, str] = field(default_factory=dict)
+    # The services with built images that `depends_on` leads to, directly or through other services.
+    depends_on: tuple[str, ...] = ()
 
 
-def take_builds(project: Project) -> list[Build]:
-    """Read `build:` of all services, and remove it from them. Raises ComposeError."""
-    tree = project.tree
-    services = tree["services"]
-    spot = Spot(tree.place, ()).of(tree, "services")
-    found: dict[tuple[str, str], Build] = {}
+def take_builds(project: Project, stack: str, *, building: bool, preview: bool) -> tuple[Project, list[Build]]:
+    """Return the project with an `image` in place of each `build` that is used, and those builds.
+
+    With `building`, every `build` is used. With `preview`, those of services without an `image` are. Otherwise such a
+    service is refused. Raises ComposeError.
+    """
+    if not any("build" in service for service in project.tree["services"].values()):
+        return project, []
+    project = replace(project, tree=copy(project.tree))
+    services = project.tree["services"]
+    spot = Spot(project.tree.place, ()).of(project.tree, "services")
+    used = [name for name, one in services.items() if "build" in one and (building or not one.get("image"))]
+    for name in used:
+        service = services[name]
+        if not building and not preview:
+            spot.of(services, name).of(service, "build").fail(
+                "its image is built with flota stack deploy --build; or name one that there is: image:"
+            )
+        # Compose gives the image the same name.
+        service.put("image", service.get("image") or f"{stack}-{name}".lower(), service.place_of("image"))
+    groups = _groups(services, used)
+    built = {name for group in groups for name in group}
+    builds = [
+        _build(group, spot.of(services, group[0]).of(services[group[0]], "build"), project, built) for group in groups
+    ]
+    for name in used:
+        services[name].drop("build")
+    return project, builds
+
+
+def _groups(services: Map, used: list[str]) -> list[list[str]]:
+    """Return the services of each build. The first of each has the `build`."""
+    groups: dict[tuple[str, str], list[str]] = {}
+    by_image: dict[str, list[str]] = {}
+    for name in used:
+        image, given = services[name]["image"], services[name]["build"]
+        group = groups.setdefault((image, repr(given)), [])
+        group.append(name)
+        by_image.update(dict.fromkeys(map(context_name, (image, *given.get("tags", ()))), group))
     for name, service in services.items():
-        if "build" in service:
-            here = spot.of(services, name).of(service, "build")
-            build = _build(name, service["image"], service["build"], here, project)
-            # An image shared by services is built once, if their settings are the same.
-            found.setdefault((service["image"], repr(service["build"])), build)
-            service.drop("build")
-    return list(found.values())
+        if name not in used and context_name(service["image"]) in by_image:
+            by_image[context_name(service["image"])].append(name)
+    return list(groups.values())
 
 
-def _build(name: str, image: str, given: Map, spot: Spot, project: Project) -> Build:
+def _build(group: list[str], spot: Spot, project: Project, built: set[str]) -> Build:
+    services = project.tree["services"]
+    image, given = services[group[0]]["image"], services[group[0]]["build"]
     for key, value in given.items():
         if key in _CACHES or key.startswith("x-") or key in _KNOWN or value in _HARMLESS.get(key, ()):
             continue
@@ -78,11 +125,17 @@ def _build(name: str, image: str, given: Map, spot: Spot, project: Project) -> B
         spot.of(given, "context").fail("only a folder of this machine can be built")
     if "dockerfile" in given and "dockerfile_inline" in given:
         spot.of(given, "dockerfile_inline").fail("dockerfile: and dockerfile_inline: cannot both be given")
-    for value in given.get("additional_contexts", {}).values():
-        if value.startswith("service:"):
-            spot.of(given, "additional_contexts").fail(
-                f"{value} is not supported: name its image, docker-image://IMAGE"
-            )
+    contexts, service_contexts = dict(given.get("additional_contexts", {})), {}
+    for name, value in list(contexts.items()):
+        if (other := value.removeprefix(SERVICE_CONTEXT)) == value:
+            continue
+        if other not in services:
+            spot.of(given, "additional_contexts").fail(f"there is no service {other!r}{did_you_mean(other, services)}")
+        if other in built:
+            service_contexts[name] = other
+            del contexts[name]
+        else:
+            contexts[name] = IMAGE_CONTEXT + services[other]["image"]
     platforms = given.get("platforms", [])
     if len(platforms) > 1:
         spot.of(given, "platforms").fail("a node builds for itself only: name one platform, or none")
@@ -90,7 +143,7 @@ def _build(name: str, image: str, given: Map, spot: Spot, project: Project) -> B
         key: project.environment.get(key) if value is None else value for key, value in given.get("args", {}).items()
     }
     return Build(
-        name,
+        group[0],
         (image, *given.get("tags", ())),
         given["context"],
         given.get("dockerfile", ""),
@@ -103,9 +156,30 @@ def _build(name: str, image: str, given: Map, spot: Spot, project: Project) -> B
         given.get("labels", {}),
         dict(_secret(entry, spot.of(given, "secrets"), project) for entry in given.get("secrets", ())),
         given.get("network", ""),
-        given.get("additional_contexts", {}),
+        contexts,
         given.get("ssh", {}),
+        no_cache_stages=tuple(given.get("no_cache_filter", ())),
+        hosts=tuple(entry.replace("=", ":", 1) for entry in given.get("extra_hosts", ())),
+        ulimits=tuple(_ulimit(name, limit) for name, limit in given.get("ulimits", {}).items()),
+        shm_size_bytes=int(given.get("shm_size", 0)),
+        services=tuple(group),
+        service_contexts=service_contexts,
+        depends_on=tuple(sorted(_dependencies(services, group[0]) & built)),
     )
+
+
+def _ulimit(name: str, limit: int | Map) -> str:
+    return f"{name}={limit['soft']}:{limit['hard']}" if isinstance(limit, Map) else f"{name}={limit}:{limit}"
+
+
+def _dependencies(services: Map, name: str) -> set[str]:
+    found: set[str] = set()
+    waiting = [name]
+    while waiting:
+        new = set(services[waiting.pop()].get("depends_on", ())) - found
+        found |= new
+        waiting += new
+    return found
 
 
 def _secret(entry: Map, spot: Spot, project: Project) -> tuple[str, bytes]:

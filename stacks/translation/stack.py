@@ -33,10 +33,10 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, NetworkAttachmentConfig, RestartPolicy
 
 
-def translate(project: Project, name: str, *, building: bool = False) -> Stack:
-    """The stack `name` of a finished project, with its builds if images are built. Raises ComposeError."""
+def translate(project: Project, name: str, *, building: bool = False, preview: bool = False) -> Stack:
+    """Convert a finished project to the stack `name`. For the flags, see `take_builds`. Raises ComposeError."""
     try:
-        builds = take_builds(project) if building else []
+        project, builds = take_builds(project, name, building=building, preview=preview)
         with collecting() as notes:
             stack = _translate(project, name)
         stack.warnings += notes

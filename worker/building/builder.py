@@ -208,21 +208,20 @@ class Builder:
 
     async def _execute(self, spec: BuildSpec, build: Build) -> Image:
         options, client, here = spec.options, build.client, MachinePlatform.here()
-        with_room = partial(self._with_room, client)
-        directories = await contexts.receive(client.requests, build.place, self._largest, with_room)
-        if missing := [name for name, value in options.contexts.items() if not value and name not in directories]:
-            raise InvalidArgument.of("build context", missing[0], "its files were not sent")
-        text = await in_thread(contexts.take_dockerfile, options, directories[contexts.MAIN])
+        sent = contexts.Contexts(client, build.place, self._largest, partial(self._with_room, client))
+        await sent.open()
+        text = await in_thread(contexts.take_dockerfile, options, sent.directories[contexts.MAIN])
         automatic = platform_arguments(here.os, here.architecture, here.variant)
         try:
             file = await in_thread(parse, text)
             stages = await in_thread(Stages, file, options.arguments, automatic, options.target, options.contexts)
-            executor = Executor(build, stages, self._images, directories, spec.settings)
+            executor = Executor(build, stages, self._images, sent, spec.settings)
             await in_thread(executor.check)
         except (DockerfileError, NoSuchTarget) as error:
             raise InvalidArgument(_printable(error)) from None
         if "error=true" in file.check.replace(" ", ""):
             await client.say(_NO_CHECKS)
+        await executor.request_known_files()
         try:
             # Steps that were finished stay, and are not repeated.
             draft = await self._with_room(client, lambda: executor.result(stages.target))

@@ -1,18 +1,20 @@
-"""Receives the contexts of a build, and reads its Dockerfile."""
+"""Receives the contexts of a build from its client, and reads its Dockerfile."""
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import BinaryIO
 
 from flota.base.background import to_the_end
-from flota.rpc.errors import InvalidArgument
+from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST
 from flota.specs.dockerfile.patterns import IGNORING, Ignored
-from flota.v1.local_pb2 import BuildImageRequest
+from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest, BuildQuestion
 from flota.worker.building import archives, remote
 from flota.worker.building.client import Client
 from flota.worker.building.steps import in_thread
@@ -26,32 +28,79 @@ LARGEST_CONTEXT = 8 << 30
 _DEFAULT_FILE = "Dockerfile"
 
 
-async def receive(
-    requests: AsyncIterator[BuildImageRequest],
-    place: Path,
-    largest: int,
-    with_room: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
-) -> dict[str, Path]:
-    """Unpack the contexts below `place`; their directories by name. Raises InvalidArgument, OSError.
+# Runs a piece of work, and may repeat it if the disk was full.
+WithRoom = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
 
-    `with_room` does a piece of work, and may repeat it if the disk was full.
-    """
-    found: dict[str, Path] = {}
-    name: str | None = MAIN
-    while name is not None:
-        if name in found:
+
+class Contexts:
+    """The contexts that the client sends, unpacked below `place`. Methods raise InvalidArgument and OSError."""
+
+    def __init__(self, client: Client, place: Path, largest: int, with_room: WithRoom) -> None:
+        self._client = client
+        self._place = place
+        self._largest = largest
+        self._with_room = with_room
+        # The directory of each context, by the client's name for it.
+        self.directories: dict[str, Path] = {}
+        self._sizes: Counter[str] = Counter()
+        self._received: defaultdict[str, set[str]] = defaultdict(set)
+        self._failure: OSError | None = None
+
+    async def open(self) -> None:
+        """Create a directory for each context, and receive the contexts unless they are sent on request."""
+        options = self._client.options
+        expected = [MAIN, *(name for name, value in options.contexts.items() if not value)]
+        if options.files_on_request:
+            for each in expected:
+                await self._add(each)
+            return
+        name: str | None = MAIN
+        while name is not None:
+            await self._add(name)
+            after = await self._receive(name)
+            name = after.context if after is not None and after.HasField("context") else None
+        if missing := [each for each in expected if each not in self.directories]:
+            raise InvalidArgument.of("build context", missing[0], "its files were not sent")
+
+    async def request(self, name: str, paths: Collection[str]) -> None:
+        """Get those paths of a context that the client has not sent yet. Also raises FailedPrecondition."""
+        if self._failure is not None:
+            # The rest of the failed transfer is still in the stream.
+            raise self._failure
+        received = self._received[name]
+        missing = {EVERYTHING} if EVERYTHING in paths else set(paths) - received
+        if not self._client.options.files_on_request or EVERYTHING in received or not missing:
+            return
+        question = BuildQuestion(kind=BuildQuestion.KIND_FILES, name=name, paths=sorted(missing))
+        await self._client.messages.put(BuildImageMessage(question=question))
+        try:
+            after = await self._receive(name)
+        except OSError as error:
+            self._failure = error
+            raise
+        if after is None or not after.HasField("answer"):
+            raise FailedPrecondition("the client stopped sending the build context")
+        received.update(missing)
+
+    async def _add(self, name: str) -> None:
+        if name in self.directories:
             raise InvalidArgument.of("build context", name, "it is sent twice")
-        found[name] = directory = place / f"context-{len(found)}"
+        self.directories[name] = directory = self._place / f"context-{len(self.directories)}"
+        await self._with_room(partial(in_thread, directory.mkdir))
+        directory.chmod(0o755)
+
+    async def _receive(self, name: str) -> BuildImageRequest | None:
+        """Unpack one tar into the context's directory, and return the request that follows it."""
         size = 0
-        with TemporaryFile(dir=place) as file:
-            while (request := await anext(requests, None)) is not None and request.HasField("data"):
-                if size + len(request.data) > largest:
-                    raise _too_large(largest)
-                await with_room(partial(in_thread, _write, file, size, request.data))
+        with TemporaryFile(dir=self._place) as file:
+            while (request := await anext(self._client.requests, None)) is not None and request.HasField("data"):
+                self._sizes[name] += len(request.data)
+                if self._sizes[name] > self._largest:
+                    raise _too_large(self._largest)
+                await self._with_room(partial(in_thread, _write, file, size, request.data))
                 size += len(request.data)
-            await with_room(partial(in_thread, _unpack, file, directory, largest))
-        name = request.context if request is not None and request.HasField("context") else None
-    return found
+            await self._with_room(partial(in_thread, _unpack, file, self.directories[name], self._largest))
+        return request
 
 
 async def fetch(address: str, place: Path, client: Client) -> Path:
@@ -85,10 +134,6 @@ def _write(file: BinaryIO, offset: int, data: bytes) -> None:
 
 
 def _unpack(file: BinaryIO, directory: Path, largest: int) -> None:
-    if directory.exists():
-        mounts.delete(directory)
-    directory.mkdir()
-    directory.chmod(0o755)
     try:
         if file.seek(0, os.SEEK_END):
             archives.extract(file, directory, (0, 0), largest)

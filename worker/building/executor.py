@@ -2,12 +2,15 @@
 
 import re
 import secrets
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from flota.overlay import OverlayError
 from flota.rpc.errors import FlotaError
+from flota.specs.dockerfile import words
+from flota.specs.dockerfile.context_paths import EVERYTHING, paths_read
 from flota.specs.dockerfile.mounts import origin_of
 from flota.specs.dockerfile.parser import DockerfileError, Instruction, Stage, parse_trigger
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, SCRATCH, Stages, context_name
@@ -28,10 +31,10 @@ _QUOTED = 100
 
 
 class Executor:
-    """One build. `directories` are the contexts that the client has sent; `settings` are for its containers."""
+    """One build. `sent` has the contexts that come from the client; `settings` are for its containers."""
 
     def __init__(
-        self, build: Build, stages: Stages, images: ImageStore, directories: Mapping[str, Path], settings: ContainerSpec
+        self, build: Build, stages: Stages, images: ImageStore, sent: contexts.Contexts, settings: ContainerSpec
     ) -> None:
         self._build = build
         self._client = build.client
@@ -39,7 +42,10 @@ class Executor:
         self._images = images
         self._settings = settings
         self._platform = MachinePlatform.here()
-        self._directories = {context_name(name): path for name, path in directories.items()}
+        self._sent = sent
+        self._sent_names = {context_name(name): name for name in sent.directories}
+        self._directories = {context_name(name): path for name, path in sent.directories.items()}
+        self._image_ids = {context_name(name): value for name, value in build.client.options.image_ids.items()}
         self._addresses = {context_name(name): value for name, value in build.client.options.contexts.items()}
         self._done: dict[int, Draft] = {}
         self._bases: dict[str, Draft] = {}
@@ -71,6 +77,33 @@ class Executor:
                 raise ValueError(str(error)) from None
             if str(wanted) != str(self._platform):
                 raise ValueError(f"--platform={asked} is not supported: this node builds for {self._platform}")
+
+    async def request_known_files(self) -> None:
+        """Get the files of all instructions without variables at once, so that the build sees them at one time.
+
+        Raises FlotaError, OSError.
+        """
+        stages, paths = self._stages, []
+        expand = partial(words.expand, variables={}, escape=stages.file.escape)
+        for stage in stages.needed(stages.target):
+            for one in () if stages.is_replaced(stage) else stage.instructions:
+                # The step itself reports an invalid instruction, with its line.
+                with suppress(ValueError):
+                    paths += self._sent_paths(stage, one, expand) if "$" not in one.source else []
+        await self._request(paths)
+
+    def _sent_paths(self, stage: Stage, one: Instruction, expand: Callable[[str], str]) -> list[tuple[str, str]]:
+        """Return the context and the path of each source that comes from the client. Raises ValueError."""
+        found = []
+        for origin, path in paths_read(one, expand):
+            named = self._stages.origin(origin, stage)
+            if isinstance(named, str) and context_name(named) in self._sent_names:
+                found.append((self._sent_names[context_name(named)], path))
+        return found
+
+    async def _request(self, paths: list[tuple[str, str]]) -> None:
+        for context in dict(paths):
+            await self._sent.request(context, [path for name, path in paths if name == context])
 
     async def result(self, last: Stage) -> Draft:
         """Build a stage and those that it needs. Raises DockerfileError, FlotaError, OSError (the disk is full)."""
@@ -121,6 +154,7 @@ class Executor:
         await self._client.say(f"{self.prefix(stage)}STEP {number}/{count}: {remote.shown(one.source)}")
 
     async def _execute(self, stage: Stage, draft: Draft, one: Instruction) -> None:
+        await self._request(self._sent_paths(stage, one, draft.expand))
         origins = {contexts.MAIN: Origin(Tree(directory=self._directories[contexts.MAIN]))}
         for name in (one.flag("from"), *map(origin_of, one.flags.get("mount", ()))):
             if name not in origins:
@@ -160,6 +194,8 @@ class Executor:
             return Draft.empty(self._platform)
         if name not in self._bases:
             if (directory := await self._directory(name)) is not None:
+                if context_name(name) in self._sent_names:
+                    await self._sent.request(self._sent_names[context_name(name)], [EVERYTHING])
                 self._bases[name] = await self._of_directory(directory)
             else:
                 self._bases[name] = await self._of_image(image)
@@ -186,7 +222,9 @@ class Executor:
         async def credentials() -> str:
             return await self._client.credentials(reference.host)
 
-        if self._client.options.pull and not reference.digest:
+        if (image_id := self._image_ids.get(context_name(name))) is not None:
+            image = await self._images.provide(f"{reference.name}@{image_id}")
+        elif self._client.options.pull and not reference.digest:
             image = await self._images.pull(name, await credentials())
         else:
             image = await self._images.provide(name, credentials)

@@ -72,11 +72,13 @@ class Adding:
 
     async def store(self, image: FoundImage, *, pulled: bool = False, built: bool = False) -> Image:
         """Raises BadImage, Unavailable, OSError."""
+        tags = frozenset(str(name) for name in image.names if not name.digest)
         record = ImageRecord(
             pulled=pulled,
             used=time.time(),
             built=time.time() if built else 0.0,
-            tags=frozenset(str(name) for name in image.names if not name.digest),
+            tags=tags,
+            named={} if pulled else dict.fromkeys(tags, time.time()),
             digests=frozenset(f"{name.name}@{digest}" for name in image.names for digest in image.digests),
             manifest=image.digests[-1] if image.manifest else "",
             index=image.digests[0] if image.indexes else "",

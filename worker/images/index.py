@@ -69,6 +69,8 @@ class ImageRecord:
     replaced: bool = False
     # When it was last built here, in seconds since 1970; 0 = it was not, or was loaded since.
     built: float = 0.0
+    # Tag → when the image was last built, loaded or tagged under it here, in seconds since 1970.
+    named: Mapping[str, float] = field(default_factory=dict, hash=False)
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
@@ -128,6 +130,7 @@ class Index:
                     used=one.get("used", 0.0),
                     replaced=one.get("replaced", False),
                     built=one.get("built", 0.0),
+                    named=one.get("named", {}),
                     rest=_unknown(one, ImageRecord),
                 )
                 for image_id, one in document["images"].items()
@@ -188,6 +191,7 @@ class Index:
             replaced=False,
             pulled=image.pulled or known.pulled,
             built=known.built if image.pulled else image.built,
+            named={tag: at for tag, at in {**known.named, **image.named}.items() if tag in known.tags | image.tags},
             used=max(image.used, known.used),
         )
         return replace(self, images=images, layers={**self.layers, **layers})

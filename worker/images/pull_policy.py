@@ -7,7 +7,7 @@ that was given to an image by hand pins a service to that image, with a warning 
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
@@ -129,6 +129,8 @@ class PullPolicy:
         Raises ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
         name = parse_name(reference)
+        if name.digest and (held := await self._resolve_id(name)) is not None:
+            return held
         if self._sources.nodes is not None and not name.digest:
             there = await self._sources.nodes.find(str(name))
             mine = self._own(name)
@@ -136,6 +138,7 @@ class PullPolicy:
                 raise ImageNotFound(f"{reference} was built or loaded by hand: each node has its own")
             if mine and not self._is_copy(mine):
                 answer = resolved(mine, self._index.configuration(mine))
+                answer.named_at.FromMicroseconds(int(self._named_at(name, mine) * 1e6))
                 answer.warning = await self._what_it_hides(name, mine, auth)
                 return answer
             if there is not None and there.id and not there.several_platforms:
@@ -143,10 +146,30 @@ class PullPolicy:
                     return await self._ask(name, REGISTRY_LIMIT, lambda: self._resolve_there(name, auth))
                 except FlotaError as error:
                     return ResolveImageResponse(
-                        digest=there.id, media_type=CONFIG, platforms=[there.platform], warning=_doubt(name, error)
+                        digest=there.id,
+                        media_type=CONFIG,
+                        platforms=[there.platform],
+                        warning=_doubt(name, error),
+                        named_at=there.named_at,
                     )
         with as_api_errors():
             return await self._resolve_there(name, auth)
+
+    async def _resolve_id(self, name: ImageReference) -> ResolveImageResponse | None:
+        """Describe NAME@ID if a node has the image with this id, and return None otherwise."""
+        nodes = self._sources.nodes
+        held = await nodes.find(name.digest) if nodes is not None else None
+        if nodes is None or held is None or held.id != name.digest:
+            return None
+        by_tag = await nodes.find(str(replace(name, digest="").tagged()))
+        named_at = by_tag.named_at if by_tag is not None and by_tag.id == held.id else held.named_at
+        return ResolveImageResponse(digest=held.id, media_type=CONFIG, platforms=[held.platform], named_at=named_at)
+
+    def _named_at(self, name: ImageReference, image_id: str) -> float:
+        """Return when this node's image got the name. Release 0.2.0 recorded only the times of build and creation."""
+        catalogue = self._index.catalogue
+        record = catalogue.index.images[image_id]
+        return record.named.get(str(name)) or record.built or catalogue.describe(image_id).created_at.seconds
 
     async def _resolve_there(self, name: ImageReference, auth: str) -> ResolveImageResponse:
         # A HEAD request counts against no rate limit, and a followed tag is asked for again and again.

@@ -5,6 +5,7 @@ It puts together the parts that the package's docstring lists, and passes calls 
 
 import asyncio
 import math
+import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -356,7 +357,7 @@ class ImageStore:
         async with self._index.changing:
             image_id = self._index.catalogue.find(source).image.id
             index = self._index.catalogue.index
-            record = replace(index.images[image_id], tags=frozenset({str(name)}))
+            record = replace(index.images[image_id], tags=frozenset({str(name)}), named={str(name): time.time()})
             with as_api_errors():
                 await self._index.change(index.with_image(image_id, record, {}))
 

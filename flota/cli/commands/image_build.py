@@ -131,4 +131,5 @@ async def build(
         if not value:
             raise BadFlag(f"invalid --build-context {name!r}: NAME=VALUE is needed")
     dockerfile = Path(file) if file else None
-    click.echo(await build_image(session, directory, dockerfile, options, on_output=None if quiet else print_output))
+    image = await build_image(session, directory, dockerfile, options, on_output=None if quiet else print_output)
+    click.echo(image.id)

@@ -31,7 +31,7 @@ def config(
     if not skip_interpolation:
         # Refuse files that could not be deployed.
         try:
-            warnings = translate(project, project.name or "stack").warnings
+            warnings = translate(project, project.name or "stack", preview=True).warnings
         except ComposeError as error:
             raise CommandFailed(str(error)) from None
     click.echo(to_yaml(project.tree, escape=not skip_interpolation), nl=False)

@@ -63,11 +63,9 @@ async def deploy(
     from flota.client.stacks import actions
     from flota.client.stacks.reporting import Options
 
-    stack = load_stack(files, env_files, profiles, name, building=building)
+    stack = load_stack(files, env_files, profiles, name, building=building, preview=plan)
     for warning in stack.warnings:
         click.echo(f"Warning: {warning}", err=True)
-    if plan and building:
-        raise BadFlag("--plan changes nothing, and --build does: leave one of them out")
     options = Options(prune, resolve_image, with_registry_auth, detach, standstill, source=", ".join(files))
     if plan:
         from flota.cli.stack.planning import show_plan
@@ -77,8 +75,8 @@ async def deploy(
     if form is not None:
         raise BadFlag("--format goes with --plan")
     if stack.builds:
-        from flota.cli.building import build_all
+        from flota.cli.building import build_stack
 
-        await build_all(session, stack.builds, quiet=quiet)
+        await build_stack(session, stack, quiet=quiet)
     with printing(stack.name, quiet) as printer:
         await actions.deploy(session, stack, options, printer)

@@ -40,7 +40,7 @@ async def diff(
     from flota.client.stacks.actions import plan
     from flota.client.stacks.reporting import Options
 
-    stack = load_stack(files, env_files, profiles, name)
+    stack = load_stack(files, env_files, profiles, name, preview=True)
     for warning in stack.warnings:
         click.echo(f"Warning: {warning}", err=True)
     show_plan(*await plan(session, stack, Options(prune=prune)), form)

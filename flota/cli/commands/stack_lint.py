@@ -88,7 +88,7 @@ def _found(
     if not errors:
         try:
             project = project_of(paths, sources, env_files, profiles)
-            stack = translate(project, project.name or "stack")
+            stack = translate(project, project.name or "stack", preview=True)
         except ComposeError as error:
             errors.append(error)
     if errors:

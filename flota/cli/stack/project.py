@@ -68,7 +68,6 @@ def project_of(
     profiles: Sequence[str] = (),
     name: str = "",
     with_variables: bool = True,
-    building: bool = False,
 ) -> Project:
     """Merge the files. Raises ComposeError."""
     from flota.stacks.compose.loading import load, project_folder
@@ -81,7 +80,6 @@ def project_of(
         profiles=profiles,
         env_files=env_files,
         with_variables=with_variables,
-        building=building,
     )
 
 
@@ -91,14 +89,13 @@ def load_project(
     profiles: Sequence[str] = (),
     name: str = "",
     with_variables: bool = True,
-    building: bool = False,
 ) -> Project:
     """Read and merge the files. Raises CommandFailed that names file, line and key."""
     from flota.stacks.errors import ComposeError
 
     paths, sources = read_sources(files)
     try:
-        return project_of(paths, sources, env_files, profiles, name, with_variables, building)
+        return project_of(paths, sources, env_files, profiles, name, with_variables)
     except ComposeError as error:
         raise CommandFailed(str(error)) from None
 
@@ -110,6 +107,7 @@ def load_stack(
     name: str | None,
     *,
     building: bool = False,
+    preview: bool = False,
 ) -> Stack:
     """The stack that the files describe, with its builds if images are to be built. Raises CommandFailed."""
     from flota.specs.errors import BadValue
@@ -120,11 +118,11 @@ def load_stack(
     try:
         if name is not None:
             check_stack_name(name)
-        project = load_project(files, env_files, profiles, name or "", building=building)
+        project = load_project(files, env_files, profiles, name or "")
         own = name or project.name
         if not own:
             raise BadFlag("the stack needs a name: flota stack deploy -c FILE NAME, or name: at the top of the file")
-        return translate(project, check_stack_name(own), building=building)
+        return translate(project, check_stack_name(own), building=building, preview=preview)
     except ComposeError as error:
         raise CommandFailed(str(error)) from None
     except BadValue as error:

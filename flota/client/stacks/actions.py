@@ -21,6 +21,7 @@ from flota.client.stacks.reporting import Options, Reporter
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.plan import Plan
 from flota.stacks.records import stack_of
+from flota.stacks.translation.names import IMAGE
 from flota.v1 import stack_pb2 as api
 from flota.v1.network_options import PREDEFINED
 
@@ -185,7 +186,17 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
     """Resolved by this machine's node, which knows the images built here; for a remote session by the leader."""
     pinned = replace(stack, services=copy.deepcopy(stack.services))
     existing = {service.spec.annotations.name: service for service in await services_of(session, stack.name)}
-    return pinned, await pin_all(session, pinned.services, existing, options.resolve_image)
+    to_resolve, warnings = [], []
+    for spec in pinned.services:
+        name, container = spec.annotations.name, spec.task.container
+        if "@" in container.image or stack.build_of(spec) is None:
+            to_resolve.append(spec)
+            continue
+        # Only a plan has images that are not built yet.
+        if name in existing and existing[name].spec.annotations.labels.get(IMAGE) == container.image:
+            container.image = existing[name].spec.task.container.image
+            warnings.append(f"service {name}: a plan builds nothing, so it does not show whether the image changes")
+    return pinned, warnings + await pin_all(session, to_resolve, existing, options.resolve_image)
 
 
 async def _check_external(session: Session, stack: Stack, why: str) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, aclosing
+from functools import partial
 from typing import TYPE_CHECKING
 
 from flota.gateway.buildkit import client, ssh
@@ -12,6 +13,8 @@ from flota.gateway.buildkit.connections import Sessions
 from flota.gateway.buildkit.progress import Progress, Steps
 from flota.gateway.buildkit.requests import Wanted
 from flota.rpc.errors import InvalidArgument
+from flota.rpc.uploads import exchange
+from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import BuildImageRequest, BuildQuestion, Image
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub
 
 _IGNORING = ".dockerignore"
+_Reader = Callable[[Sequence[str]], AsyncIterator[bytes]]
 
 
 class Building:
@@ -51,31 +55,33 @@ class Building:
         options.CopyFrom(wanted.options)
         options.answers = True
         session = await self._sessions.of(wanted.session)
+        # Context → a function that reads paths of it.
+        readers: dict[str, _Reader] = {}
         if wanted.upload:
             options.dockerfile = wanted.filename
-            contexts = {"": client.upload(session, wanted.upload)}
+            readers[""] = lambda paths: client.upload(session, wanted.upload)
         else:
             directory = client.Directory(await self._sessions.of(wanted.context_session), wanted.context_directory)
             options.dockerfile_text, ignoring = await self._definition(directory)
-            contexts = {"": directory.tar(client.patterns_of(ignoring))}
+            options.files_on_request = True
+            readers[""] = partial(directory.tar, client.patterns_of(ignoring))
         for name, (shared_over, key) in wanted.shared.items():
             directory = client.Directory(await self._sessions.of(shared_over), key)
             ignoring = (await directory.read([_IGNORING], LARGEST)).get(_IGNORING, b"")
-            contexts[name] = directory.tar(client.patterns_of(ignoring))
-        answers: asyncio.Queue[BuildImageRequest | None] = asyncio.Queue()
-        going = agent.BuildImage(self._requests(options, contexts, answers))
+            readers[name] = partial(directory.tar, client.patterns_of(ignoring))
+        questions: asyncio.Queue[BuildQuestion | None] = asyncio.Queue()
         image = Image()
         async with AsyncExitStack() as stack:
-            stack.callback(answers.put_nowait, None)
-            stack.callback(going.cancel)
-            async for message in going:
-                if message.HasField("image"):
-                    image = message.image
-                elif message.HasField("question"):
-                    answer = BuildImageRequest.Answer(value=await _answer(message.question, session, stack))
-                    answers.put_nowait(BuildImageRequest(answer=answer))
-                else:
-                    await self._progress.tell(self._steps.output(message.output))
+            stack.callback(questions.put_nowait, None)
+            requests = self._requests(options, readers, questions, partial(_answer, session=session, stack=stack))
+            async with aclosing(exchange(agent.BuildImage, requests)) as messages:
+                async for message in messages:
+                    if message.HasField("image"):
+                        image = message.image
+                    elif message.HasField("question"):
+                        questions.put_nowait(message.question)
+                    else:
+                        await self._progress.tell(self._steps.output(message.output))
         for done in (f"writing image {image.id}", *(f"naming to {name}" for name in image_names(options))):
             await self._progress.tell(self._steps.did(done))
         return image
@@ -83,24 +89,33 @@ class Building:
     async def _requests(
         self,
         options: BuildImageRequest.Options,
-        contexts: Mapping[str, AsyncIterator[bytes]],
-        answers: asyncio.Queue[BuildImageRequest | None],
+        readers: Mapping[str, _Reader],
+        questions: asyncio.Queue[BuildQuestion | None],
+        answer: Callable[[BuildQuestion], Awaitable[bytes | None]],
     ) -> AsyncIterator[BuildImageRequest]:
-        yield BuildImageRequest(options=options)
         await self._progress.tell(self._steps.begin("[internal] load build context"))
         for note in self._wanted.notes:
             await self._progress.tell(self._steps.note(note))
+        yield BuildImageRequest(options=options)
+        if not options.files_on_request:
+            for name, read in readers.items():
+                if name:
+                    yield BuildImageRequest(context=name)
+                async for request in self._transfer(read([EVERYTHING])):
+                    yield request
+            yield BuildImageRequest(end=True)
+        while (question := await questions.get()) is not None:
+            if question.kind == BuildQuestion.KIND_FILES:
+                async for request in self._transfer(readers[question.name](question.paths)):
+                    yield request
+            yield BuildImageRequest(answer=BuildImageRequest.Answer(value=await answer(question)))
+
+    async def _transfer(self, tar: AsyncIterator[bytes]) -> AsyncIterator[BuildImageRequest]:
         size = 0
-        for name, context in contexts.items():
-            if name:
-                yield BuildImageRequest(context=name)
-            async for part in context:
-                size += len(part)
-                yield BuildImageRequest(data=part)
+        async for part in tar:
+            size += len(part)
+            yield BuildImageRequest(data=part)
         await self._progress.tell(self._steps.did("transferring context:", size))
-        yield BuildImageRequest(end=True)
-        while (answer := await answers.get()) is not None:
-            yield answer
 
     async def _definition(self, context: client.Directory) -> tuple[bytes, bytes]:
         """The Dockerfile, and what its .dockerignore says. Raises InvalidArgument."""

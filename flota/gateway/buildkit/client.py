@@ -24,6 +24,7 @@ from flota.gateway.buildkit.messages_pb2 import (
     Packet,
 )
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.dockerfile.context_paths import EVERYTHING
 
 _HUB = "docker.io"
 # BuildKit asks for Docker Hub's credentials with this name.
@@ -71,9 +72,10 @@ class Directory:
                 found[path] = found[place]
         return {path: found[path] for path in paths if path in found}
 
-    async def tar(self, excluded: Sequence[str]) -> AsyncIterator[bytes]:
-        """All files but the `excluded` (patterns of .dockerignore), as a tar. Raises FailedPrecondition."""
-        async with _Transfer(self._channel, self._name, {"exclude-patterns": excluded}) as transfer:
+    async def tar(self, excluded: Sequence[str], paths: Sequence[str] = (EVERYTHING,)) -> AsyncIterator[bytes]:
+        """Yield a tar of `paths`, without the `excluded` patterns of .dockerignore. Raises FailedPrecondition."""
+        choice = {"exclude-patterns": excluded, "followpaths": () if EVERYTHING in paths else paths}
+        async with _Transfer(self._channel, self._name, choice) as transfer:
             current, gone = None, 0
             parts = bytearray()
             async for file, part in transfer.contents():

@@ -20,6 +20,7 @@ from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.streams import Streaming
 from flota.gateway.translation import build as shapes
 from flota.rpc.errors import FailedPrecondition
+from flota.rpc.uploads import exchange
 from flota.v1.local_pb2 import (
     BuildImageMessage,
     BuildImageRequest,
@@ -44,8 +45,7 @@ async def build(call: Call) -> web.StreamResponse:
         async for data in call.upload():
             yield BuildImageRequest(data=data)
 
-    going = call.backend.agent.BuildImage(parts())
-    messages: AsyncIterator[BuildImageMessage] = aiter(going)
+    messages = exchange(call.backend.agent.BuildImage, parts())
     quiet = call.flag("q")
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     try:
@@ -64,7 +64,7 @@ async def build(call: Call) -> web.StreamResponse:
                 told = await _next(messages)
         return out.response
     finally:
-        going.cancel()
+        await messages.aclose()
 
 
 async def _next(messages: AsyncIterator[BuildImageMessage]) -> BuildImageMessage | None:

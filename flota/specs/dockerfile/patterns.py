@@ -7,7 +7,7 @@ exceptions, the last match decides, and a pattern for a directory applies to eve
 import posixpath
 import re
 from collections.abc import Iterable
-from itertools import accumulate
+from itertools import accumulate, takewhile
 
 IGNORING = ".dockerignore"
 _SPECIAL = re.compile(r"[*?\[\]\\]")
@@ -23,17 +23,28 @@ class Patterns:
     def __init__(self, patterns: Iterable[str]) -> None:
         """Raises ValueError for an invalid pattern."""
         self._rules: list[tuple[re.Pattern[str], bool]] = []
+        # For each exception, the components that a path must begin with.
+        self._exceptions: list[list[re.Pattern[str]]] = []
         for text in patterns:
             pattern = text.removeprefix("!").strip()
             if not pattern:
                 raise ValueError(f"invalid pattern {text!r}")
             # Relative to the context, however it is written.
-            self._rules.append((_expression(posixpath.normpath(pattern).lstrip("/")), not text.startswith("!")))
+            pattern = posixpath.normpath(pattern).lstrip("/")
+            self._rules.append((_expression(pattern), not text.startswith("!")))
+            if text.startswith("!"):
+                leading = takewhile(lambda part: not re.search(r"\*\*|[\[\\]", part), pattern.split("/"))
+                self._exceptions.append(list(map(_expression, leading)))
 
     @property
     def has_exceptions(self) -> bool:
         """Whether an exception may take files out of a matching directory."""
         return not all(matches for _, matches in self._rules)
+
+    def matches_all_of(self, path: str) -> bool:
+        """Whether the path matches and no exception can apply below it, so that a directory need not be read."""
+        parts = path.split("/")
+        return path in self and not any(all(map(re.Pattern.fullmatch, each, parts)) for each in self._exceptions)
 
     def __contains__(self, path: str) -> bool:
         above = list(accumulate(path.split("/"), "{}/{}".format))

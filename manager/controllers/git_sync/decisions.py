@@ -48,9 +48,10 @@ def pause(spec: FollowSpec, errors: int) -> float:
     return max(every, doubled(every, _MAX_BACKOFF, errors))
 
 
-def is_to_deploy(status: FollowStatus, head: str) -> bool:
-    """Whether the branch's commit is to be read; also the one that runs, if another has failed since."""
-    return head != status.failed_commit and (head != status.commit or status.outdated or bool(status.failed_commit))
+def is_to_deploy(status: FollowStatus, head: str, *, has_lost_image: bool = False) -> bool:
+    """Whether to deploy the branch's commit. The running one is deployed again after a failure or a lost image."""
+    again = status.outdated or bool(status.failed_commit) or has_lost_image
+    return head != status.failed_commit and (head != status.commit or again)
 
 
 def good_revision(past: Iterable[StoredRevision]) -> int:

@@ -1,6 +1,6 @@
 """The controller for stacks that follow a git repository. syncer.py does the work for each of them."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import REGISTRY, Collector
@@ -31,11 +31,18 @@ class FollowedStacks(KeyedController[str], Collector):
     kinds = ("followed_stack", "stack_run")
     retry_delays = 2.0, 300.0
 
-    def __init__(self, operations: Operations, repositories: Repositories, watchers: lock.Followers) -> None:
+    def __init__(
+        self,
+        operations: Operations,
+        repositories: Repositories,
+        watchers: lock.Followers,
+        is_lost: Callable[[str], bool] = lambda image_id: False,
+    ) -> None:
         super().__init__(operations.store, operations.clock)
         self._operations, self.repositories = operations, repositories
         # Which runs a client is waiting for.
         self._watchers = watchers
+        self._is_lost = is_lost
         self._syncers: dict[str, StackSyncer] = {}
 
     async def run(self) -> None:
@@ -97,5 +104,7 @@ class FollowedStacks(KeyedController[str], Collector):
         if key not in self._syncers:
             spread = min(_MAX_SPREAD, decisions.pause(stack.spec, 0))
             first_poll = self._clock.now() + self._operations.rng.uniform(0, spread)
-            self._syncers[key] = StackSyncer(self._operations, self.repositories, self._watchers, key, first_poll)
+            self._syncers[key] = StackSyncer(
+                self._operations, self.repositories, self._watchers, self._is_lost, key, first_poll
+            )
         return await self._syncers[key].step(stack)

@@ -50,9 +50,16 @@ class StackSyncer:
     """The state that a leader keeps in memory for one followed stack."""
 
     def __init__(
-        self, operations: Operations, repositories: Repositories, followers: lock.Followers, id: str, first: float
+        self,
+        operations: Operations,
+        repositories: Repositories,
+        followers: lock.Followers,
+        is_lost: Callable[[str], bool],
+        id: str,
+        first: float,
     ) -> None:
-        """`first` is the time of the first poll, in wall seconds."""
+        """`is_lost` tells whether no node has an image id any longer. `first` is the Unix time of the first poll."""
+        self._is_lost = is_lost
         self._operations, self._store, self._clock = operations, operations.store, operations.clock
         self._repositories, self._followers, self._id = repositories, followers, id
         self._due, self._errors, self._hindered = first, 0, 0
@@ -101,8 +108,10 @@ class StackSyncer:
                 credentials = secret_data(self._store.trial(), op, stack.spec.git_secret)
                 head, _ = await self._repositories.head(stack.spec, credentials)
                 self.looked_at = self._clock.now()
-                if decisions.is_to_deploy(stack.status, head):
-                    await self._deploy(stack, op, credentials)
+                built = stack.status.built
+                usable = {key: image for key, image in built.items() if not self._is_lost(image.rpartition("@")[2])}
+                if decisions.is_to_deploy(stack.status, head, has_lost_image=len(usable) < len(built)):
+                    await self._deploy(stack, op, credentials, usable)
                 elif stack.status.commit:
                     await self._check_drift(stack, op)
         except _PASSING:
@@ -122,9 +131,9 @@ class StackSyncer:
             changed.looked_at.CopyFrom(timestamp(self.looked_at))
         return changed
 
-    async def _deploy(self, stack: FollowedStack, op: Operation, credentials: bytes) -> None:
+    async def _deploy(self, stack: FollowedStack, op: Operation, credentials: bytes, built: dict[str, str]) -> None:
         tx, spec = self._store.trial(), stack.spec
-        request = ReadCommitRequest(name=stack.name, spec=spec, git_credentials=credentials, built=stack.status.built)
+        request = ReadCommitRequest(name=stack.name, spec=spec, git_credentials=credentials, built=built)
         request.age_identities = secret_data(tx, op, spec.age_secret)
         request.registry_logins = secret_data(tx, op, spec.registry_secret)
         request.is_admin = is_admin(op.caller_in(tx))

@@ -39,6 +39,8 @@ class ImageHolders:
         # The same for names that came from a registry, which alone says what they mean as long as it answers.
         self._by_pulled_name: dict[str, dict[str, set[str]]] = {}
         self._images: dict[str, HeldImage] = {}
+        # Image → name → the latest time at which a node gave it that name, in nanoseconds since 1970.
+        self._named_at: dict[str, dict[str, int]] = {}
         # Image → nodes that have it from another node.
         self._copies: dict[str, set[str]] = {}
         # Node → the image that it is asked to keep a copy of (images/replicator.py).
@@ -56,6 +58,9 @@ class ImageHolders:
         for image in held.images:
             self._images[image.id] = image
             self._by_id.setdefault(image.id, set()).add(node_id)
+            for tag, at in image.named_at.items():
+                times = self._named_at.setdefault(image.id, {})
+                times[tag] = max(times.get(tag, 0), at.ToNanoseconds())
             if image.copied:
                 self._copies.setdefault(image.id, set()).add(node_id)
             for index, name in self._names(image):
@@ -75,13 +80,29 @@ class ImageHolders:
             # A name means what it means where it was given.
             nodes = self._by_name[reference]
             named = [one for one in named if nodes[one.id] - self._copies.get(one.id, set())] or named
-            image_id = max(named, key=lambda one: (one.created_at.ToNanoseconds(), one.id)).id
-        return GetImageHoldersResponse(
+            image_id = max(named, key=lambda one: (self._named(one.id, reference), one.id)).id
+        found = GetImageHoldersResponse(
             id=image_id,
             platform=self._images[image_id].platform,
             several_platforms=several,
             holders=self._holders(self._by_id[image_id] - {asking}),
         )
+        found.named_at.FromNanoseconds(self._named(image_id, reference))
+        return found
+
+    def _named(self, image_id: str, name: str) -> int:
+        """Return when an image got a name, or else when it was created. A build from the cache keeps the latter."""
+        return self._named_at.get(image_id, {}).get(name) or self._images[image_id].created_at.ToNanoseconds()
+
+    def is_lost(self, image_id: str, node_ids: Iterable[str]) -> bool:
+        """Whether none of these nodes has the image. False until each of them has reported all its images."""
+        for node_id in node_ids:
+            told = self._told.get(node_id)
+            if told is None or not told.port or len(told.images) >= MAX_IMAGES:
+                return False
+            if node_id in self._by_id.get(image_id, ()):
+                return False
+        return True
 
     def find_pulled(self, tag: str, asking: str, uses: Callable[[str], bool]) -> GetImageHoldersResponse:
         """The image that nodes have pulled by a name with its tag, for the platform of the node that asks.
@@ -155,6 +176,7 @@ class ImageHolders:
             _drop(self._copies, image.id, node_id)
             if image.id not in self._by_id:
                 self._images.pop(image.id, None)
+                self._named_at.pop(image.id, None)
 
 
 def _drop(index: dict[str, set[str]], key: str, node_id: str) -> None:

@@ -41,6 +41,27 @@ class HeldImage(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class NamedAtEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _timestamp_pb2.Timestamp: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _timestamp_pb2.Timestamp | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
     PLATFORM_FIELD_NUMBER: _builtins.int
@@ -48,6 +69,7 @@ class HeldImage(_message.Message):
     DIGESTS_FIELD_NUMBER: _builtins.int
     COPIED_FIELD_NUMBER: _builtins.int
     PULLED_TAGS_FIELD_NUMBER: _builtins.int
+    NAMED_AT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """sha256:… of its configuration."""
     copied: _builtins.bool
@@ -68,6 +90,10 @@ class HeldImage(_message.Message):
     def pulled_tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names with tags, in full, by which it was pulled from a registry."""
 
+    @_builtins.property
+    def named_at(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
+        """When the image got each of `tags` on this node, as far as that is known. Empty for a copy."""
+
     def __init__(
         self,
         *,
@@ -78,10 +104,11 @@ class HeldImage(_message.Message):
         digests: _abc.Iterable[_builtins.str] | None = ...,
         copied: _builtins.bool = ...,
         pulled_tags: _abc.Iterable[_builtins.str] | None = ...,
+        named_at: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "platform", b"platform", "pulled_tags", b"pulled_tags", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "named_at", b"named_at", "platform", b"platform", "pulled_tags", b"pulled_tags", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -166,8 +193,9 @@ class GetImageHoldersResponse(_message.Message):
     HOLDERS_FIELD_NUMBER: _builtins.int
     SEVERAL_PLATFORMS_FIELD_NUMBER: _builtins.int
     PLATFORM_FIELD_NUMBER: _builtins.int
+    NAMED_AT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """The image, of several the newest for the platform of the node that asks; empty = no node has one."""
+    """The image, for the platform of the node that asks, of several the last to get the name; empty = no node has one."""
     several_platforms: _builtins.bool
     """The name means images for several platforms, each on nodes of its own."""
     @_builtins.property
@@ -176,6 +204,10 @@ class GetImageHoldersResponse(_message.Message):
 
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
+    @_builtins.property
+    def named_at(self) -> _timestamp_pb2.Timestamp:
+        """When the image got the requested name; if that is unknown, or for an id, when it was created."""
+
     def __init__(
         self,
         *,
@@ -183,10 +215,11 @@ class GetImageHoldersResponse(_message.Message):
         holders: _abc.Iterable[Global___GetImageHoldersResponse.Holder] | None = ...,
         several_platforms: _builtins.bool = ...,
         platform: _types_pb2.Platform | None = ...,
+        named_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["named_at", b"named_at", "platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders", "id", b"id", "platform", b"platform", "several_platforms", b"several_platforms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders", "id", b"id", "named_at", b"named_at", "platform", b"platform", "several_platforms", b"several_platforms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -805,6 +805,26 @@ class BuildImageRequest(_message.Message):
             def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
             def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+        @_typing.final
+        class ImageIdsEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.str
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.str = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
         REFERENCES_FIELD_NUMBER: _builtins.int
         DOCKERFILE_FIELD_NUMBER: _builtins.int
         ARGUMENTS_FIELD_NUMBER: _builtins.int
@@ -825,6 +845,8 @@ class BuildImageRequest(_message.Message):
         SHM_SIZE_BYTES_FIELD_NUMBER: _builtins.int
         ANSWERS_FIELD_NUMBER: _builtins.int
         CONFINED_TO_FIELD_NUMBER: _builtins.int
+        IMAGE_IDS_FIELD_NUMBER: _builtins.int
+        FILES_ON_REQUEST_FIELD_NUMBER: _builtins.int
         dockerfile: _builtins.str
         """Path within the context; empty = Dockerfile."""
         target: _builtins.str
@@ -848,6 +870,10 @@ class BuildImageRequest(_message.Message):
         confined_to: _builtins.str
         """The stack of a user without rights on this node: the build cannot use the node's network, and shares no cache
         with builds of other stacks.
+        """
+        files_on_request: _builtins.bool
+        """The client sends no context after the options. The worker asks for the paths that the build reads. Requires
+        `dockerfile_text`, and a worker with AgentStatusResponse.asks_for_build_files.
         """
         @_builtins.property
         def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -889,6 +915,10 @@ class BuildImageRequest(_message.Message):
         def no_cache_stages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Stages whose steps are done anew."""
 
+        @_builtins.property
+        def image_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+            """Image name → the id of the image that this build uses for it, whatever the name means on the node by then."""
+
         def __init__(
             self,
             *,
@@ -912,10 +942,12 @@ class BuildImageRequest(_message.Message):
             shm_size_bytes: _builtins.int = ...,
             answers: _builtins.bool = ...,
             confined_to: _builtins.str = ...,
+            image_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+            files_on_request: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "dockerfile_text", b"dockerfile_text"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "answers", b"answers", "arguments", b"arguments", "confined_to", b"confined_to", "contexts", b"contexts", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "hosts", b"hosts", "labels", b"labels", "network", b"network", "no_cache", b"no_cache", "no_cache_stages", b"no_cache_stages", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "answers", b"answers", "arguments", b"arguments", "confined_to", b"confined_to", "contexts", b"contexts", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "files_on_request", b"files_on_request", "hosts", b"hosts", "image_ids", b"image_ids", "labels", b"labels", "network", b"network", "no_cache", b"no_cache", "no_cache_stages", b"no_cache_stages", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__dockerfile_text: _TypeAlias = _typing.Literal["dockerfile_text"]  # noqa: Y015
         _WhichOneofArgType__dockerfile_text: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text"]  # noqa: Y015
@@ -998,6 +1030,8 @@ class BuildQuestion(_message.Message):
         """The socket, on this node, of the SSH agent with this id."""
         KIND_CREDENTIALS: BuildQuestion._Kind.ValueType  # 3
         """Credentials for this registry, as in registry_auths."""
+        KIND_FILES: BuildQuestion._Kind.ValueType  # 4
+        """Files of the context with this name (empty for the main one). The client sends a tar as `data`, then an `answer`."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: BuildQuestion.Kind.ValueType  # 0
@@ -1007,20 +1041,28 @@ class BuildQuestion(_message.Message):
     """The socket, on this node, of the SSH agent with this id."""
     KIND_CREDENTIALS: BuildQuestion.Kind.ValueType  # 3
     """Credentials for this registry, as in registry_auths."""
+    KIND_FILES: BuildQuestion.Kind.ValueType  # 4
+    """Files of the context with this name (empty for the main one). The client sends a tar as `data`, then an `answer`."""
 
     KIND_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
     kind: Global___BuildQuestion.Kind.ValueType
     name: _builtins.str
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For KIND_FILES: paths in the context, with wildcards; "." is all of it. Symbolic links to them are followed."""
+
     def __init__(
         self,
         *,
         kind: Global___BuildQuestion.Kind.ValueType = ...,
         name: _builtins.str = ...,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "paths", b"paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1117,7 +1159,7 @@ class BuildImageMessage(_message.Message):
     def image(self) -> Global___Image: ...
     @_builtins.property
     def question(self) -> Global___BuildQuestion:
-        """Only if the options say that the client answers."""
+        """Only if the options have `answers` or `files_on_request`."""
 
     def __init__(
         self,
@@ -2047,6 +2089,7 @@ class AgentStatusResponse(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     SESSION_ERROR_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    ASKS_FOR_BUILD_FILES_FIELD_NUMBER: _builtins.int
     ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
     runtime: _builtins.str
     runtime_version: _builtins.str
@@ -2058,6 +2101,8 @@ class AgentStatusResponse(_message.Message):
     """Why it is not; empty while it is, and while the machine is in no cluster."""
     removed: _builtins.bool
     """Managers say that this node is not of their cluster any longer."""
+    asks_for_build_files: _builtins.bool
+    """The worker supports BuildImageRequest.Options.files_on_request."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
     @_builtins.property
@@ -2075,11 +2120,12 @@ class AgentStatusResponse(_message.Message):
         session: _builtins.bool = ...,
         session_error: _builtins.str = ...,
         removed: _builtins.bool = ...,
+        asks_for_build_files: _builtins.bool = ...,
         address_ranges: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "containers_running", b"containers_running", "description", b"description", "images", b"images", "removed", b"removed", "runtime", b"runtime", "runtime_version", b"runtime_version", "session", b"session", "session_error", b"session_error"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "asks_for_build_files", b"asks_for_build_files", "containers_running", b"containers_running", "description", b"description", "images", b"images", "removed", b"removed", "runtime", b"runtime", "runtime_version", b"runtime_version", "session", b"session", "session_error", b"session_error"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2277,6 +2323,7 @@ class ResolveImageResponse(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     PLATFORMS_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    NAMED_AT_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """sha256:… of what the name stands for at the registry: a manifest, or an index of several."""
     media_type: _builtins.str
@@ -2288,6 +2335,10 @@ class ResolveImageResponse(_message.Message):
     def platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]:
         """What the image exists for."""
 
+    @_builtins.property
+    def named_at(self) -> _timestamp_pb2.Timestamp:
+        """For an image that only nodes have: when it was built, loaded or tagged under this name. Unset if unknown."""
+
     def __init__(
         self,
         *,
@@ -2296,10 +2347,11 @@ class ResolveImageResponse(_message.Message):
         size_bytes: _builtins.int = ...,
         platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
         warning: _builtins.str = ...,
+        named_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["named_at", b"named_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "media_type", b"media_type", "platforms", b"platforms", "size_bytes", b"size_bytes", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "media_type", b"media_type", "named_at", b"named_at", "platforms", b"platforms", "size_bytes", b"size_bytes", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

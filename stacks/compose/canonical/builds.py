@@ -1,4 +1,4 @@
-"""`build:` of a service, canonical: a mapping whose context is an absolute path."""
+"""Reads `build:` of a service into its canonical form: a mapping whose context is an absolute path."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from typing import Any
 
 from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical import entries
-from flota.stacks.compose.canonical.leaves import Reader, fields, flag, pairs, text, unique_texts
+from flota.stacks.compose.canonical.leaves import Reader, fields, flag, pairs, size, text, unique_texts, unless_empty
 from flota.stacks.compose.tree import Map, Spot
+
+SERVICE_CONTEXT = "service:"
 
 _BUILD = fields(
     {
@@ -17,8 +19,13 @@ _BUILD = fields(
         "additional_contexts": pairs(),
         "ssh": pairs(),
         **dict.fromkeys(("context", "dockerfile", "dockerfile_inline", "network", "target"), text),
-        **dict.fromkeys(("no_cache", "privileged", "pull"), flag),
-        **dict.fromkeys(("cache_from", "cache_to", "platforms", "tags"), unique_texts),
+        **dict.fromkeys(("no_cache", "privileged", "pull"), unless_empty(flag)),
+        **dict.fromkeys(
+            ("cache_from", "cache_to", "entitlements", "no_cache_filter", "platforms", "tags"), unique_texts
+        ),
+        "extra_hosts": entries.extra_hosts,
+        "shm_size": unless_empty(size),
+        "ulimits": entries.ulimits,
         "secrets": entries.references,
     }
 )
@@ -42,7 +49,7 @@ def build(folder: str) -> Reader:
         made.put("context", context if is_remote(context) else absolute(context, folder))
         further = made.get("additional_contexts", {})
         for name, given in list(further.items()):
-            if not is_remote(given) and not given.startswith("service:"):
+            if not is_remote(given) and not given.startswith(SERVICE_CONTEXT):
                 further[name] = absolute(given, folder)
         agents = made.get("ssh", {})
         for name, given in list(agents.items()):

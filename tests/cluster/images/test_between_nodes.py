@@ -36,6 +36,28 @@ def test_an_image_is_built_on_one_node_and_runs_on_three(make_lab: Callable[...,
         (tmp_path / "Dockerfile").write_text(text)
         docker(lab.nodes["m1"].run_directory, "build", "-q", "-t", name, str(tmp_path))
     runs_on_three(lab)
+    keeps_the_newer_build(lab, tmp_path)
+
+
+def keeps_the_newer_build(lab: Lab, folder: Path) -> None:
+    """A deploy without a build keeps another node's newer build, until the name is given to an image again."""
+    m1, m2 = lab.nodes["m1"], lab.nodes["m2"]
+    (folder / "compose.yml").write_text("services: {web: {image: web, build: ., deploy: {replicas: 0}}}")
+    deploy = ("stack", "deploy", "-d", "-c", str(folder / "compose.yml"), "site")
+
+    def image() -> str:
+        return m1.flota("service", "inspect", "--format", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "site_web")
+
+    built = []
+    for version, node in enumerate((m1, m2)):
+        (folder / "Dockerfile").write_text(f"FROM busybox\nENV VERSION={version}\n")
+        node.flota(*deploy, "--build")
+        built.append(image())
+    m1.flota(*deploy)
+    assert image() == built[1] != built[0]
+    m1.flota("image", "tag", built[0].strip(), "web")
+    m1.flota(*deploy)
+    assert image() == built[0]
 
 
 # Most of its time goes into making, packing and unpacking Debian's Python.

@@ -32,6 +32,8 @@ class Servers:
         self.commits, self.branch, self.reads = {}, None, 0
         # Every tag leads to `image`; an exception is raised.
         self.image, self.asked = ResolveImageResponse(digest=digest("1")), 0
+        # Each commit has one build. These are the ids of its images so far, and those that no node has any longer.
+        self.built, self.lost = [], set()
 
     def push(self, text):
         self.branch = f"c{len(self.commits) + 1}"
@@ -55,7 +57,10 @@ class Servers:
         await asyncio.sleep(1)
         try:
             project = load([Source("compose.yml", self.commits[commit])], "/none", {}, name=request.name)
-            return ReadCommitResponse(commit=commit, stack=translate(project, request.name).to_message())
+            if "inputs" not in request.built:
+                self.built.append(digest(f"build {len(self.built)}"))
+            built = {"inputs": request.built.get("inputs") or f"app@{self.built[-1]}"}
+            return ReadCommitResponse(commit=commit, stack=translate(project, request.name).to_message(), built=built)
         except ComposeError as error:
             return ReadCommitResponse(commit=commit, error=str(error))
 
@@ -87,7 +92,12 @@ class Followed(Jobs):
             self._group.create_task(loop.run())
             for loop in (
                 StackController(self.operations, lambda service: []),
-                FollowedStacks(self.operations, self.servers, lock.Followers(self.store, self.clock)),
+                FollowedStacks(
+                    self.operations,
+                    self.servers,
+                    lock.Followers(self.store, self.clock),
+                    self.servers.lost.__contains__,
+                ),
                 FollowedImages(self.operations),
             )
         ]

@@ -223,3 +223,15 @@ async def test_commits_that_come_during_a_deploy_wait_and_only_the_last_is_deplo
         await asyncio.sleep(900)
         assert world.state == ("synced", "c4")
         assert sorted(world.deploys().values()) == [f"commit c{number} of main" for number in (1, 2, 4)]
+
+
+@on_virtual_time
+async def test_a_lost_image_is_built_again_without_a_new_commit():
+    async with followed() as world:
+        await world.follow(shop(1))
+        await world.push(shop(2))
+        (first,) = world.servers.built
+        world.servers.lost.add(first)
+        await asyncio.sleep(600)
+        _, second = world.servers.built
+        assert (dict(world.status.built), world.servers.reads) == ({"inputs": f"app@{second}"}, 3)

@@ -1,5 +1,6 @@
 """Builds of a commit: what they may not have, and when an earlier image is taken."""
 
+import os
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,6 +9,7 @@ import pytest
 
 from flota.checkout.builds import _check, _digest
 from flota.checkout.output import BuildOutput
+from flota.client.building import Options
 from flota.stacks.errors import ComposeError
 from flota.stacks.translation.builds import Build
 
@@ -27,9 +29,12 @@ def test_the_digest_covers_what_the_list_of_a_dockerfile_elsewhere_lets_in(tmp_p
     for name, text in {"D": "FROM scratch", "D.dockerignore": "", "app/.dockerignore": "f", "app/f": "1"}.items():
         (tmp_path / name).write_text(text)
     one = replace(build_of(tmp_path / "app"), dockerfile="../D")
-    before = _digest(one, tmp_path)
+    before = _digest(one, Options(), tmp_path)
+    os.utime(tmp_path / "app/f", (5, 5))
+    assert _digest(one, Options(), tmp_path) == before
+    assert _digest(one, Options(image_ids={"base": "new"}), tmp_path) != before
     (tmp_path / "app/f").write_text("2")
-    assert _digest(one, tmp_path) != before
+    assert _digest(one, Options(), tmp_path) != before
 
 
 def test_the_output_of_a_build_is_bounded_plain_and_without_secrets() -> None:

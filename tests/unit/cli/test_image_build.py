@@ -70,6 +70,33 @@ def test_a_dockerfile_has_its_own_list(project: Path) -> None:
         assert sorted(tar.getnames()) == [".dockerignore", "Dockerfile", "Dockerfile.dockerignore", "empty", "link"]
 
 
+@pytest.mark.parametrize(
+    ("paths", "sent"),
+    [
+        (["empty", "missing"], ["empty"]),
+        (["link"], ["link", "src", "src/main"]),
+        (["e*", "*/pub?ic"], ["empty", "link", "secrets", "secrets/public", "src", "to"]),
+        (["to/main"], ["src", "src/main", "to"]),
+        (["src"], ["src", "src/main"]),
+    ],
+)
+def test_only_the_requested_paths_and_their_links_are_sent(project: Path, paths: list[str], sent: list[str]) -> None:
+    (project / "to").symlink_to("/../src")
+    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "", None, paths)))) as tar:
+        assert sorted(tar.getnames()) == sent
+
+
+def test_an_ignored_directory_is_read_only_if_an_exception_can_apply() -> None:
+    ignored = Ignored(["data", "docs", "!docs/*.md"])
+    assert [ignored.matches_all_of(name) for name in ("data", "docs", "docs/old", "src")] == [True, False, True, False]
+
+
+def test_an_error_while_sending_ends_the_build_with_one_line(daemon: Daemon, flota: Flota, project: Path) -> None:
+    (project / ".dockerignore").write_text("[")
+    done = flota("image", "build", str(project))
+    assert (done.status, done.err) == (1, "flota: invalid pattern '[' in .dockerignore\n")
+
+
 def test_build(daemon: Daemon, flota: Flota, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_CONFIG", str(project))
     monkeypatch.setenv("HERE", "yes")
@@ -159,7 +186,6 @@ def test_bad_input(daemon: Daemon, flota: Flota, project: Path) -> None:
 
 
 def test_a_stack_is_built_before_it_is_deployed(swarm: Daemon, flota: Flota, project: Path) -> None:
-    swarm.agent.registry = {"shop-web": "sha256:" + "ab" * 32}
     (project / "Dockerfile").write_text("FROM busybox")
     file = project / "compose.yml"
     file.write_text("services: {web: {build: {context: ., args: {A: 1}}, deploy: {replicas: 0}}}")
@@ -168,5 +194,3 @@ def test_a_stack_is_built_before_it_is_deployed(swarm: Daemon, flota: Flota, pro
     assert done.out.startswith("Building shop-web\nSTEP 1/1: FROM busybox\n")
     assert (list(swarm.agent.built.references), dict(swarm.agent.built.arguments)) == (["shop-web"], {"A": "1"})
     assert swarm.cluster.service("shop_web").spec.task.container.image == "shop-web:latest@sha256:" + "ab" * 32
-    done = flota("stack", "deploy", "--build", "--plan", "-c", str(file), "shop")
-    assert "--plan changes nothing" in done.err

@@ -101,3 +101,21 @@ def test_a_pulled_tag_means_an_image_only_if_the_nodes_that_use_it_agree() -> No
     assert not leader.find(NAME, "n3").id
     assert leader.find_pulled(NAME, "n3", lambda node_id: node_id == "n1").id == ID
     assert not leader.find_pulled(NAME, "n3", lambda node_id: True).id
+
+
+def test_a_name_means_the_image_that_got_it_last_even_if_that_came_from_the_cache() -> None:
+    holders = ImageHolders(Random(1), lambda node_id: "192.0.2.1")
+    for node_id, created, named in (("n1", 10, 40), ("n2", 20, 30)):
+        image = HeldImage(id=node_id, tags=[NAME], created_at={"seconds": created}, named_at={NAME: {"seconds": named}})
+        holders.put(node_id, HeldImages(port=7946, images=[image]))
+    found = holders.find(NAME, "n3")
+    assert (found.id, found.named_at.seconds) == ("n1", 40)
+
+
+def test_an_image_is_lost_only_when_every_node_has_reported() -> None:
+    holders = ImageHolders(Random(1), lambda node_id: "192.0.2.1")
+    holders.put("has", HeldImages(port=7946, images=[HeldImage(id=ID)]))
+    holders.put("lacks", HeldImages(port=7946))
+    holders.put("serves none", HeldImages())
+    assert holders.is_lost(ID, ["lacks"])
+    assert not any(holders.is_lost(ID, ["lacks", other]) for other in ("has", "serves none", "not heard from"))

@@ -55,13 +55,15 @@ class Worker:
         self.options = BuildImageRequest.Options()
         self.data = b""
         self.fails = False
+        self.paths = ["."]
 
     async def _messages(self, requests: AsyncIterator[BuildImageRequest]) -> AsyncIterator[BuildImageMessage]:
+        self.options = (await anext(requests)).options
+        assert self.options.files_on_request
+        yield BuildImageMessage(question=BuildQuestion(kind=BuildQuestion.KIND_FILES, paths=self.paths))
         async for request in requests:
-            if request.HasField("options"):
-                self.options = request.options
             self.data += request.data
-            if request.end:
+            if request.HasField("answer"):
                 break
         secret, credentials = BuildQuestion.KIND_SECRET, BuildQuestion.KIND_CREDENTIALS
         for kind, name in ((secret, "token"), (secret, "none"), (credentials, "reg:5000")):
@@ -311,6 +313,15 @@ async def test_a_build(gateway: Path, worker: Worker) -> None:
         ),
         ("[2/2] RUN true", b"hello\n"),
     ]
+
+
+async def test_only_the_requested_paths_are_transferred(gateway: Path, worker: Worker) -> None:
+    worker.paths = ["page"]
+    context = files(("data", 0o644, b"unused"), ("page", 0o644, b"hello"))
+    client = Client({"context": context, "dockerfile": files(("Dockerfile", 0o644, b"FROM scratch"))})
+    async with connected(gateway, client) as channel:
+        await build(channel)
+    assert list(entries(worker.data)) == [("page", 0o644, b"hello")]
 
 
 async def test_a_build_that_fails_says_why(gateway: Path, worker: Worker) -> None:

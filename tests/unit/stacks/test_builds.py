@@ -12,7 +12,7 @@ from tests.unit.stacks.help import project
 
 
 def built(text: str, **options: object) -> Stack:
-    return translate(project(text, name="shop", building=True, **options), "shop", building=True)
+    return translate(project(text, name="shop", **options), "shop", building=True)
 
 
 def test_a_service_is_built_and_runs_what_was_built() -> None:
@@ -49,6 +49,11 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
               cache_from: [app]
               network: host
               ssh: [default, other=agent]
+              extra_hosts: ["mirror:127.0.0.1", "six=::1"]
+              shm_size: 1k
+              ulimits: {nofile: {soft: 1, hard: 2}, core: 0}
+              no_cache_filter: last
+              entitlements: [network.host]
           again: *web
         secrets: {token: {file: token}}
         """,
@@ -70,6 +75,11 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
         secrets={"token": b"t0k", "other": b"t0k"},
         network="host",
         ssh_agents={"default": "", "other": f"{tmp_path}/agent"},
+        no_cache_stages=("last",),
+        hosts=("mirror:127.0.0.1", "six:::1"),
+        ulimits=("nofile=1:2", "core=0:0"),
+        shm_size_bytes=1024,
+        services=("web", "again"),
     )
 
 
@@ -82,6 +92,9 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
         ("{platforms: [linux/amd64, linux/arm64]}", "build.platforms: a node builds for itself only"),
         ("{dockerfile: a, dockerfile_inline: b}", "cannot both be given"),
         ("{secrets: [nope]}", "secret 'nope' is not defined"),
+        ("{additional_contexts: {a: 'service:nope'}}", "there is no service 'nope'"),
+        ("{entitlements: [security.insecure]}", "builds have no entitlements"),
+        ("{args: 5}", "build.args: "),
     ],
 )
 def test_what_cannot_be_done_is_refused_by_name(build: str, said: str) -> None:

@@ -84,6 +84,8 @@ class SharedImages:
                 tags = sorted(unregistered_tags(image_id, record))
                 held = HeldImage(id=image_id, tags=tags, platform=known.platform, digests=digests)
                 held.copied = record.is_copy(image_id)
+                for tag in () if held.copied else record.named.keys() & tags:
+                    held.named_at[tag].FromMicroseconds(int(record.named[tag] * 1e6))
                 held.pulled_tags.extend(sorted(record.tags.difference(tags)))
                 if known.HasField("created_at"):
                     held.created_at.CopyFrom(known.created_at)

@@ -1,0 +1,56 @@
+"""Selects the files of a build context that the builder has asked for (see specs/dockerfile/context_paths.py)."""
+
+import os
+from collections.abc import Iterable
+from itertools import accumulate
+from pathlib import Path
+
+from flota.specs.dockerfile.patterns import Ignored, has_wildcards, name_pattern
+
+# The same limit as in Linux.
+_MAX_LINKS = 40
+
+
+class Selection:
+    """The names below `directory` that the paths need. A link is resolved as if `directory` were the root."""
+
+    def __init__(self, directory: Path, paths: Iterable[str], ignored: Ignored) -> None:
+        """Raises OSError, and ValueError for an invalid pattern."""
+        self._directory = directory
+        self._ignored = ignored
+        # Names that are needed with everything below them; the empty name is the whole context.
+        self._trees: set[str] = set()
+        # Directories and links on the way to those.
+        self._passed: set[str] = set()
+        for path in paths:
+            self._follow("", path.split("/"), len(path.split("/")), 0)
+
+    def __contains__(self, name: str) -> bool:
+        if name in self._passed or "" in self._trees:
+            return True
+        return not self._trees.isdisjoint(accumulate(name.split("/"), "{}/{}".format))
+
+    def _follow(self, folder: str, parts: list[str], patterns: int, links: int) -> None:
+        """Resolve `parts` from `folder`. The last `patterns` of them may have wildcards; the others are a link's."""
+        if not parts:
+            self._trees.add(folder)
+            return
+        part, rest = parts[0], parts[1:]
+        if part in ("", ".", ".."):
+            self._follow(os.path.dirname(folder) if part == ".." else folder, rest, patterns, links)
+            return
+        is_pattern = len(parts) <= patterns and has_wildcards(part)
+        for base in (
+            filter(name_pattern(part).fullmatch, os.listdir(self._directory / folder)) if is_pattern else [part]
+        ):
+            name = os.path.join(folder, base)
+            path = self._directory / name
+            if self._ignored.matches_all_of(name) or (rest and not path.is_symlink() and not path.is_dir()):
+                continue
+            self._passed.add(name)
+            if not path.is_symlink():
+                self._follow(name, rest, patterns, links)
+            elif links < _MAX_LINKS:
+                target = os.readlink(path)
+                start = "" if target.startswith("/") else folder
+                self._follow(start, [*target.split("/"), *rest], min(patterns, len(rest)), links + 1)

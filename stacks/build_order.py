@@ -1,0 +1,40 @@
+"""Decides which of a stack's builds must finish before another one starts. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from flota.specs.dockerfile.stages import context_name
+from flota.stacks.errors import ComposeError
+from flota.stacks.translation.builds import Build
+from flota.stacks.translation.ordering import Cycle, in_order
+
+
+def providers(builds: Iterable[Build]) -> dict[str, Build]:
+    """Return the build of each image name, keyed by `context_name`. Of several builds, the last one counts."""
+    return {context_name(name): one for one in builds for name in one.names}
+
+
+def prerequisites(builds: Sequence[Build], images: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
+    """Return the builds that each build waits for, in an order in which they can run. Builds go by `Build.service`.
+
+    `images` are the images that each build's Dockerfile uses. Raises ComposeError if builds need each other.
+    """
+    by_image = providers(builds)
+    by_service = {service: one.service for one in builds for service in one.services}
+    needs: dict[str, list[str]] = {}
+    for one in builds:
+        # An image that extends one of its own name, such as `FROM nginx` for `image: nginx`, means the existing one.
+        used = set(map(context_name, images[one.service])) - set(map(context_name, one.names))
+        needs[one.service] = [by_image[name].service for name in sorted(used & by_image.keys())]
+        needs[one.service] += [by_service[service] for service in one.service_contexts.values()]
+    try:
+        in_order(needs, needs)
+    except Cycle as cycle:
+        raise ComposeError(f"the images of services are built on each other: {' → '.join(cycle.names)}") from None
+    for one in builds:
+        for service in one.depends_on:
+            # The order of starting may be the opposite of the order of building. Then the images decide.
+            if one.service not in in_order([by_service[service]], needs):
+                needs[one.service].append(by_service[service])
+    return {service: list(dict.fromkeys(needs[service])) for service in in_order(needs, needs)}
