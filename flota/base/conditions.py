@@ -33,6 +33,7 @@ class Code(StrEnum):
     NETWORK_NOT_APPLIED = "network-not-applied"
     COMPONENT_FAILING = "node-component-failing"
     CERTIFICATE_NOT_RENEWED = "node-certificate-not-renewed"
+    IMAGE_TRANSFER_STALLED = "image-transfer-stalled"
     TASK_STUCK = "task-stuck"
     CLOCK_SKEW = "clock-skew"
     LOGS_NOT_SHIPPED = "logs-not-shipped"

@@ -11,8 +11,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from flota.base import conditions
 from flota.base.background import TaskGroup, to_the_end
 from flota.rpc.errors import Unavailable
+from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import FoundImage
 from flota.worker.images.arrival import ArrivingLayer
 from flota.worker.images.errors import PullRefused, RegistryUnavailable
@@ -25,6 +27,10 @@ from flota.worker.images.registry.partial_blobs import PartialBlobs
 
 # Concurrent layers of one image: more would share the same bandwidth, fewer leave it idle while one is slow to begin.
 _AT_ONCE = 4
+# Seconds between checks for progress, and without progress until the node reports a condition.
+_STALL_POLL_INTERVAL, _STALL_TIMEOUT = 2.0, 30.0
+# Seconds for which the condition outlasts a failed attempt, so that it continues through a task's retries.
+_STALL_TTL = 15.0
 
 Store = Callable[[FoundImage], Coroutine[Any, Any, str]]
 
@@ -97,12 +103,15 @@ class Transfers:
                     places = asyncio.Semaphore(_AT_ONCE)
                     for layer in layers:
                         group.create_task(self._layer(layer, relay, origin, progress, places))
+                    watchdog = group.create_task(_report_stalls(name, layers, progress))
                     stored = group.create_task(self._store(image))
                     # At once, not when the last request has ended: other nodes wait for these layers.
                     stored.add_done_callback(lambda _: _end(layers))
+                    stored.add_done_callback(lambda _: watchdog.cancel())
             except BaseExceptionGroup as errors:
                 # The first error is the cause; the other tasks were cancelled.
                 raise errors.exceptions[0] from None
+            conditions.clear(conditions.Code.IMAGE_TRANSFER_STALLED, name.familiar)
             return stored.result()
 
     async def _layer(
@@ -122,6 +131,22 @@ class Transfers:
         layer.end()
         progress.done[digest] = layer.size
         progress.say(digest, "Download complete")
+
+
+async def _report_stalls(name: ImageReference, layers: Sequence[ArrivingLayer], progress: Transfer) -> None:
+    """Report a node condition while no data of an image arrives. Runs until all layers are here."""
+    code, received = conditions.Code.IMAGE_TRANSFER_STALLED, None
+    while True:
+        await asyncio.sleep(_STALL_POLL_INTERVAL)
+        if all(layer.ended for layer in layers):
+            return conditions.clear(code, name.familiar)
+        # The first poll only takes the baseline: a resumed download starts with the bytes of the last attempt.
+        before, received = received, sum(progress.done.values())
+        if before == received:
+            cause = f"no data has arrived after {received:,} of {sum(progress.sizes.values()):,} bytes"
+            conditions.report(code, name.familiar, cause, after=_STALL_TIMEOUT, ttl=_STALL_TTL)
+        elif before is not None:
+            conditions.clear(code, name.familiar)
 
 
 def _end(layers: Sequence[ArrivingLayer]) -> None:

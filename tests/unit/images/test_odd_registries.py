@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from flota.base import conditions
+from flota.worker.images import transfer
 from flota.worker.images.errors import PullRefused, RateLimited
 from flota.worker.images.store import ImageStore
 from tests.unit.images.making import MadeImage, tar
@@ -55,6 +57,25 @@ def wants_token(request: Request, login: str = "") -> bool:
         return request.reply(200, b'{"token": "good"}') if request.shown == login else request.reply(401)
     challenge = f'Bearer realm="http://{request.headers["Host"]}/old-token"'
     return request.shown != "Bearer good" and request.reply(401, WWW_Authenticate=challenge)
+
+
+async def test_a_stalled_transfer_is_a_condition_until_it_ends(store, registry, monkeypatch) -> None:
+    monkeypatch.setattr(transfer, "_STALL_POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(transfer, "_STALL_TIMEOUT", 0.05)
+    released, name = threading.Event(), f"{registry.address}/app:1"
+    registry.before = lambda request: LAYER in request.path and not released.wait(60)
+
+    def codes() -> list[str]:
+        return [one.code for one in conditions.listed() if one.subject == name]
+
+    pulling = asyncio.create_task(store.pull(name))
+    try:
+        async with asyncio.timeout(60):
+            while codes() != ["image-transfer-stalled"]:  # noqa: ASYNC110 - conditions have no event
+                await asyncio.sleep(0.01)
+    finally:
+        released.set()
+    assert ((await pulling).id, codes()) == (ONE.id, [])
 
 
 async def test_a_token_server_that_redirects(store: ImageStore, registry: OddRegistry) -> None:
