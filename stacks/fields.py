@@ -20,6 +20,7 @@ from flota.stacks.compose.canonical.leaves import (
     duration,
     flag,
     pairs,
+    search_domains,
     size,
     text,
     unique_texts,
@@ -28,7 +29,7 @@ from flota.stacks.compose.canonical.leaves import (
 from flota.v1.specs_pb2 import ServiceSpec
 
 FIELDS = {each.key: each for each in SETTINGS if each.key}
-_READERS = {"ADDRESS": addresses, "COMMAND": words, "SIZE": size}
+_READERS = {"ADDRESS": addresses, "COMMAND": words, "DOMAIN": search_domains, "OPTION": addresses, "SIZE": size}
 
 
 def readers() -> dict[str, Reader]:

@@ -18,6 +18,9 @@ def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
         tx.check_feature(feature)
     if any(one.count == ALL_OF_NODE for one in spec.task.resources.reservations.generic):
         tx.check_feature(features.ALL_GENERIC_RESOURCES)
+    ports = [(one.publish_mode, one.protocol, one.published_port) for one in spec.endpoint.ports if one.published_port]
+    if len(set(ports)) < len(ports):
+        tx.check_feature(features.DUAL_STACK_PORTS)
 
 
 def check_ports_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:

@@ -41,12 +41,12 @@ _SEED = 1
 class Target:
     """What stands behind a port: addresses of ready tasks, of either IP version, and the port they listen on.
 
-    `at` is the one address of a node that leads there; empty if all do. With `sticky` a client has one task.
+    `at` has the addresses of a node that lead there; empty if all do. With `sticky` a client has one task.
     """
 
     addresses: tuple[str, ...]
     port: int
-    at: str = ""
+    at: tuple[str, ...] = ()
     sticky: bool = False
     # Likewise the interface whose addresses lead there.
     interface: str = ""
@@ -72,7 +72,7 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
         port_of(config): Target(
             tuple(sorted(ready.get(service.service_id, ()))),
             leads_to(config),
-            config.host_address,
+            _host_addresses(service, config),
             service.balance == Balance.BALANCE_STICKY,
             config.interface,
         )
@@ -80,6 +80,12 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
         for config in service.ports
         if config.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and config.published_port
     }
+
+
+def _host_addresses(service: NetworkService, config: PortConfig) -> tuple[str, ...]:
+    """Return the addresses on which a port is published. It has one entry for each IP version."""
+    same = (one for one in service.ports if one.publish_mode == config.publish_mode and port_of(one) == port_of(config))
+    return tuple(one.host_address for one in same if one.host_address) if config.host_address else ()
 
 
 def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], random: Random) -> str:
@@ -147,7 +153,7 @@ def mesh_in_node(
         if not target.at and not target.interface:
             found[port] = ways
             continue
-        for at in (target.at,) if target.at else (interfaces or {}).get(target.interface, ()):
+        for at in target.at or (interfaces or {}).get(target.interface, ()):
             if way := next((way for way in ways if version_of(way) == version_of(at)), None):
                 found[(*port, at)] = (inner(way, port[1]),)
     return found

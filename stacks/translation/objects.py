@@ -12,8 +12,17 @@ from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.encodings import warning_of_mark
 from flota.stacks.translation.names import labels, object_name
 from flota.stacks.translation.refusals import FILE, NETWORK, refusing
+from flota.v1.network_options import MTU_OPTION
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, IpamConfig
+
+# Options of a bridge with their default values. An overlay network behaves in the same way.
+_BRIDGE_DEFAULTS = {
+    "com.docker.network.bridge.default_bridge": "false",
+    "com.docker.network.bridge.enable_icc": "true",
+    "com.docker.network.bridge.enable_ip_masquerade": "true",
+    "com.docker.network.bridge.host_binding_ipv4": "0.0.0.0",
+}
 
 
 def network_spec(stack: str, name: str, entry: Map, spot: Spot) -> NetworkSpec:
@@ -26,8 +35,10 @@ def network_spec(stack: str, name: str, entry: Map, spot: Spot) -> NetworkSpec:
     )
     spec.driver.name = entry.get("driver") or "overlay"
     spec.driver.options.update(entry.get("driver_opts", {}))
+    if spec.driver.name == "bridge":
+        _replace_bridge(spec, entry, spot)
     ipam = entry.get("ipam", {})
-    if ipam.get("driver", "default") != "default":
+    if ipam.get("driver", "") not in ("", "default"):
         spot.of(entry, "ipam").of(ipam, "driver").fail(f"the driver {ipam['driver']!r} is not known; default is")
     for config in ipam.get("config", ()):
         spec.ipam.append(
@@ -41,6 +52,19 @@ def network_spec(stack: str, name: str, entry: Map, spot: Spot) -> NetworkSpec:
     with refusing(entry, spot, NETWORK):
         check_network(spec)
     return spec
+
+
+def _replace_bridge(spec: NetworkSpec, entry: Map, spot: Spot) -> None:
+    """Use an overlay network for a file that was written for one machine, unless an option needs a bridge."""
+    for option, value in list(spec.driver.options.items()):
+        if _BRIDGE_DEFAULTS.get(option) == value.lower():
+            del spec.driver.options[option]
+        elif option != MTU_OPTION:
+            spot.of(entry, "driver_opts").of(entry["driver_opts"], option).fail(
+                "this option needs a bridge on one machine: leave it out to get an overlay network"
+            )
+    spec.driver.name = "overlay"
+    note(spot.of(entry, "driver"), "a bridge is limited to one machine, so an overlay network is created instead")
 
 
 def secret_spec(stack: str, name: str, entry: Map, spot: Spot, environment: Mapping[str, str]) -> SecretSpec:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from flota.specs import constraints
@@ -109,7 +109,7 @@ def _constraint(text: str) -> str:
 
 
 def _set_endpoint(endpoint: EndpointSpec, service: Map, deploy: Map) -> None:
-    for port in service.get("ports", ()):
+    for port in _without_covered(service.get("ports", ())):
         endpoint.ports.add(
             name=port.get("name", ""),
             protocol=words(PortConfig.Protocol)[port["protocol"]],
@@ -121,3 +121,17 @@ def _set_endpoint(endpoint: EndpointSpec, service: Map, deploy: Map) -> None:
             interface=port.get(INTERFACE, ""),
         )
     endpoint.mode = words(EndpointSpec.Mode)[deploy.get("endpoint_mode", "vip")]
+
+
+def _without_covered(ports: Sequence[Map]) -> list[Map]:
+    """Drop a port with `host_ip` if it is also published on 0.0.0.0 or ::, each of which covers both IP versions."""
+
+    def identity(port: Map) -> tuple[object, ...]:
+        return tuple(port.get(key) for key in ("mode", "protocol", "published", "target", PROXY_PROTOCOL, INTERFACE))
+
+    everywhere = {identity(port): port for port in ports if not host_address(port.get("host_ip", ""))}
+    return [
+        port
+        for port in ports
+        if not (port.get("host_ip") and "published" in port) or everywhere.get(identity(port), port) is port
+    ]

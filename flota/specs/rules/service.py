@@ -206,7 +206,7 @@ def check_endpoint(endpoint: EndpointSpec) -> None:
 
 
 def _check_ports(ports: Iterable[PortConfig]) -> None:
-    published: set[tuple[int, int, int]] = set()
+    published: dict[tuple[int, int, int], list[PortConfig]] = {}
     whole: set[bytes] = set()
     proxied: dict[int, PortConfig] = {}
     for index, port in enumerate(ports):
@@ -215,11 +215,18 @@ def _check_ports(ports: Iterable[PortConfig]) -> None:
             if port.proxy_protocol:
                 _check_beside(port, proxied.setdefault(port.target_port % 4096, port))
             text = port.SerializeToString(deterministic=True)
-            key = (port.publish_mode, port.protocol, port.published_port)
-            if text in whole or (port.published_port and key in published):
+            same = published.setdefault((port.publish_mode, port.protocol, port.published_port), [])
+            if text in whole or (port.published_port and not all(_is_dual_stack(port, other) for other in same)):
                 raise SpecError.of("", "published port", _shown(port), "it is given twice")
             whole.add(text)
-            published.add(key)
+            same.append(port)
+
+
+def _is_dual_stack(one: PortConfig, other: PortConfig) -> bool:
+    """Whether the two are the same port on an IPv4 and an IPv6 address."""
+    if not (one.host_address and other.host_address) or (":" in one.host_address) == (":" in other.host_address):
+        return False
+    return (one.target_port, one.proxy_protocol) == (other.target_port, other.proxy_protocol)
 
 
 def _check_port(port: PortConfig) -> None:

@@ -131,7 +131,8 @@ _PLAIN_READERS: dict[str, Reader] = {
     "profiles": unique_texts,
     "restart": unless_empty(entries.restart),
     "scale": count(most=MAX_TASKS),
-    "tmpfs": mounts.tmpfs,
+    "tmpfs": unless_empty(mounts.tmpfs),
+    "volume_driver": unless_empty(text),
     "ulimits": entries.ulimits,
     EXTENSION: _EXTENSION,
 }

@@ -21,6 +21,7 @@ from flota.stacks.compose.canonical.leaves import (
     same,
     text,
     texts,
+    unless_empty,
 )
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.errors import ComposeError
@@ -96,8 +97,8 @@ _ATTACHMENT: Reader = fields(
     {
         "aliases": texts,
         "driver_opts": pairs(),
-        "ipv4_address": text,
-        "ipv6_address": text,
+        "ipv4_address": unless_empty(text),
+        "ipv6_address": unless_empty(text),
         "link_local_ips": texts,
     }
 )

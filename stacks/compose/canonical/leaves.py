@@ -169,6 +169,12 @@ def addresses(value: Any, spot: Spot) -> Items:
     return made
 
 
+def search_domains(value: Any, spot: Spot) -> Items:
+    """A list of DNS search domains. Only empty ones mean no domain, not even the node's, which Docker writes as "."."""
+    listed = addresses(value, spot)
+    return Items(spot.place, ["."]) if not listed and value != [] else listed
+
+
 def unless_empty(reader: Reader) -> Reader:
     """An empty text says nothing, as where a variable is not set."""
     return lambda value, spot: None if value == "" else reader(value, spot)

@@ -73,8 +73,8 @@ def _long_ports(entry: Map) -> list[Map]:
     """An entry for each port of a range."""
     shown = " ".join(f"{key}={text_of(value)}" for key, value in entry.items())
     common = PortConfig(
-        protocol=protocol_of(entry.get("protocol", "tcp"), shown),
-        publish_mode=mode_of(entry.get("mode", "ingress"), shown),
+        protocol=protocol_of(entry.get("protocol") or "tcp", shown),
+        publish_mode=mode_of(entry.get("mode") or "ingress", shown),
     )
     if PROXY_PROTOCOL in entry:
         proxy_protocol_of(text_of(entry[PROXY_PROTOCOL]), shown)

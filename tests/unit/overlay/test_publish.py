@@ -89,6 +89,12 @@ def test_ready_tasks_of_a_service_stand_behind_its_ports() -> None:
     }
 
 
+def test_a_port_is_published_on_both_of_its_addresses() -> None:
+    ports = (PortConfig(target_port=80, published_port=8080, host_address=at) for at in ("127.0.0.1", "::1"))
+    in_node = mesh_in_node(ingress_ports([a_service("web", *ports)], []), ("172.18.0.2", "fd01::2"))
+    assert list(in_node) == [(*WEB, "127.0.0.1"), (*WEB, "::1")]
+
+
 def test_a_port_without_a_ready_task_is_there_and_leads_nowhere() -> None:
     ports = ingress_ports([a_service("web", PortConfig(target_port=80, published_port=8080))], [])
     assert ports == {WEB: Target((), 80)}

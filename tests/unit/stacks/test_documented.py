@@ -40,7 +40,7 @@ REFUSED = {
         "services: {web: {image: x, networks: {n: {ipv6_address: 'fd00::7'}}}}\nnetworks: {n: {enable_ipv6: true}}"
     ),
     "services.*.volumes[].cluster": "services: {web: {image: x, volumes: [{type: cluster, target: /y, cluster: {}}]}}",
-    "networks.*.driver": "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {driver: bridge}}",
+    "networks.*.driver": "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {driver: weave}}",
     "networks.*.ipam.driver": "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {ipam: {driver: dhcp}}}",
     "secrets.*.driver": "services: {web: {image: x, secrets: [s]}}\nsecrets: {s: {driver: vault}}",
 }
