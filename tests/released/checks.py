@@ -1,6 +1,8 @@
-"""What the tests of both releases ask of a lab."""
+"""Checks that the tests of all releases share."""
 
 import itertools
+import subprocess
+import sys
 import threading
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +16,21 @@ from tests.needs import TOOLS
 DOCKER = (str(TOOLS["docker"]), "-H", "unix:///run/flota/docker.sock")
 _numbers = itertools.count(1)
 EVERYWHERE = {"m1", "m2", "m3", "w1"}
+# Prints the page of a host name from the reverse proxy at an address; with a root certificate by HTTPS.
+FETCH = """
+import http.client, socket, ssl, sys
+address, host, *root = sys.argv[1:]
+connection = http.client.HTTPConnection(host, timeout=30)
+connection.sock = socket.create_connection((address, 443 if root else 80), 30)
+if root:
+    connection.sock = ssl.create_default_context(cafile=root[0]).wrap_socket(connection.sock, server_hostname=host)
+connection.request("GET", "/")
+print(connection.getresponse().read().decode(), end="")
+"""
+
+
+def routed(address: str, host: str, *root: str) -> str:
+    return subprocess.run([sys.executable, "-c", FETCH, address, host, *root], capture_output=True, text=True).stdout
 
 
 def rows(node: LabNode, *command: str) -> list[str]:

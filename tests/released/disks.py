@@ -14,7 +14,7 @@ from tests.needs import lacking
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-FIRST, SECOND = "a050446", "8374647"
+FIRST, SECOND, THIRD = "a050446", "8374647", "4063426"
 # With the extended attributes that overlayfs has made, and everybody's numbers.
 KEEPING = ["--xattrs", "--xattrs-include=*", "--numeric-owner"]
 # The program in the layers of images and in the build cache. It is empty in the archives.
@@ -34,6 +34,7 @@ LABS = {
     "rel": Stored(FIRST, 3, 1, "198.19.200.0/24"),
     "locked": Stored(FIRST, 1, 0, "198.19.201.0/24"),
     "rel2": Stored(SECOND, 3, 1, "198.19.202.0/24"),
+    "rel3": Stored(THIRD, 3, 1, "198.19.203.0/24"),
 }
 
 
@@ -63,7 +64,8 @@ def release(directory: Path, commit: str = FIRST) -> Path:
     venv.create(environment, symlinks=True, with_pip=False)
     libraries = Path(sysconfig.get_path("purelib"))
     own = environment / libraries.relative_to(sys.prefix)
-    (own / "release.pth").write_text(f"{source / '.src'}\n{libraries}\n")
+    import_root = source / ".src" if (source / ".src").exists() else source
+    (own / "release.pth").write_text(f"{import_root}\n{libraries}\n")
     command = environment / "bin/flota"
     command.write_text(
         f"#!{environment}/bin/python -P\nimport sys\nfrom flota.cli.main import main\nsys.exit(main())\n"

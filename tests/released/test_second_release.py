@@ -1,7 +1,6 @@
 """What the release 8374647 has stored opens whole, and its daemons run beside today's (README.md has what there is)."""
 
 import json
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +12,7 @@ from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 from tests.released import disks
-from tests.released.checks import DOCKER, EVERYWHERE, Visitor, containers, page, roll, rows, services
+from tests.released.checks import DOCKER, EVERYWHERE, Visitor, containers, page, roll, routed, rows, services
 
 pytestmark = [
     pytest.mark.xdist_group("released-2"),
@@ -23,17 +22,6 @@ pytestmark = [
 FILES = disks.HERE / disks.SECOND
 PAGE = "built-by-8374647\n"
 FLOATING = "198.19.202.9"
-# Prints the page of a host name from the front door at an address; with a root certificate by HTTPS.
-FETCH = """
-import http.client, socket, ssl, sys
-address, host, *root = sys.argv[1:]
-connection = http.client.HTTPConnection(host, timeout=30)
-connection.sock = socket.create_connection((address, 443 if root else 80), 30)
-if root:
-    connection.sock = ssl.create_default_context(cafile=root[0]).wrap_socket(connection.sock, server_hostname=host)
-connection.request("GET", "/")
-print(connection.getresponse().read().decode(), end="")
-"""
 
 
 @pytest.fixture(scope="module")
@@ -46,10 +34,6 @@ def rel2() -> Iterator[Lab]:
                 for name, count in (("site", 2), ("keeper", 1), ("shop_page", 1)):
                     wait_until(lambda n=name, c=count: swarm.runs(n, c), f"{name} runs", 120, step=0.2)
             yield lab
-
-
-def routed(*arguments: str) -> str:
-    return subprocess.run([sys.executable, "-c", FETCH, FLOATING, *arguments], capture_output=True, text=True).stdout
 
 
 def test_services_and_the_built_image_are_as_they_were(rel2: Lab) -> None:
@@ -67,8 +51,10 @@ def test_services_and_the_built_image_are_as_they_were(rel2: Lab) -> None:
 
 
 def test_routes_answer_at_the_floating_address_with_the_same_root(rel2: Lab) -> None:
-    wait_until(lambda: routed("site.lan", str(FILES / "internal-root.pem")) == PAGE, "site.lan by HTTPS", step=0.5)
-    wait_until(lambda: routed("nap.lan") == PAGE, "nap.lan wakes its service", step=0.5)
+    wait_until(
+        lambda: routed(FLOATING, "site.lan", str(FILES / "internal-root.pem")) == PAGE, "site.lan by HTTPS", step=0.5
+    )
+    wait_until(lambda: routed(FLOATING, "nap.lan") == PAGE, "nap.lan wakes its service", step=0.5)
 
 
 def test_volumes_history_users_and_audit_log_are_whole(rel2: Lab) -> None:
