@@ -23,7 +23,7 @@ async def go_through(steps: Iterable[None]) -> None:
             await asyncio.sleep(0)
 
 
-def sorted_in_steps(things: Iterable[T], key: Callable[[T], int]) -> Generator[None, None, list[T]]:
+def sorted_in_steps(things: Iterable[T], key: Callable[[T], int | tuple[int, ...]]) -> Generator[None, None, list[T]]:
     """Steps at whose end (`yield from`) there is a sorted list: reading a hundred thousand keys takes long."""
     keyed = []
     for thing in things:

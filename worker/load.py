@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import grpc.aio
 import structlog
 
-from flota.base.background import cancel
+from flota.base.background import until_any_set
 from flota.door.traffic import Traffic
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.load_pb2 import ReportLoadRequest
@@ -49,11 +49,7 @@ class LoadReporter:
         while not retired.is_set():
             self._is_needed.clear()
             if not (self._tasks or self._traffic.is_needed):
-                waits = [asyncio.create_task(event.wait()) for event in (self._is_needed, retired)]
-                try:
-                    await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-                finally:
-                    await cancel(*waits)
+                await until_any_set(self._is_needed, retired)
             await self._report(channel, retired)
 
     async def _report(self, channel: grpc.aio.Channel, retired: asyncio.Event) -> None:

@@ -121,6 +121,15 @@ async def cancel(*tasks: "asyncio.Future[Any] | None") -> None:
     await asyncio.gather(*given, return_exceptions=True)
 
 
+async def until_any_set(*events: asyncio.Event, limit: float | None = None) -> None:
+    """Wait until one of the events is set, or for `limit` seconds."""
+    waits = [asyncio.create_task(event.wait()) for event in events]
+    try:
+        await asyncio.wait(waits, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await cancel(*waits)
+
+
 def reason(error: BaseException) -> str:
     """An error in one line. Of a group of errors the first."""
     while isinstance(error, BaseExceptionGroup):

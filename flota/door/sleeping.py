@@ -16,6 +16,7 @@ import grpc.aio
 import structlog
 from google.protobuf.duration_pb2 import Duration
 
+from flota.base.background import until_any_set
 from flota.door.admin import HAProxyError, ask
 from flota.door.configuration import backend_name
 from flota.door.listening import MakeSocket
@@ -117,9 +118,10 @@ class Sleepers:
         told: dict[str, float] = {}
         while not retired.is_set():
             pause = min(map(report_interval, self._sleep_after.values()), default=None)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._woken.wait()
+            await until_any_set(self._woken, retired, limit=pause)
+            if retired.is_set():
+                # The next session's reporter handles the wake-up.
+                return
             self._woken.clear()
             if not self._sleep_after:
                 continue

@@ -69,13 +69,15 @@ class VirtualClock:
 
     # 2026-01-01T00:00:00Z
     EPOCH = 1_767_225_600.0
+    # Seconds by which this clock is ahead. Changing it steps the wall clock, as NTP does, but not the event loop.
+    offset = 0.0
 
     def now(self) -> float:
         """Seconds since the Unix epoch."""
         try:
-            return self.EPOCH + asyncio.get_running_loop().time()
+            return self.EPOCH + self.offset + asyncio.get_running_loop().time()
         except RuntimeError:
-            return self.EPOCH
+            return self.EPOCH + self.offset
 
 
 def run(main: Coroutine[Any, Any, R]) -> R:

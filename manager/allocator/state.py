@@ -16,6 +16,7 @@ from flota.manager.clock import timestamp
 from flota.manager.steps import sorted_in_steps
 from flota.manager.store import ReadTables
 from flota.specs.networks.subnets import Pools, awaits_renumbering, bridges_of
+from flota.specs.order import creation_order
 from flota.v1.address_ranges import ranges_of
 from flota.v1.network_options import PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Network, Service, Task
@@ -58,7 +59,7 @@ class Allocation:
     def begin(self) -> Iterator[None]:
         """Take over what tasks were given, step by step."""
         # In the order in which they were given, so that the next ones come after the newest.
-        tasks = yield from sorted_in_steps(self._tables.tasks, lambda task: task.meta.created_at.ToNanoseconds())
+        tasks = yield from sorted_in_steps(self._tables.tasks, lambda task: creation_order(task.meta))
         for task in tasks:
             self._take_task(task)
             yield

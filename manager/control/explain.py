@@ -19,6 +19,7 @@ from flota.manager.scheduler.node_snapshot import NodeSnapshot, snapshot_of
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.specs.notifications import alerts_about
+from flota.specs.order import creation_order
 from flota.v1.control_pb2 import (
     ExplainServiceRequest,
     ExplainServiceResponse,
@@ -52,7 +53,7 @@ class Explaining(ProblemCalls):
         answer.alerts.extend(alerts_about(service.id, store.notifiers))
         answer.problems.extend(_of_service(service, listed, store))
         told: set[tuple[int, str]] = set()
-        for task in sorted(tasks, key=lambda task: (task.slot, task.node_id, task.meta.created_at.ToNanoseconds())):
+        for task in sorted(tasks, key=lambda task: (task.slot, task.node_id, creation_order(task.meta))):
             explanation = TaskExplanation(task=shown_with_node(task, store))
             alike = (task.spec_version.index, task.node_id)
             if _waits_for_a_node(task) and alike not in told:

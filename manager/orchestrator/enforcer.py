@@ -22,6 +22,7 @@ from flota.manager.store import Event, ReadTables, Store
 from flota.manager.volumes.homes import read_elsewhere
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import mode_of
+from flota.specs.order import creation_order
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState
@@ -42,7 +43,7 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
     cpu, memory = resources.nano_cpus, resources.memory_bytes
     generic = GenericPool(resources)
     groups: list[Group] = []
-    tasks = sorted(tables.tasks.by("node", node.id), key=lambda task: (task.meta.created_at.ToNanoseconds(), task.id))
+    tasks = sorted(tables.tasks.by("node", node.id), key=lambda task: (creation_order(task.meta), task.id))
     for task in tasks:
         if not TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING:
             continue

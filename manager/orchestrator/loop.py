@@ -4,6 +4,7 @@ One loop for all modes. Decisions are made from the store as it is, never from w
 over after a failover, and being told twice are all the same. It also lets go of tasks whose service is gone.
 """
 
+import asyncio
 import copy
 import heapq
 from collections.abc import Callable, Iterable, Iterator
@@ -161,7 +162,8 @@ class Orchestrator(WatchLoop):
         self._dirty: dict[str, None] = {}
         self._alarms: list[tuple[float, str]] = []
         self._alarm_of: dict[str, float] = {}
-        self._leads_since = 0.0
+        # On the event loop's clock, so that a step of the wall clock does not change how long this manager has led.
+        self._began: float | None = None
         self._decided_at: dict[str, float] = {}
         # Names of services that others wait for → those.
         self._waited_for: dict[str, set[str]] = {}
@@ -170,7 +172,8 @@ class Orchestrator(WatchLoop):
         self._unplaced_moves: dict[str, str] = {}
 
     def _begin(self) -> Iterator[None]:
-        self._leads_since = self._leads_since or self._clock.now()
+        if self._began is None:
+            self._began = asyncio.get_running_loop().time()
         for service in self._store.services:
             self._touch(service.id)
             yield
@@ -193,8 +196,10 @@ class Orchestrator(WatchLoop):
 
     async def _round(self) -> float:
         """Decide some of the dirty services and commit."""
-        world = World(self._store, self._clock.now(), self._rng, self._leads_since)
-        world.found_by = self._leads_since + LEADER_FOUND_WITHIN
+        assert self._began is not None
+        now = self._clock.now()
+        world = World(self._store, now, self._rng, now - (asyncio.get_running_loop().time() - self._began))
+        world.found_by = world.leads_since + LEADER_FOUND_WITHIN
         world.rollback_refusal = self._rollback_refusal
         groups: list[Group] = []
         checked_at = 0

@@ -16,6 +16,7 @@ from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR
 from flota.manager.steps import do_at_once
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.specs.order import creation_order, slot_order
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
@@ -62,7 +63,7 @@ def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
     too_many = len(slot) - limit
     if limit < 0 or too_many <= 0:
         return []
-    oldest_first = sorted(slot, key=lambda task: (task.meta.created_at.ToNanoseconds(), task.meta.version.index))
+    oldest_first = sorted(slot, key=lambda task: (creation_order(task.meta), task.meta.version.index))
     service = tables.services.get(slot[0].service_id)
     if service is not None and is_scheduled(service):
         # Its tasks go run by run (runs.py).
@@ -86,7 +87,7 @@ def _still_needed(service: Service, slot: Sequence[Task]) -> set[str]:
     resumed = [task for task in slot if task.HasField("resumed_at")]
     if resumed:
         # It came after its replacement task.
-        needed.add(max(resumed, key=lambda task: seconds(task.resumed_at)).id)
+        needed.add(max(resumed, key=slot_order).id)
     if (first := witness(service, slot)) is not None:
         needed.add(first.id)
     if is_job(service):

@@ -41,9 +41,11 @@ from flota.manager.orchestrator.tasks import (
 )
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import ReadTables
+from flota.specs.order import slot_order
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
 from flota.specs.volumes.writers import awaited_volume
+from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState, UpdateStatus
@@ -76,6 +78,12 @@ class World:
     def in_slot(self, service_id: str, key: Key) -> list[Task]:
         """All tasks of a slot, also those that are to be deleted."""
         return self.tables.tasks.by("slot", (service_id, key))
+
+    def make_newest(self, task: Task, slot: Iterable[Task]) -> None:
+        """Change `task`, a copy, so that it sorts after all tasks of its slot."""
+        task.resumed_at.CopyFrom(timestamp(self.now))
+        if features.supports(self.cluster, features.CREATION_INDEX):
+            task.resumed_index = max(one.meta.version.index for one in (task, *slot)) + 1
 
     def node(self, node_id: str) -> Node | None:
         """A node by its id; None when it is gone."""
@@ -148,8 +156,7 @@ def _is_tried_again(service: Service, task: Task) -> bool:
 
 
 def _age(task: Task) -> tuple[int, int, int, str]:
-    made = task.resumed_at if task.HasField("resumed_at") else task.meta.created_at
-    return made.seconds, made.nanos, task.meta.version.index, task.id
+    return *slot_order(task), task.meta.version.index, task.id
 
 
 def _serves_beside(slot: Slot, task: Task, world: World) -> bool:
@@ -289,7 +296,7 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
         replacing.set_aside(stopped, task)
     if not replaced_already and not restarts and task is not slot.newest:
         # An update or a move gave up a newer task beside it. This one says whether the slot stays empty.
-        stopped.resumed_at.CopyFrom(timestamp(world.now))
+        world.make_newest(stopped, slot.tasks)
     group = Group(service.id, update=[stopped])
     if restarts:
         node_id = task.node_id if isinstance(slot.key, str) else ""

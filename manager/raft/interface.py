@@ -112,6 +112,8 @@ class RaftConfig:
     snapshot_bytes: int = 64 << 20
     # Entries kept behind a snapshot, so that slow followers need no snapshot.
     keep_entries: int = 500
+    # Fewer entries are kept if they have more bytes than this.
+    keep_bytes: int = 32 << 20
     max_snapshots: int = 1
     segment_bytes: int = 64 << 20
     max_message_bytes: int = 1 << 20

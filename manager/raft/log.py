@@ -109,6 +109,13 @@ class RaftLog:
         """Whether a candidate whose last entry is this one may get our vote (3.6.1)."""
         return (term, index) >= (self.last_term, self.last_index)
 
+    def index_before_last(self, max_bytes: int, last: int) -> int:
+        """The index to compact to so that at most `max_bytes` of the entries up to `last` remain."""
+        for entry in reversed(self.slice(self.first_index, last)):
+            if (max_bytes := max_bytes - len(entry.data)) < 0:
+                return entry.index
+        return self.first_index - 1
+
     def compact(self, index: int) -> None:
         """Forget entries up to and including `index`, which must be covered by a snapshot."""
         assert index <= self.snapshot.index

@@ -176,7 +176,9 @@ class Snapshotter:
         log.took_snapshot(meta)
         # A follower that is being sent a snapshot needs the entries after it next: keep them.
         sending = (one for one in self._raft.progress.values() if one.state is ProgressState.SNAPSHOT)
-        behind = min(meta.index - self._config().keep_entries, log.applied, *(one.snapshot_index for one in sending))
+        config = self._config()
+        surplus = max(meta.index - config.keep_entries, log.index_before_last(config.keep_bytes, meta.index))
+        behind = min(surplus, log.applied, *(one.snapshot_index for one in sending))
         if behind >= log.first_index:
             log.compact(behind)
             try:

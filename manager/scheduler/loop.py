@@ -32,6 +32,7 @@ from flota.manager.volumes import homes
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.node_names import node_name
+from flota.specs.order import creation_order
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability, PlacementStrategy, TaskState
@@ -139,7 +140,7 @@ class Scheduler(WatchLoop):
             return
         in_slot = self._store.tasks.by("slot", (task.service_id, task.slot))
         live = [one for one in in_slot if one.desired_state <= _WANTED and one.status.state <= _WANTED]
-        youngest = None if is_new else max(live, key=lambda one: one.meta.created_at.ToNanoseconds(), default=None)
+        youngest = None if is_new else max(live, key=lambda one: creation_order(one.meta), default=None)
         for one in live:
             self._nodes.note_leaving(one.id, one is not youngest)
 

@@ -16,6 +16,7 @@ from flota.manager.scheduler.demand import Demand, GenericPool, Port, host_ports
 from flota.manager.scheduler.sides import Sides
 from flota.specs.constraints import node_fits
 from flota.specs.networks.required_tunnels import ALONE, standing_of
+from flota.specs.order import creation_order
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Cluster, Node, Task
 from flota.v1.platforms import platform_fits
@@ -163,7 +164,7 @@ class NodeSet:
         if info.node.description.reach.HasField("key") or standing_of(info.node, self._tunnels) != ALONE:
             return False
         if self._oldest[0] != self.epoch:
-            oldest = min(self.nodes.values(), key=lambda one: (one.node.meta.created_at.ToNanoseconds(), one.id))
+            oldest = min(self.nodes.values(), key=lambda one: (creation_order(one.node.meta), one.id))
             self._oldest = self.epoch, oldest.id
         return info.id != self._oldest[1]
 

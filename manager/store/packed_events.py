@@ -71,6 +71,8 @@ class Packer:
         # Kind and id → the version that was packed last. Objects of two kinds may have one id: a service and its
         # revisions have.
         self._latest: dict[tuple[str, str], tuple[int, bytes]] = {}
+        # Bytes of the new states of all packed events. An old state is usually shared with an earlier event.
+        self.size = 0
 
     def pack(self, events: list[Event]) -> PackedEvents:
         """The events of one transaction; at least one."""
@@ -78,6 +80,7 @@ class Packer:
         for event in events:
             old = None if event.old is None else self._bytes(event.word, event.old)
             new = self._bytes(event.word, event.object)
+            self.size += len(new)
             packed.append(_Packed(event.word, event.kind, event.object.id, new, old))
         return PackedEvents(events[0].index, events[0].at, packed)
 
@@ -91,6 +94,7 @@ class Packer:
     def forget(self, events: Iterable[_Packed]) -> None:
         """These are no longer kept."""
         for event in events:
+            self.size -= len(event.object)
             known = self._latest.get((event.word, event.id))
             if known is not None and known[1] is event.object:
                 del self._latest[event.word, event.id]

@@ -26,6 +26,7 @@ from flota.manager.store.tables import Table
 from flota.manager.store.transaction import M, Transaction
 from flota.manager.store.unknown import closed, opened
 from flota.manager.store.watch import Event, Watcher, WatchHub
+from flota.v1 import features
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
@@ -241,6 +242,8 @@ class Store:
         alone = len(actions) == 1
         proposed_at = Timestamp()
         proposed_at.CopyFrom(entry.proposed_at)
+        # Managers of earlier releases do not set it, and all managers must reach the same state.
+        created_index = index if features.supports(self.cluster, features.CREATION_INDEX) else 0
         events: list[Event] = []
         for kind, word, thing in actions:
             if kind == StoreAction.KIND_REQUIRE:
@@ -259,11 +262,12 @@ class Store:
             meta.version.index = index
             meta.updated_at.CopyFrom(proposed_at)
             meta.created_at.CopyFrom(proposed_at if before is None else before.meta.created_at)
+            meta.created_index = created_index if before is None else before.meta.created_index
             table.put(thing)
             if word in KINDS:
                 events.append(Event(word, kind, thing, before, index, proposed_at))
         self._index = index
-        self._hub.publish(events)
+        self._hub.publish(events, len(data))
         return None
 
     def _table(self, word: str) -> Table[Any]:

@@ -16,6 +16,8 @@ from flota.manager.store.packed_events import PackedEvents, Packer
 
 # Events that are kept as messages; older ones are packed.
 _UNPACKED = 200
+# Bytes of the transactions that are kept as messages, and of the packed ones. A config alone may have a megabyte.
+_MAX_UNPACKED_BYTES, _MAX_PACKED_BYTES = 4 << 20, 32 << 20
 
 
 class WatchClosed(Exception):
@@ -113,11 +115,14 @@ class WatchHub:
     """All open watches, and the last events for watchers that resume."""
 
     def __init__(self, retained: int = 10_000) -> None:
-        """`retained` events are kept: a transaction may have hundreds."""
+        """Keeps the last `retained` events, or fewer if they are large. A transaction may have hundreds."""
         self._watchers: list[Watcher] = []
         # Older transactions, and the newest ones; how many events both have, and the newest ones.
         self._packed: deque[PackedEvents] = deque()
         self._recent: deque[list[Event]] = deque()
+        # The size of each recent transaction's Raft entry, and their sum.
+        self._sizes: deque[int] = deque()
+        self._unpacked_bytes = 0
         self._packer = Packer()
         self._retained, self._kept, self._unpacked = retained, 0, 0
         self._complete_since = 0
@@ -152,18 +157,23 @@ class WatchHub:
         if watcher in self._watchers:
             self._watchers.remove(watcher)
 
-    def publish(self, events: list[Event]) -> None:
-        """One transaction was committed."""
+    def publish(self, events: list[Event], size: int = 0) -> None:
+        """Deliver and keep the events of one committed transaction, whose Raft entry has `size` bytes."""
         if not events:
             return
         self._recent.append(events)
+        self._sizes.append(size)
+        self._unpacked_bytes += size
         self._kept += len(events)
         self._unpacked += len(events)
-        while self._unpacked > min(_UNPACKED, self._retained) and len(self._recent) > 1:
+        while len(self._recent) > 1 and (
+            self._unpacked > min(_UNPACKED, self._retained) or self._unpacked_bytes > _MAX_UNPACKED_BYTES
+        ):
+            self._unpacked_bytes -= self._sizes.popleft()
             oldest = self._recent.popleft()
             self._unpacked -= len(oldest)
             self._packed.append(self._packer.pack(oldest))
-        while self._kept > self._retained and self._packed:
+        while self._packed and (self._kept > self._retained or self._packer.size > _MAX_PACKED_BYTES):
             packed = self._packed.popleft()
             self._kept -= len(packed)
             self._complete_since = packed.index
@@ -175,8 +185,9 @@ class WatchHub:
         """The store was replaced by a snapshot at `index`."""
         self._packed.clear()
         self._recent.clear()
+        self._sizes.clear()
         self._packer = Packer()
-        self._kept = self._unpacked = 0
+        self._kept = self._unpacked = self._unpacked_bytes = 0
         self._complete_since = index
         for watcher in self._watchers:
             watcher.close()

@@ -18,6 +18,7 @@ from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes import external_volumes
 from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
+from flota.specs.order import slot_order
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_only_writer, lasting_volumes, on_loss, written_alone
@@ -202,10 +203,9 @@ def last_run(name: str, service: Service, tables: ReadTables) -> Task | None:
         if has_run(task) and tables.nodes.get(task.node_id) is not None
     ]
 
-    def order(task: Task) -> tuple[bool, bool, int, str]:
+    def order(task: Task) -> tuple[bool, bool, tuple[int, int], str]:
         is_wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE
-        made = task.resumed_at if task.HasField("resumed_at") else task.meta.created_at
-        return task.desired_state != TaskState.TASK_STATE_REMOVE, is_wanted, made.ToNanoseconds(), task.id
+        return task.desired_state != TaskState.TASK_STATE_REMOVE, is_wanted, slot_order(task), task.id
 
     return max(ran, key=order, default=None)
 

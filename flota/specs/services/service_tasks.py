@@ -7,6 +7,7 @@ replaced.
 from collections.abc import Collection
 
 from flota.specs.constraints import node_fits
+from flota.specs.order import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import platform_fits
 from flota.v1.specs_pb2 import TaskSpec
@@ -156,8 +157,7 @@ def at_rest(service: Service, tasks: Collection[Task]) -> dict[int | str, Task]:
 
 
 def _age(task: Task) -> tuple[int, int, int]:
-    made = task.resumed_at if task.HasField("resumed_at") else task.meta.created_at
-    return made.seconds, made.nanos, task.meta.version.index
+    return *slot_order(task), task.meta.version.index
 
 
 def is_to_restart(task: Task) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from flota.manager.controllers.acme.dns_command import variables
 from flota.manager.store import Store
 from flota.rpc.errors import InvalidArgument
+from flota.specs.order import creation_order
 from flota.v1.front_door import DNS, EAB, PURPOSE
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
@@ -51,7 +52,7 @@ def settings_of(store: Store) -> Settings | None:
     if store.cluster is None or not ((config := store.cluster.spec.acme).email or config.server):
         return None
     used = [one for one in store.secrets if one.spec.annotations.labels.get(PURPOSE) == DNS and config.dns_command]
-    used.sort(key=lambda one: (one.meta.created_at.ToNanoseconds(), one.id))
+    used.sort(key=lambda one: (creation_order(one.meta), one.id))
     environment = {k: v for one in used for k, v in variables(one.spec.data.decode(errors="replace")).items()}
     key_id = key = ""
     eab = store.secrets.by_name(config.eab_secret) if config.eab_secret else None

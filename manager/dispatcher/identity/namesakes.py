@@ -20,6 +20,7 @@ from flota.manager.clock import Clock, seconds
 from flota.manager.store import ReadTables, Store, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FlotaError
+from flota.specs.order import creation_order
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeRole, NodeState, Peer
 
@@ -63,7 +64,7 @@ def _is_one_machine(address: str) -> bool:
 
 def _succession(hostname: str, tables: ReadTables, now: float) -> tuple[Node, Node] | None:
     """A node of this hostname, and the last node that it was."""
-    same = sorted(tables.nodes.by("hostname", hostname), key=lambda one: -seconds(one.meta.created_at))
+    same = sorted(tables.nodes.by("hostname", hostname), key=lambda one: creation_order(one.meta), reverse=True)
     if len(same) < 2 or same[0].replaced_node_id:
         return None
     return next(((same[0], former) for former in same[1:] if was(same[0], former, now)), None)

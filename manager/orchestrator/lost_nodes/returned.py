@@ -9,13 +9,14 @@ from collections.abc import Iterable
 
 from flota.manager.availability import is_flapping, is_restarting
 from flota.manager.changes import Group
-from flota.manager.clock import seconds, timestamp
+from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import short
 from flota.manager.orchestrator.leaving import is_moved, starts_first
 from flota.manager.orchestrator.lost_nodes.replacing import has_several_replicas
 from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.tasks import is_gone, is_heard, must_leave, wanted
 from flota.specs.constraints import node_fits
+from flota.specs.order import creation_order
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -153,7 +154,7 @@ def _why_replacement_task_stays(service: Service, task: Task, node: Node, replac
         return "this one is not known to be ready"
     if is_outdated(service, task, node) and task.spec_version != replacement_task.spec_version:
         return "it is newer"
-    if replacement_task.meta.created_at.ToNanoseconds() < task.meta.created_at.ToNanoseconds():
+    if creation_order(replacement_task.meta) < creation_order(task.meta):
         # This task is a replacement task itself, and the original has returned before it.
         return "it was there first"
     several = has_several_replicas(service)
@@ -175,7 +176,7 @@ def _resume(task: Task, others: list[Task], world: World, why: str) -> list[Task
     resumed = wanted(task, task.set_aside.desired_state, world.now, why)
     resumed.ClearField("set_aside")
     resumed.on_trial = False
-    resumed.resumed_at.CopyFrom(timestamp(world.now))
+    world.make_newest(resumed, world.in_slot(task.service_id, place_of(task)))
     return [resumed, *(_withdraw(other, f"not needed: {short(task.id)} {why}", world) for other in others)]
 
 

@@ -19,6 +19,7 @@ from flota.manager.orchestrator.tasks import is_heard, serves, trusted
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
+from flota.specs.order import creation_order
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_outdated
@@ -111,7 +112,7 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     if not starting or update_status.is_paused(service):
         return service
     # One that takes the place of a lost canary gets the whole time.
-    last = max(starting, key=lambda task: seconds(task.meta.created_at))
+    last = max(starting, key=lambda task: creation_order(task.meta))
     since = max(seconds(gate.since), seconds(last.meta.created_at))
     if not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service

@@ -162,7 +162,11 @@ def reported_by(task: Task, world: World) -> float:
     node = world.node(task.node_id)
     if node is None or not is_heard(node):
         return math.inf
-    return max(seconds(node.status.since), world.leads_since) + _REPORTED_WITHIN
+    ready_since = seconds(node.status.since)
+    if ready_since > world.now + _REPORTED_WITHIN:
+        # The clock was set back after the node became ready. The node has had its time to report.
+        ready_since = world.leads_since
+    return max(ready_since, world.leads_since) + _REPORTED_WITHIN
 
 
 def _watched_until(task: Task, plan: Plan, world: World) -> float:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
+from flota.specs.order import creation_order
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
 from flota.v1.task_states import is_canary, is_release, is_terminal
@@ -93,7 +94,7 @@ def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple
         if not is_terminal(task) and task.node_id in ("", node_id):
             in_slot.append(task)
     for slot, tasks in sorted(slots.items()):
-        tasks.sort(key=lambda task: (task.meta.created_at.ToNanoseconds(), task.id))
+        tasks.sort(key=lambda task: (creation_order(task.meta), task.id))
         wanted = [task for task in tasks if is_wanted(task)]
         yield wanted[-1] if wanted else _from_spec(service, slot), tasks
 

@@ -61,6 +61,7 @@ VOLUME_MOVES = Feature(4, "moving a volume")
 DEPLOY_NOTIFICATIONS = Feature(5, "a notifier with the topic all or deployed")
 HEARTBEATS = Feature(5, "a heartbeat")
 DUAL_STACK_PORTS = Feature(5, "a port on an IPv4 and an IPv6 address")
+CREATION_INDEX = Feature(5, "the order of objects by Raft index")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

@@ -1214,6 +1214,7 @@ class Task(_message.Message):
     FORMER_NODE_ID_FIELD_NUMBER: _builtins.int
     SET_ASIDE_FIELD_NUMBER: _builtins.int
     RESUMED_AT_FIELD_NUMBER: _builtins.int
+    RESUMED_INDEX_FIELD_NUMBER: _builtins.int
     HOLDS_LEASE_FIELD_NUMBER: _builtins.int
     EXISTING_VOLUMES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -1248,6 +1249,8 @@ class Task(_message.Message):
     """It ran for the monitor time of the update that made it."""
     former_node_id: _builtins.str
     """The node of the task whose place it takes: pressure does not keep it from there."""
+    resumed_index: _builtins.int
+    """Its place in the order of `Meta.created_index` from then on; 0 before feature level 5."""
     holds_lease: _builtins.bool
     """Its node was granted a lease for it. Until the task has ended, no other node gets one for its volumes."""
     @_builtins.property
@@ -1350,12 +1353,13 @@ class Task(_message.Message):
         former_node_id: _builtins.str = ...,
         set_aside: Global___SetAside | None = ...,
         resumed_at: _timestamp_pb2.Timestamp | None = ...,
+        resumed_index: _builtins.int = ...,
         holds_lease: _builtins.bool = ...,
         existing_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "holds_lease", b"holds_lease", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "holds_lease", b"holds_lease", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

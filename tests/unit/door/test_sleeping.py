@@ -1,10 +1,12 @@
 """Services that sleep: when requests for them came last, and which requests wait."""
 
+import asyncio
 from pathlib import Path
 
 from flota.door.configuration import configuration
 from flota.door.model import State, Target
-from flota.door.sleeping import LastRequests, Sample, samples
+from flota.door.sleeping import LastRequests, Sample, Sleepers, samples
+from flota.rpc.channels import local_channel
 from flota.v1.routes_pb2 import HttpRoute
 
 
@@ -32,3 +34,13 @@ def test_only_requests_for_services_that_sleep_wait(tmp_path: Path) -> None:
     text = configuration(State((sleeper, other)), tmp_path, "user nobody").text()
     assert text.count("lua.wait a.example.com-") == text.count("lua.wait") == 1
     assert "lua" not in configuration(State((other,)), tmp_path, "user nobody").text()
+
+
+async def test_the_reporter_ends_with_its_session_although_no_service_sleeps(tmp_path):
+    """Otherwise the session's connection stays open for as long as the worker runs."""
+    retired = asyncio.Event()
+    async with local_channel(f"unix://{tmp_path}/manager.sock") as channel:
+        reporting = asyncio.create_task(Sleepers(tmp_path / "admin", None, int).run(channel, retired))
+        await asyncio.sleep(0)
+        retired.set()
+        await asyncio.wait_for(reporting, 30)

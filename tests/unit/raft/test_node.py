@@ -345,3 +345,16 @@ async def test_a_sync_that_fails_is_no_promise_and_is_made_good_later(
     await machines.start(only)
     await machines.leader()
     assert [value for value in only.state.values if value in (b"kept", b"after")] == [b"kept", b"after"]
+
+
+async def test_large_entries_are_not_kept_for_slow_followers_beyond_a_size(tmp_path: Path) -> None:
+    machines = Machines(tmp_path, RaftConfig(snapshot_entries=50, keep_entries=500, keep_bytes=10_000))
+    try:
+        (only,) = await machines.up(1)
+        for _ in range(60):
+            await only.node.propose(bytes(1000))
+        log = only.node.raft.log
+        await eventually(lambda: log.first_index > 1)
+        assert 5 < log.snapshot.index - log.first_index + 1 <= 10
+    finally:
+        await machines.down()

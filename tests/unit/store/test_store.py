@@ -372,3 +372,14 @@ def test_past_events_of_two_objects_with_one_id_are_kept_apart() -> None:
         published += events
         hub.publish(events)
     assert hub.open((), after=0).drain() == published
+
+
+def test_large_events_are_kept_only_up_to_a_size() -> None:
+    hub, megabyte = WatchHub(), 1 << 20
+    for index in range(1, 101):
+        config = Config(id=str(index))
+        config.spec.data = bytes(megabyte)
+        hub.publish([Event("config", StoreAction.KIND_CREATE, config, None, index, Timestamp())], megabyte)
+    kept = hub.open((), after=hub.complete_since).drain()
+    assert 20 < len(kept) < 40
+    assert [event.index for event in kept] == list(range(hub.complete_since + 1, 101))
