@@ -1,9 +1,7 @@
 """Injects exceptions into the leader loops of a lab's managers (injection/sitecustomize.py)."""
 
 import os
-from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 from flota.lab import Lab
@@ -29,12 +27,8 @@ class LoopFaults:
             (self._folder / node / f"{loop}.{state}").unlink(missing_ok=True)
 
 
-@contextmanager
-def lab_with_faults(managers, workers):
-    # Every node of a lab sees /var/tmp.
-    with TemporaryDirectory(dir="/var/tmp") as folder:
-        variables = {"FLOTA_TEST_FAULTS": folder, "PYTHONPATH": str(Path(__file__).with_name("injection"))}
-        with patch.dict(os.environ, variables):
-            lab = Lab.up(lab_name(), managers, workers, heartbeat=HEARTBEAT)
-        with lab:
-            yield lab, LoopFaults(Path(folder))
+def lab_with_faults(managers, workers, folder):
+    """A lab whose managers obey `LoopFaults(folder)`."""
+    variables = {"FLOTA_TEST_FAULTS": str(folder), "PYTHONPATH": str(Path(__file__).with_name("injection"))}
+    with patch.dict(os.environ, variables):
+        return Lab.up(lab_name(), managers, workers, heartbeat=HEARTBEAT)

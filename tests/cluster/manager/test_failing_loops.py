@@ -5,7 +5,7 @@ import re
 import pytest
 
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
-from tests.cluster.manager.faults import lab_with_faults
+from tests.cluster.manager.faults import LoopFaults, lab_with_faults
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
@@ -38,8 +38,9 @@ def runs_version(swarm, version):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_sessions_leadership_and_deploys_survive_a_failure_of_each_controller():
-    with lab_with_faults(2, 1) as (lab, faults), Swarm(lab) as swarm:
+def test_sessions_leadership_and_deploys_survive_a_failure_of_each_controller(tmp_path):
+    faults = LoopFaults(tmp_path)
+    with lab_with_faults(2, 1, tmp_path) as lab, Swarm(lab) as swarm:
         m1 = lab.nodes["m1"]
 
         def deploy(version, *, as_stack=True):
