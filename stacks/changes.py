@@ -1,6 +1,6 @@
 """Turns a plan into the changes that execute it, in their order, with the lines that the user sees. Pure.
 
-The leader executes them (manager/controllers/stacks/); below feature level 4 the client does (client/stacks/direct.py).
+The leader executes them (manager/controllers/stacks/); below feature level 4 the client does (client/compat/deploy.py).
 """
 
 from __future__ import annotations

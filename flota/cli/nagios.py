@@ -9,8 +9,9 @@ import grpc
 
 from flota.cli.output.problems import acknowledgement_line, problem_line
 from flota.cli.session import Session, talks
+from flota.client.compat.problems import EARLIER_RELEASE
 from flota.client.errors import ClientError
-from flota.client.problems import EARLIER_RELEASE, list_problems
+from flota.client.problems import list_problems
 from flota.client.session import failure_of
 from flota.specs.problems import is_advice, is_alarm, severity_word, state_word
 from flota.v1.problems_pb2 import Problem

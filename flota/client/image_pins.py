@@ -12,6 +12,8 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+from flota.client.compat.calls import is_unimplemented
+
 if TYPE_CHECKING:
     from flota.client.session import Session
     from flota.v1.image_references import ImageReference
@@ -144,7 +146,7 @@ async def _pinned(session: Session, image: str) -> _Pinned:
     try:
         found = await _resolve(session, request)
     except grpc.aio.AioRpcError as error:
-        old_daemon = error.code() == grpc.StatusCode.UNIMPLEMENTED and not session.remote
+        old_daemon = is_unimplemented(error) and not session.remote
         if old_daemon or await _was_loaded(session, name):
             return _Pinned(image)
         raise _NotPinned(
@@ -184,6 +186,6 @@ def _reason(error: object) -> str:
     assert isinstance(error, grpc.aio.AioRpcError)
     if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
         return f"its registry did not answer within {_LIMIT:g} s"
-    if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+    if is_unimplemented(error):
         return "the managers' release resolves no tags: upgrade flota"
     return error.details() or error.code().name

@@ -1,14 +1,11 @@
-"""Keeps a service's routes in step with its labels for Traefik, and with what the managers understand."""
+"""Keeps a service's routes in step with its labels for Traefik."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flota.client.errors import Refused
-from flota.specs.routing import earlier_releases
 from flota.specs.syntax import traefik
-from flota.v1 import features
-from flota.v1.control_pb2 import GetClusterRequest, ListServicesRequest
+from flota.v1.control_pb2 import ListServicesRequest
 from flota.v1.specs_pb2 import ServiceSpec
 
 if TYPE_CHECKING:
@@ -27,12 +24,3 @@ def unread_labels(spec: ServiceSpec) -> list[str]:
     """A warning if the routes of a new service take the place of routers in its labels."""
     names = ", ".join(sorted({route.router.name for route in traefik.routes_of_labels(spec).routes}))
     return [f"--route takes the place of the labels for Traefik: router {names} has no effect"] if names else []
-
-
-async def fit_to_managers(control: ControlAsyncStub, spec: ServiceSpec) -> None:
-    """A leader of an earlier release accepts newer routes, which then answer 403: simplify them. Raises Refused."""
-    if not any(map(earlier_releases.needs_level, spec.routes)):
-        return
-    cluster = (await control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(spec)):
-        raise Refused(f"service {spec.annotations.name}: {features.refusal(cluster, features.ROUTERS, what)}")

@@ -6,9 +6,9 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import grpc
 from google.protobuf.empty_pb2 import Empty
 
+from flota.client.compat.calls import unless_unimplemented
 from flota.client.human import seconds_of
 from flota.client.stacks.git_sync import followed
 from flota.specs.git_sync import short, state_of
@@ -61,9 +61,5 @@ async def read_storage(session: Session) -> Storage:
 
 
 async def _listed(call: Awaitable[Any], name: str) -> list[Any]:
-    try:
-        return list(getattr(await call, name))
-    except grpc.aio.AioRpcError as error:
-        if error.code() != grpc.StatusCode.UNIMPLEMENTED:
-            raise
-        return []
+    answer = await unless_unimplemented(call, None)
+    return [] if answer is None else list(getattr(answer, name))

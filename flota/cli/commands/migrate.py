@@ -45,7 +45,7 @@ async def migrate(session: Session, source: str, secret: tuple[str, ...], apply:
     Objects that cannot be copied are listed with the reason; --apply then creates nothing.
     """
     from flota.cli.arguments.content import read_content
-    from flota.client.routes import fit_to_managers
+    from flota.client.compat.routes import fit_to_managers
     from flota.gateway.migration import plan
     from flota.gateway.swarm_reader import read_swarm
     from flota.rpc.errors import FlotaError

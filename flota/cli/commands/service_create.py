@@ -44,7 +44,7 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
 
         warnings += unread_labels(spec) if spec.routes else await follow_labels(session.control, spec, type(spec)())
     if spec.routes:
-        from flota.client.routes import fit_to_managers
+        from flota.client.compat.routes import fit_to_managers
 
         await fit_to_managers(session.control, spec)
     if flags["with_registry_auth"]:

@@ -65,7 +65,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
 
         warnings += await follow_labels(session.control, spec, found.spec)
     if spec.routes:
-        from flota.client.routes import fit_to_managers
+        from flota.client.compat.routes import fit_to_managers
 
         await fit_to_managers(session.control, spec)
     if flags["with_registry_auth"]:

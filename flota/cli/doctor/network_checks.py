@@ -13,6 +13,7 @@ from flota.cli.doctor import network, subnets, trials
 from flota.cli.doctor.addresses import moved_without_word
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.node_tunnels import node_tunnels
+from flota.client.compat.calls import is_unimplemented
 from flota.client.session import failure_of
 from flota.specs.networks.required_tunnels import cuts
 from flota.v1.checks_pb2 import CheckNetworksRequest, CheckNodeRequest, NetworkReport
@@ -65,7 +66,7 @@ async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
         if error.code() == grpc.StatusCode.PERMISSION_DENIED and is_manager:
             advice = "an operator can: flota network doctor"
             return [*_told(await _from_the_store(session)), warning(_AREA, what, advice)]
-        if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED):
+        if is_unimplemented(error) or error.code() == grpc.StatusCode.PERMISSION_DENIED:
             return [warning(_AREA, what, "run flota network doctor on a manager")]
         return [failure(_AREA, what, "are most managers up? flota node ls")]
     told = _told(found)
@@ -101,7 +102,7 @@ async def local_networks(session: Session) -> list[Finding]:
         bridges = await session.containers.ListBridges(ListBridgesRequest(), timeout=_LIST_LIMIT)
         listed = await session.containers.ListContainers(ListContainersRequest(), timeout=_LIST_LIMIT)
     except grpc.aio.AioRpcError as error:
-        if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+        if is_unimplemented(error):
             return []
         what = f"the worker process does not answer: {failure_of(error, session.host)}"
         return [failure("swarm", what, "journalctl -u flota says more; systemctl restart flota stops no container")]

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from flota.cli.doctor.finding import Finding, Verdict, ok, untried
 from flota.cli.output.problems import acknowledgement_line
-from flota.client.problems import EARLIER_RELEASE, list_problems
+from flota.client.compat.problems import EARLIER_RELEASE
+from flota.client.problems import list_problems
 from flota.specs.problems import is_advice, severity_word
 from flota.v1.control_pb2 import ListNodesRequest
 from flota.v1.objects_pb2 import ManagerStatus

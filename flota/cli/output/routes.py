@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from flota.cli.failures import CommandFailed
 from flota.cli.session import Session
+from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import status_of
 from flota.client.site_certificates import certificate_for
 from flota.specs.routing.matching import Request, route_for, tls_for
@@ -51,11 +52,11 @@ async def listing(session: Session) -> Listing:
 
 
 async def listing_if_known(session: Session, nodes: Iterable[Node]) -> Listing:
-    """Without routes if the managers are of an earlier release."""
+    """The listing; it has no routes if the user may not list them, or if the managers cannot."""
     try:
-        answer = await session.control.ListRoutes(ListRoutesRequest())
+        answer = await unless_unimplemented(session.control.ListRoutes(ListRoutesRequest()), ListRoutesResponse())
     except Exception as error:
-        if status_of(error) not in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
+        if status_of(error) != "PERMISSION_DENIED":
             raise
         answer = ListRoutesResponse()
     return Listing(answer, _faults(nodes))

@@ -10,7 +10,7 @@ import click
 
 from flota.cli.interrupts import continue_in_background
 from flota.cli.progress import new_display
-from flota.client.stacks.deploy_lock import LockLost
+from flota.client.compat.deploy_lock import LockLost
 from flota.client.stacks.reporting import Reporter
 from flota.client.waiting import Display
 from flota.stacks.changes import not_deployed

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli.failures import CommandFailed
+from flota.client.compat.calls import unless_unimplemented
 from flota.specs.node_names import node_name
 
 if TYPE_CHECKING:
@@ -63,15 +64,16 @@ async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
 
     from flota.cli.volumes.moves import activity
     from flota.v1.volume_moves import is_unfinished
-    from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest
+    from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest, ListVolumeMovesResponse
 
     try:
-        answer = await session.moves.ListVolumeMoves(ListVolumeMovesRequest(leaving_node_id=node.id))
+        call = session.moves.ListVolumeMoves(ListVolumeMovesRequest(leaving_node_id=node.id))
+        answer = await unless_unimplemented(call, ListVolumeMovesResponse())
     except grpc.aio.AioRpcError as error:
-        if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE):
+        if error.code() != grpc.StatusCode.UNAVAILABLE:
             raise
-        # An older release moves none; without a leader it is not known.
-        return {}, error.code() == grpc.StatusCode.UNAVAILABLE
+        # Without a leader, assume that moves are still running.
+        return {}, True
     lines, is_busy = {}, False
     for status in answer.moves:
         names, move = ", ".join(status.volumes), status.move

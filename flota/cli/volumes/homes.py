@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
+from flota.client.compat.calls import unless_unimplemented
+
 if TYPE_CHECKING:
     from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -68,10 +70,10 @@ async def homes(session: Session, *names: str, limit: float | None = None) -> Ho
     from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse
 
     try:
-        return Homes(await session.volume_copies.ListHomes(ListHomesRequest(names=names), timeout=limit))
+        call = session.volume_copies.ListHomes(ListHomesRequest(names=names), timeout=limit)
+        return Homes(await unless_unimplemented(call, ListHomesResponse()))
     except grpc.aio.AioRpcError as error:
-        codes = grpc.StatusCode
-        if limit is None and error.code() not in (codes.FAILED_PRECONDITION, codes.UNIMPLEMENTED):
+        if limit is None and error.code() != grpc.StatusCode.FAILED_PRECONDITION:
             raise
         return Homes(ListHomesResponse())
 

@@ -9,11 +9,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from flota.client import hosts, lookup
+from flota.client.compat import deploy as client_side
+from flota.client.compat.deploy_lock import who
 from flota.client.errors import Missing
 from flota.client.image_pins import pin_all
 from flota.client.registry_auth import credentials_for
-from flota.client.stacks import direct
-from flota.client.stacks.deploy_lock import who
 from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
 from flota.client.stacks.progress import RunWatcher, submit
@@ -35,7 +35,7 @@ async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> 
     """What deploying `stack` would change, and warnings."""
     stack, warnings = await _with_digests(session, stack, options)
     if stack.is_too_large_for_leader or not await leader_deploys(session):
-        return await direct.plan(session, stack, options), warnings
+        return await client_side.plan(session, stack, options), warnings
     made, more = await _ask_for_plan(session, stack.name, _input(stack, options))
     return made, warnings + more
 
@@ -47,7 +47,7 @@ async def plan_rollback(session: Session, name: str, revision: api.StackRevision
         return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
     options = Options(prune=True)
     stack, warnings = await _with_digests(session, stack, options)
-    return await direct.plan(session, stack, options, keep_objects=True), warnings
+    return await client_side.plan(session, stack, options, keep_objects=True), warnings
 
 
 async def deploy(
@@ -68,7 +68,9 @@ async def deploy(
         )
         return (await session.control.ApplyStack(request)).run_id
 
-    await _run(session, stack, reporter, call, lambda: direct.deploy(session, stack.name, prepare, options, reporter))
+    await _run(
+        session, stack, reporter, call, lambda: client_side.deploy(session, stack.name, prepare, options, reporter)
+    )
 
 
 async def roll_back(
@@ -96,7 +98,7 @@ async def roll_back(
         stack,
         reporter,
         call,
-        lambda: direct.deploy(session, name, prepare, options, reporter, keep_objects=True),
+        lambda: client_side.deploy(session, name, prepare, options, reporter, keep_objects=True),
     )
 
 
@@ -112,7 +114,7 @@ async def remove(
     if not await leader_deploys(session):
         if not there:
             return None
-        await direct.remove(session, name, detach, reporter)
+        await client_side.remove(session, name, detach, reporter)
         return reporter.not_removed
     known = await session.control.GetStack(api.GetStackRequest(name=name, with_revisions=not there))
     if not (there or known.revisions or known.running or name in await followed(session)):

@@ -6,13 +6,12 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-import grpc
-
+from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.human import since
 from flota.client.reconnect import until_answered
 from flota.specs.git_sync import short, state_of
-from flota.v1.following_pb2 import FollowedStack, FollowStatus, ListFollowedStacksRequest
+from flota.v1.following_pb2 import FollowedStack, FollowStatus, ListFollowedStacksRequest, ListFollowedStacksResponse
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -22,13 +21,9 @@ _POLL_INTERVAL = 0.3
 
 
 async def followed(session: Session) -> dict[str, FollowedStack]:
-    """By name; none under a leader of a release that has none."""
-    try:
-        answer = await session.control.ListFollowedStacks(ListFollowedStacksRequest())
-    except grpc.aio.AioRpcError as error:
-        if error.code() == grpc.StatusCode.UNIMPLEMENTED:
-            return {}
-        raise
+    """The stacks that follow a repository, by name."""
+    call = session.control.ListFollowedStacks(ListFollowedStacksRequest())
+    answer = await unless_unimplemented(call, ListFollowedStacksResponse())
     return {stack.name: stack for stack in answer.stacks}
 
 

@@ -7,7 +7,7 @@ import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
-from flota.client.stacks.direct import first_refusal
+from flota.client.compat.deploy import first_refusal
 from flota.stacks.changes import deploy_changes
 from flota.stacks.model import StackState
 from flota.stacks.plan import plan

@@ -2,8 +2,8 @@
 
 import pytest
 
+from flota.client.compat.routes import fit_to_managers
 from flota.client.errors import Refused
-from flota.client.routes import fit_to_managers
 from flota.manager.dispatcher.networks.front_doors import FrontDoors
 from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.syntax.routes import parse_route

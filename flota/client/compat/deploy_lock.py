@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
+from flota.client.compat.calls import is_unimplemented
 from flota.client.errors import Conflict
 from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.stacks.translation.names import NAMESPACE
@@ -161,7 +162,7 @@ class DeployLock:
                     return
                 heard = loop.time()
             except grpc.aio.AioRpcError as error:
-                if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                if is_unimplemented(error):
                     # Managers of an older version cannot renew it, but then no other process can take the lock over,
                     # either.
                     await loop.create_future()

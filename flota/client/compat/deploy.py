@@ -1,7 +1,8 @@
-"""Below feature level 4: this client executes a plan's changes through the calls for single objects.
+"""Deploys a stack from the client, through the calls for single objects: below feature level 4, and for stacks that
+are too large for the leader to store.
 
-The managers try all of them first (CheckChanges). The lock and the revisions are configs. A deploy ends with its
-client.
+The managers check all changes first (CheckChanges). The lock and the revisions are configs. A deploy stops when its
+client does.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from flota.client.compat.calls import is_unimplemented
+from flota.client.compat.deploy_lock import deploy_lock, who
+from flota.client.compat.removed_tasks import wait_until_gone
+from flota.client.compat.routes import fit_to_managers
 from flota.client.errors import ClientError, NotConverged, Refused
 from flota.client.retry import retry_on_conflict
-from flota.client.routes import fit_to_managers
-from flota.client.stacks.deploy_lock import deploy_lock, who
 from flota.client.stacks.inventory import inventory, tasks_of
-from flota.client.stacks.removed_tasks import wait_until_gone
 from flota.client.stacks.reporting import Options, Reporter, wait_for
 from flota.client.waiting import Display
 from flota.specs.services.convergence import Convergence
@@ -132,7 +134,7 @@ async def first_refusal(
         details = error.details() or ""
         if error.code() == grpc.StatusCode.UNAVAILABLE:
             raise
-        if error.code() == grpc.StatusCode.UNIMPLEMENTED and details.startswith("Method not found"):
+        if is_unimplemented(error) and details.startswith("Method not found"):
             # Managers of an older release cannot check: they refuse when the part is created.
             return None
         if (match := _REFUSAL.fullmatch(details)) is None:
