@@ -27,10 +27,10 @@ from flota.v1.control_pb2 import (
     RemoveServiceRequest,
     UpdateServiceRequest,
 )
-from flota.v1.network_options import DEFAULT_NETWORK
+from flota.v1.network_options import DEFAULT_NETWORK, HOST, NONE
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Version
+from flota.v1.types_pb2 import NetworkAttachmentConfig, Version
 
 _MODES = ("replicated", "global", "replicated-job", "global-job")
 
@@ -65,21 +65,34 @@ async def inspect(call: Call) -> web.StreamResponse:
     """One service by id or name."""
     request = GetServiceRequest(service_id=call.name())
     found = await call.backend.control.GetService(request)
-    defaults = call.flag("insertDefaults")
-    network = "" if defaults else await _default_network(call, [found.service])
-    return answer(_shown(found.service, network, defaults=defaults))
+    network = await _default_network(call, [found.service])
+    return answer(_shown(found.service, network, defaults=call.flag("insertDefaults")))
 
 
 async def _default_network(call: Call, services: Iterable[Service]) -> str:
-    """The id of the default network, unless this client is to see it in specs that named none.
-
-    The `docker` command sees it: it writes back what it read, so `--network-add` would take a service off that network.
-    """
-    is_command = call.request.headers.get("User-Agent", "").startswith("Docker-Client/")
-    if is_command or not any(service.as_given for service in services):
+    """The id of the default network; empty if no Docker client wrote any of these services, so that none hides it."""
+    if not any(service.as_given for service in services):
         return ""
     networks = (await call.backend.control.ListNetworks(ListNetworksRequest())).networks
     return next((one.id for one in networks if one.spec.annotations.name == DEFAULT_NETWORK), "")
+
+
+async def _stay_on_default_network(call: Call, asked: ServiceSpec, stored: Service) -> list[str]:
+    """Keep the default network when `docker service update --network-add` adds a first network. Returns warnings.
+
+    That command appends to the networks that it read, which do not include a default network that nobody asked for.
+    Other clients send the whole list that they want. The networks `host` and `none` exclude all others.
+    """
+    if not asked.task.networks or not call.request.headers.get("User-Agent", "").startswith("Docker-Client/"):
+        return []
+    default = await _default_network(call, [stored])
+    was_hidden = "Networks" not in _shown(stored, default, defaults=False)["Spec"]["TaskTemplate"]
+    if not (default and was_hidden) or any(
+        one.target in (default, DEFAULT_NETWORK, HOST, NONE) for one in asked.task.networks
+    ):
+        return []
+    asked.task.networks.insert(0, NetworkAttachmentConfig(target=default))
+    return [f"the service stays on the network {DEFAULT_NETWORK}; --network-rm {DEFAULT_NETWORK} removes it from there"]
 
 
 def _shown(service: Service, default_network: str, *, defaults: bool) -> as_given.Json:
@@ -122,6 +135,7 @@ async def update(call: Call) -> web.StreamResponse:
         request.as_given = as_given.remember(given)
         if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
             warnings = await _follow_labels(call, request.spec, stored.service.spec)
+        warnings += await _stay_on_default_network(call, request.spec, stored.service)
         request.spec.task.container.registry_auth = call.registry_auth()
     done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)

@@ -16,6 +16,7 @@ from docker.types import IPAMConfig, IPAMPool, RestartPolicy, ServiceMode
 
 from flota.lab import Lab
 from flota.manager.ca.certificates import create_root
+from flota.v1.network_options import DEFAULT_NETWORK
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("gateway")]
@@ -114,6 +115,40 @@ def test_options_that_services_lack_take_effect(run: Callable[..., Any]) -> None
     assert "No such device" in _said(second, opened)
     second.kill()
     assert "sleep 1234" in _said(first, "ps")
+
+
+@pytest.mark.parametrize("agent", ["Docker-Client/27.0.0 (linux)", "docker-sdk-python/7.1.0"])
+def test_a_service_created_without_networks_shows_none(client: Any, agent: str) -> None:
+    api, headers = client.api, {"User-Agent": agent}
+    url = f"{api.base_url}/services/bare"
+    api.create_service(
+        {"ContainerSpec": {"Image": "busybox:latest"}}, name="bare", mode={"Replicated": {"Replicas": 0}}
+    )
+    added = api.create_network("added", driver="overlay")["Id"]
+    default = api.inspect_network(DEFAULT_NETWORK)["Id"]
+
+    def networks(query: str = "") -> list[str]:
+        spec = api.get(url + query, headers=headers).json()["Spec"]
+        return [one["Target"] for one in spec["TaskTemplate"].get("Networks", [])]
+
+    def update(*targets: str) -> Any:
+        shown = api.get(url, headers=headers).json()
+        shown["Spec"]["TaskTemplate"]["Networks"] = [{"Target": one} for one in targets]
+        answer = api.post(f"{url}/update?version={shown['Version']['Index']}", json=shown["Spec"], headers=headers)
+        answer.raise_for_status()
+        return answer.json()["Warnings"]
+
+    assert networks() == networks("?insertDefaults=true") == []
+    assert not update()
+    assert networks() == []
+    # `docker service update --network-add` appends to the list that it read; other clients send the list they want.
+    is_command = agent.startswith("Docker-Client/")
+    assert bool(update(added)) == is_command
+    assert networks() == ([default, added] if is_command else [added])
+    assert not update(added)
+    assert networks() == [added]
+    api.remove_service("bare")
+    api.remove_network(added)
 
 
 def test_a_service_is_shown_as_given_and_every_update_leaves_a_previous_spec(client: Any) -> None:
