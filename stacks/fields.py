@@ -1,93 +1,136 @@
-"""Keys of a Compose service that correspond to one field of its spec, by the table of specs/settings.py.
-
-The field's type determines how the key is parsed, stored in the spec, and exported.
-"""
+"""The Compose keys of the settings tables (flota/specs/settings/): their schema, parsing, translation and export."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
 
-from google.protobuf.duration_pb2 import Duration
+from flota.specs.limits import MAX_TASKS
+from flota.specs.settings.row import Setting
+from flota.specs.settings.values import assign, syntax_of, value_of
+from flota.specs.volumes.copy_rules import MAX_COPIES
+from flota.stacks.compose.canonical import entries, leaves
+from flota.stacks.compose.canonical.leaves import Reader
 
-from flota.specs.defaults import STOP_GRACE_SECONDS
-from flota.specs.settings import SETTINGS, Setting
-from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration
-from flota.stacks.compose.canonical.leaves import (
-    Reader,
-    addresses,
-    count,
-    duration,
-    flag,
-    pairs,
-    search_domains,
-    size,
-    text,
-    unique_texts,
-    words,
-)
-from flota.v1.specs_pb2 import ServiceSpec
-
-FIELDS = {each.key: each for each in SETTINGS if each.key}
-_READERS = {"ADDRESS": addresses, "COMMAND": words, "DOMAIN": search_domains, "OPTION": addresses, "SIZE": size}
+EXTENSION = "x-flota"
+Tree = dict[str, Any]
 
 
-def readers() -> dict[str, Reader]:
-    """The parser of each key."""
-    empty = ServiceSpec()
-    return {key: _reader(setting, getattr(*setting.place(empty))) for key, setting in FIELDS.items()}
+class _Form(NamedTuple):
+    """How a Compose file writes a value. Unless the functions say otherwise, its canonical form is the flag's text."""
+
+    # Its definition in schema.json; empty for one of the setting's words.
+    schema: str
+    # Converts what the file says to the canonical form; by default with the setting's own parser.
+    read: Reader | None = None
+    # Convert between the canonical form and the setting's value.
+    to_value: Callable[[Any], Any] | None = None
+    to_key: Callable[[Any], Any] | None = None
 
 
-def _reader(setting: Setting, empty: object) -> Reader:
-    if setting.value in _READERS:
-        return _READERS[setting.value]
-    match empty:
-        case bool():
-            return flag
-        case int():
-            return count(*setting.allowed or (0,))
-        case str():
-            return text
-        case Duration():
-            return duration
-        case Mapping():
-            return pairs()
-    return unique_texts
+def _number(least: int = 0, *most: int) -> _Form:
+    return _Form("count", leaves.count(least, *most), int, int)
 
 
-def fill(spec: ServiceSpec, service: Mapping[str, Any]) -> None:
-    """Copy the keys of a canonical service to the spec."""
-    for key in FIELDS.keys() & service.keys():
-        setting, said = FIELDS[key], service[key]
-        if said in ([], {}):
+_DURATION = _Form("duration", leaves.duration)
+# By a row's `syntax`, or else its `value`.
+_FORMS: Mapping[str, _Form] = {
+    "": _Form("flag", leaves.flag, bool, lambda _: True),
+    "ADDRESS": _Form("text_or_texts", leaves.addresses, list, list),
+    "COMMAND": _Form("command", leaves.words, list, list),
+    "COPIES": _number(1, MAX_COPIES),
+    "COUNT": _Form("count"),
+    "CPUS": _Form("amount", leaves.cpus),
+    "DOMAIN": _Form("text_or_texts", leaves.search_domains, list, list),
+    "DURATION": _DURATION,
+    "DURATION|never": _Form("duration"),
+    "FLOAT": _Form("amount", leaves.ratio),
+    "INTEGER": _number(),
+    "KEY=VALUE": _Form("pairs", leaves.pairs(), dict, dict),
+    "MODE": _Form("count", entries.file_mode),
+    "NUMBER": _Form("text"),
+    "OPTION": _Form("texts", leaves.addresses, list, list),
+    "PERCENT": _Form("text"),
+    "SIZE": _Form("amount", leaves.size),
+    "command line": _Form("text_or_texts"),
+    "duration or never": _DURATION,
+    "on|off": _Form("flag", leaves.flag, lambda is_on: "on" if is_on else "off", lambda word: word == "on"),
+    "optional duration": _DURATION,
+    "process limit": _Form("count", leaves.count(-1), lambda limit: max(0, limit), int),
+    "size or unlimited": _Form("amount", leaves.size_or_unlimited),
+    "task count": _number(0, MAX_TASKS),
+}
+
+
+def _form(setting: Setting) -> _Form:
+    if setting.allowed:
+        return _number(*setting.allowed)
+    if form := _FORMS.get(setting.syntax or setting.value):
+        return form
+    if setting.repeated:
+        return _Form("texts", leaves.unique_texts, list, list)
+    if setting.choices:
+        # schema.json, or else the managers' rules, check the words of the keys in the Compose Specification.
+        return _Form("", leaves.one_of(setting) if ".x-" in f".{setting.key}" else leaves.text, str)
+    return _Form("string")
+
+
+def extension_schema(settings: Iterable[Setting]) -> Tree:
+    """The JSON schema of each key that the settings have under `x-flota`."""
+    return {
+        key: {"$ref": f"#/$defs/{name}"} if (name := _form(each).schema) else {"enum": each.choices}
+        for each in settings
+        if (key := each.key.partition(f"{EXTENSION}.")[2])
+    }
+
+
+def readers(settings: Iterable[Setting], others: Tree) -> Tree:
+    """The reader of each key, nested like the keys, and merged with `others`. `leaves.fields` takes the result."""
+    keyed = (each for each in settings if each.key)
+    return merged(others, _nested((each, _form(each).read or leaves.in_syntax(syntax_of(each))) for each in keyed))
+
+
+def fill(settings: Iterable[Setting], spec: Any, tree: Mapping[str, Any]) -> None:
+    """Set the fields of `spec` from the keys of a canonical tree."""
+    for setting in settings:
+        given = _lookup(tree, setting.key) if setting.key else None
+        # A zero duration that is the default stays unset, as in earlier releases: otherwise tasks would be replaced.
+        if given in (None, [], {}) or given == setting.default == "0s":
             continue
-        match setting.value:
-            case "DURATION":
-                said = duration_message(parse_duration(said))
-            case "SIZE":
-                said = int(said)
-        setting.set(spec, said)
+        if (value := (_form(setting).to_value or syntax_of(setting).parse)(given)) is not None:
+            assign(setting, spec, value)
 
 
-def told(spec: ServiceSpec) -> dict[str, Any]:
-    """The keys of a spec, without empty and default values."""
-    tree = {}
-    for key, setting in FIELDS.items():
-        message, name = setting.place(spec)
-        said = {field.name: value for field, value in message.ListFields()}
-        if name in said and said[name] != Duration(seconds=STOP_GRACE_SECONDS):
-            tree[key] = _written(setting, said[name])
+def keys_of(settings: Iterable[Setting], spec: Any) -> Tree:
+    """The canonical keys for the fields of `spec`, without defaults."""
+    found = []
+    for setting in settings:
+        if setting.key and (value := value_of(setting, spec)) is not None:
+            show = syntax_of(setting).show
+            if not setting.default or show(value) != setting.default:
+                found.append((setting, (_form(setting).to_key or show)(value)))
+    return _nested(found)
+
+
+def merged(tree: Tree, other: Tree) -> Tree:
+    """The keys of both trees; mappings under the same key are merged too."""
+    both = tree.keys() & other.keys()
+    return tree | other | {key: merged(tree[key], other[key]) for key in both}
+
+
+def _lookup(tree: Mapping[str, Any], key: str) -> Any:
+    *parents, last = key.split(".")
+    for parent in parents:
+        tree = tree.get(parent, {})
+    return tree.get(last)
+
+
+def _nested(values: Iterable[tuple[Setting, Any]]) -> Tree:
+    tree: Tree = {}
+    for setting, value in values:
+        *parents, last = setting.key.split(".")
+        inner = tree
+        for parent in parents:
+            inner = inner.setdefault(parent, {})
+        inner[last] = value
     return tree
-
-
-def _written(setting: Setting, value: Any) -> Any:
-    if setting.value == "SIZE":
-        return str(value)
-    match value:
-        case Duration():
-            return format_duration(nanoseconds_of(value))
-        case Mapping():
-            return dict(value)
-        case bool() | int() | str():
-            return value
-    return list(value)

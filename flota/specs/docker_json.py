@@ -7,6 +7,7 @@ style.
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from typing import Any, NamedTuple, Protocol
@@ -14,14 +15,16 @@ from typing import Any, NamedTuple, Protocol
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from flota.specs.settings import SETTINGS
+from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.units import duration_message, nanoseconds_of
-from flota.specs.words import words_of
+from flota.specs.words import words, words_of
 from flota.v1.auth_pb2 import flota_only
 from flota.v1.types_pb2 import ConfigReference, FileTarget, GenericResource, Mount, SecretReference
 
 Json = dict[str, Any]
 
+# Instead of a key: the field's own fields are part of the parent object.
+_HERE = "."
 # Message.field → its key, or nested keys from the outside in. A field with an empty key is not in the JSON, or is
 # translated elsewhere.
 KEYS = {
@@ -38,16 +41,10 @@ KEYS = {
     # Named as in Docker's containers: its services have none.
     "Device.source": "PathOnHost", "Device.target": "PathInContainer", "Device.permissions": "CgroupPermissions",
     "PortConfig.host_address": "HostIp",
-    "Mount.bind_propagation": "BindOptions.Propagation", "Mount.bind_nonrecursive": "BindOptions.NonRecursive",
+    "Mount.bind_nonrecursive": "BindOptions.NonRecursive",
     "Mount.bind_writable_below": "BindOptions.ReadOnlyNonRecursive",
-    "Mount.bind_create_source": "BindOptions.CreateMountpoint",
-    "Mount.volume_nocopy": "VolumeOptions.NoCopy", "Mount.volume_subpath": "VolumeOptions.Subpath",
-    "Mount.volume_labels": "VolumeOptions.Labels", "Mount.volume_driver": "VolumeOptions.DriverConfig",
-    "Mount.volume_node_affinity": "VolumeOptions.Affinity", "Mount.image_subpath": "ImageOptions.Subpath",
-    "Mount.volume_on_loss": "VolumeOptions.OnLoss", "Mount.volume_copies": "VolumeOptions.Copies",
-    "Mount.volume_copy_every": "VolumeOptions.CopyEvery", "Mount.volume_copy_pause": "VolumeOptions.CopyPause",
-    "Mount.volume_lease": "VolumeOptions.Lease",
-    "Mount.tmpfs_size_bytes": "TmpfsOptions.SizeBytes", "Mount.tmpfs_mode": "TmpfsOptions.Mode",
+    "Mount.bind_create_source": "BindOptions.CreateMountpoint", "Mount.volume_nocopy": "VolumeOptions.NoCopy",
+    "Mount.volume_driver": "VolumeOptions.DriverConfig", "Mount.volume_node_affinity": "VolumeOptions.Affinity",
     # Only for standalone containers.
     "Mount.tmpfs_options": "", "NetworkAttachmentConfig.links": "",
     "ResourceRequirements.cpu_shares": "", "ResourceRequirements.cpuset_cpus": "",
@@ -56,9 +53,13 @@ KEYS = {
     "Resources.nano_cpus": "NanoCPUs", "Resources.generic": "GenericResources",
     "NetworkAttachmentConfig.driver_options": "DriverOpts", "SpreadOver.descriptor": "SpreadDescriptor",
     "Platform.os": "OS", "HttpRoute.resolution": "",
+    "ClusterSpec.ca": "CAConfig", "ClusterSpec.default_log_driver": "TaskDefaults.LogDriver",
+    "ClusterSpec.encryption": _HERE, "EncryptionConfig.auto_lock_managers": "EncryptionConfig.AutoLockManagers",
+    "ClusterSpec.dashboard": _HERE, "DashboardConfig.port": "DashboardPort", "DashboardConfig.route": "DashboardRoute",
+    "DashboardConfig.sign_on": "DashboardSignOn", "CaConfig.signing_certificate": "", "CaConfig.signing_key": "",
 }  # fmt: skip
-# Instead of a key: the field's own fields are part of the parent object.
-_HERE = "."
+# Clients may send these, but they are never shown.
+_WRITE_ONLY = frozenset({"SignOnConfig.client_secret"})
 # Shown even when empty; other fields are then omitted. A message whose fields are all shown ends in a dot.
 ALWAYS = frozenset({
     "ServiceSpec.task", "ServiceSpec.endpoint", "TaskSpec.container", "TaskSpec.resources", "TaskSpec.placement",
@@ -66,12 +67,12 @@ ALWAYS = frozenset({
     "PortConfig.target_port",
     "Ulimit.", "Device.", "FileTarget.", "SecretReference.", "ConfigReference.", "Platform.", "SpreadOver.",
     "Annotations.", "Dependency.",
-})  # fmt: skip
-# Enums whose first value is the default, and omitted; for the others it is shown.
-QUIET = frozenset({
-    "Mount.bind_propagation", "PortConfig.proxy_protocol", "Placement.strategy", "HealthConfig.action",
-    "ServiceSpec.rebalance", "HttpRoute.protocol", "Mount.volume_on_loss",
-    "ServiceSpec.balance", "ContainerSpec.on_config_change", "CanaryConfig.too_few",
+    "EndpointSpec.mode", "Mount.type", "PortConfig.protocol", "PortConfig.publish_mode", "RestartPolicy.condition",
+    "RouteCondition.kind", "Schedule.overlap", "UpdateConfig.failure_action", "UpdateConfig.order",
+    "ClusterSpec.raft", "ClusterSpec.dispatcher", "ClusterSpec.ca", "ClusterSpec.encryption", "DispatcherConfig.",
+    "RaftConfig.snapshot_interval", "RaftConfig.keep_old_snapshots", "RaftConfig.log_entries_for_slow_followers",
+    "CaConfig.node_cert_expiry", "CaConfig.force_rotate", "EncryptionConfig.auto_lock_managers", "AcmeConfig.email",
+    "RequiredSignature.",
 })  # fmt: skip
 # Flags that the API has as words; an empty one means false.
 FLAG_WORDS = {
@@ -80,18 +81,19 @@ FLAG_WORDS = {
 }
 # Messages that are set when the client sends them, even empty; others only when they have a value.
 KEPT_EMPTY = frozenset({
-    "ServiceSpec.follow_image",
+    "ServiceSpec.follow_image", "ClusterSpec.acme",
     "ServiceSpec.update", "ServiceSpec.rollback", "ServiceSpec.endpoint", "TaskSpec.container", "TaskSpec.restart",
     "ContainerSpec.healthcheck", "SecretReference.file", "ConfigReference.file", "PlacementPreference.spread",
 })  # fmt: skip
 # The fields that identify an item of a list across updates.
 _IDENTITY = {
     "Mount": ("type", "target"),
+    "NetworkAttachmentConfig": ("target",),
     "PortConfig": ("protocol", "target_port", "published_port", "publish_mode"),
 }
 # Docker's server treats 0 as "the default" here.
-ZERO_IS_DEFAULT = frozenset({"HealthConfig", "UpdateConfig.monitor"})
-_OF_HOSTS = [each for each in SETTINGS if each.host_config]
+ZERO_IS_DEFAULT = frozenset({"HealthConfig", "UpdateConfig.monitor", "RaftConfig", "DispatcherConfig", "CaConfig"})
+_OF_HOSTS = [each for each in SERVICE_SETTINGS if each.host_config]
 PORTS = range(1 << 16)
 _INT64 = range(-(1 << 63), 1 << 63)
 _RANGES = {
@@ -107,6 +109,7 @@ class Given(Protocol):
     def has(self, name: str) -> bool: ...
     def raw(self, name: str) -> Any: ...
     def text(self, name: str) -> str: ...
+    def data(self, name: str) -> bytes: ...
     def flag(self, name: str) -> bool: ...
     def number(self, name: str, allowed: range = ...) -> int: ...
     def ratio(self, name: str) -> float: ...
@@ -127,6 +130,7 @@ class _Field(NamedTuple):
     always: bool
     show: Callable[[Any], Any]
     is_part: bool
+    is_write_only: bool
     descriptor: FieldDescriptor
 
 
@@ -137,7 +141,7 @@ def to_json(message: Message) -> Json:
     shape: Json = {}
     said = {field.name for field, _ in message.ListFields()}
     for field in _fields(message.DESCRIPTOR):
-        if field.name not in said and not field.always:
+        if (field.name not in said and not field.always) or field.is_write_only:
             continue
         value = field.show(getattr(message, field.name))
         if value == {} and not field.always and _name(field.descriptor) not in KEPT_EMPTY:
@@ -159,7 +163,16 @@ def to_json(message: Message) -> Json:
 def _fields(descriptor: Descriptor) -> tuple[_Field, ...]:
     """The fields in the JSON, except a service's mode, which is one of four messages."""
     return tuple(
-        _Field(field.name, tuple(outer), key, _is_always_shown(field), _shower(field), _is_part(field), field)
+        _Field(
+            field.name,
+            tuple(outer),
+            key,
+            _is_always_shown(field),
+            _shower(field),
+            _is_part(field),
+            _name(field) in _WRITE_ONLY,
+            field,
+        )
         for field in descriptor.fields
         if not (field.containing_oneof is not None and field.containing_oneof.name == "mode")
         for *outer, key in [_keys(field)]
@@ -168,9 +181,14 @@ def _fields(descriptor: Descriptor) -> tuple[_Field, ...]:
 
 
 def _keys(field: FieldDescriptor) -> list[str]:
-    if field.name == "annotations":
-        return [_HERE]
-    return KEYS.get(_name(field), "".join(part.capitalize() for part in field.name.split("_"))).split(".")
+    key = _HERE if field.name == "annotations" else KEYS.get(_name(field))
+    if key is not None:
+        return [key] if key == _HERE else key.split(".")
+    first, *others = (part.capitalize() for part in field.name.split("_"))
+    if _owner(field) == "Mount" and first.lower() in words(Mount.Type):
+        # The options of one type of mount are in an object of their own: volume_lease is VolumeOptions.Lease.
+        return [f"{first}Options", "".join(others)]
+    return ["".join([first, *others])]
 
 
 def _name(field: FieldDescriptor) -> str:
@@ -183,8 +201,6 @@ def _owner(field: FieldDescriptor) -> str:
 
 
 def _is_always_shown(field: FieldDescriptor) -> bool:
-    if field.enum_type is not None:
-        return _name(field) not in QUIET
     return field.name == "annotations" or _name(field) in ALWAYS or f"{_owner(field)}." in ALWAYS
 
 
@@ -215,6 +231,8 @@ def _shower(field: FieldDescriptor) -> Callable[[Any], Any]:
     if name in FLAG_WORDS:
         [word] = [word for word, value in FLAG_WORDS[name].items() if value]
         return lambda value: word
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        return lambda value: base64.b64encode(value).decode()
     if field.cpp_type == FieldDescriptor.CPPTYPE_FLOAT:
         return lambda value: round(value, 6)
     return list if field.is_repeated else lambda value: value
@@ -230,7 +248,9 @@ def from_json(given: Given, message: Message) -> None:
         for key in field.outer:
             here = here.part(key)
         if field.key == _HERE:
-            from_json(given, getattr(message, field.name))
+            from_json(given, part := getattr(message, field.name))
+            if field.name != "annotations" and not part.ByteSize():
+                message.ClearField(field.name)
         elif here.has(field.key):
             _read(here, field.key, message, field.descriptor)
     if isinstance(message, Mount) and not given.text("Type"):
@@ -288,7 +308,7 @@ def _scalar(given: Given, key: str, field: FieldDescriptor) -> Any:
         return bool(given.one_of(key, FLAG_WORDS[_name(field)]))
     match field.cpp_type:
         case FieldDescriptor.CPPTYPE_STRING:
-            return given.text(key)
+            return given.data(key) if field.type == FieldDescriptor.TYPE_BYTES else given.text(key)
         case FieldDescriptor.CPPTYPE_BOOL:
             return given.flag(key)
         case FieldDescriptor.CPPTYPE_FLOAT | FieldDescriptor.CPPTYPE_DOUBLE:
@@ -297,16 +317,18 @@ def _scalar(given: Given, key: str, field: FieldDescriptor) -> Any:
 
 
 def keep_ours(given: Given, asked: Message, stored: Message) -> None:
-    """Copy the fields that Docker lacks from the stored spec to `asked`, which was read from `given`."""
+    """Copy each `(flota_only)` field that the request `given` omits from `stored` to `asked`, the request's spec."""
     said = {field.name for field, _ in stored.ListFields()}
     for field in _fields(stored.DESCRIPTOR):
-        if field.name not in said or field.key == _HERE:
+        if field.name not in said:
             continue
         here = given
         for key in field.outer:
             here = here.part(key)
         name, value = _name(field.descriptor), getattr(stored, field.name)
-        if field.descriptor.GetOptions().Extensions[flota_only]:
+        if field.key == _HERE:
+            keep_ours(given, getattr(asked, field.name), value)
+        elif field.descriptor.GetOptions().Extensions[flota_only]:
             if not here.has(field.key):
                 _copy(asked, field.descriptor, value)
         elif field.is_part:
@@ -320,7 +342,8 @@ def _keep_in_items(given: Iterable[Given], asked: Iterable[Message], stored: Ite
     before: dict[tuple[object, ...], list[Message]] = {}
     for item in stored:
         before.setdefault(_identity(item), []).append(item)
-    for raw, item in zip(given, asked, strict=True):
+    # `given` has no networks when an old client sends them outside of TaskTemplate.
+    for raw, item in zip(given, asked, strict=False):
         # Items that Docker cannot distinguish are matched by position.
         if same := before.get(_identity(item)):
             keep_ours(raw, item, same.pop(0))

@@ -13,8 +13,11 @@ from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
 from flota.specs.errors import did_you_mean
+from flota.specs.settings.mount import MOUNT_SETTINGS
+from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.stacks.compose.tree import Items, Map, key_path, place_at
 from flota.stacks.errors import ComposeError
+from flota.stacks.fields import extension_schema
 
 if TYPE_CHECKING:
     from jsonschema import Draft202012Validator
@@ -33,15 +36,19 @@ _FEW = 12
 
 
 @cache
-def _schema() -> Any:
-    return json.loads(files(__package__).joinpath("schema.json").read_text(encoding="utf-8"))
+def schema() -> Any:
+    """The JSON schema of Compose files: schema.json, and the keys of the settings tables under x-flota."""
+    whole = json.loads(files(__package__).joinpath("schema.json").read_text(encoding="utf-8"))
+    for name, settings in (("extension", SERVICE_SETTINGS), ("mount_extension", MOUNT_SETTINGS)):
+        whole["$defs"][name]["properties"] = extension_schema(settings) | whole["$defs"][name]["properties"]
+    return whole
 
 
 @cache
 def _validator() -> Draft202012Validator:
     from jsonschema import Draft202012Validator
 
-    return Draft202012Validator(_schema())
+    return Draft202012Validator(schema())
 
 
 def validate(tree: Map) -> None:
@@ -59,7 +66,7 @@ def problems(tree: Map) -> list[ComposeError]:
 
 def known_keys(*path: str) -> list[str]:
     """The keys in the schema at `path` of its definitions: ("service",), ("deploy",)."""
-    return list(_schema()["$defs"][path[0]]["properties"])
+    return list(schema()["$defs"][path[0]]["properties"])
 
 
 def _explained(tree: Map, error: Any) -> Iterable[ComposeError]:
@@ -98,7 +105,7 @@ def _unknown_key(path: list[str | int], key: str, error: Any) -> str:
 
 
 def _message(error: Any) -> str:
-    schema = error.schema if isinstance(error.schema, Mapping) else {}
+    violated = error.schema if isinstance(error.schema, Mapping) else {}
     match error.validator:
         case "type":
             return f"{_types(error.validator_value)} is needed, not {_shown(error.instance)}"
@@ -110,7 +117,7 @@ def _message(error: Any) -> str:
             missing = [key for key in error.validator_value if key not in error.instance]
             return f"{missing[0]}: is missing"
         case "pattern":
-            return f"{error.instance!r}: {schema.get('description', f'{error.validator_value} is needed')}"
+            return f"{error.instance!r}: {violated.get('description', f'{error.validator_value} is needed')}"
     return f"{_shown(error.instance)} does not fit ({error.validator})"
 
 

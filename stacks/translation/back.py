@@ -8,31 +8,23 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from google.protobuf.duration_pb2 import Duration
-
-from flota.specs.defaults import MONITOR_SECONDS, PARALLELISM, RESTART_DELAY_SECONDS
+from flota.specs.settings.mount import MOUNT_SETTINGS
+from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.devices import format_device
-from flota.specs.syntax.mounts import AFFINITY, DURATIONS, ON_LOSS
 from flota.specs.syntax.ports import INTERFACE, PROXY_PROTOCOL
 from flota.specs.syntax.security_options import written
-from flota.specs.syntax.units import format_cpus, format_duration, nanoseconds_of
 from flota.specs.words import word
-from flota.stacks.extension import EXTENSION, extension_tree
-from flota.stacks.fields import told
+from flota.stacks.extension import extension_tree
+from flota.stacks.fields import EXTENSION, keys_of, merged
 from flota.stacks.translation.names import IMAGE, NAMESPACE
 from flota.stacks.translation.ordering import CONDITIONS
 from flota.stacks.versions import OBJECT
 from flota.v1.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import (
-    EndpointSpec,
     FileTarget,
-    HealthConfig,
     Mount,
-    OnLoss,
     PortConfig,
     Resources,
-    RestartPolicy,
-    UpdateConfig,
 )
 
 Tree = dict[str, Any]
@@ -43,14 +35,6 @@ _CONDITION_WORDS = {number: word for word, number in CONDITIONS.items()}
 def some(**values: Any) -> Tree:
     """The fields that are not empty."""
     return {key: value for key, value in values.items() if value not in (None, "", [], {}, False)}
-
-
-def _duration(message: Any, field: str, default_seconds: int | None = None) -> str | None:
-    """A duration as text; None when it is not set, or is the default."""
-    value: Duration = getattr(message, field)
-    if not message.HasField(field) or (default_seconds is not None and value == Duration(seconds=default_seconds)):
-        return None
-    return format_duration(nanoseconds_of(value))
 
 
 def own_labels(labels: Mapping[str, str]) -> dict[str, str]:
@@ -67,22 +51,19 @@ def service_tree(spec: ServiceSpec, stack: str, networks: Mapping[str, str], vol
     """A service. `networks` maps the targets of attachments to keys of the file, `volumes` the names of volumes."""
     container = spec.task.container
     key = short_name(stack, spec.annotations.name)
-    tree = (
-        told(spec)
-        | _container(container)
-        | some(
-            deploy=_deploy(spec),
-            logging=some(driver=spec.task.log_driver.name, options=dict(spec.task.log_driver.options)),
-            networks=_networks(spec.task, key, networks),
-            ports=[_port(port) for port in spec.endpoint.ports],
-            volumes=[_mount(mount, volumes) for mount in container.mounts],
-            **{EXTENSION: extension_tree(spec)},
-            depends_on={
-                short_name(stack, each.service): {"condition": _CONDITION_WORDS[each.condition]}
-                for each in spec.depends_on
-            },
-        )
+    others = _container(container) | some(
+        deploy=_deploy(spec),
+        logging=some(options=dict(spec.task.log_driver.options)),
+        networks=_networks(spec.task, key, networks),
+        ports=[_port(port) for port in spec.endpoint.ports],
+        volumes=[_mount(mount, volumes) for mount in container.mounts],
+        depends_on={
+            short_name(stack, each.service): {"condition": _CONDITION_WORDS[each.condition]} for each in spec.depends_on
+        },
     )
+    tree = merged(keys_of(SERVICE_SETTINGS, spec), others) | some(**{EXTENSION: extension_tree(spec)})
+    if list(container.healthcheck.test) == ["NONE"]:
+        tree["healthcheck"] = {"disable": True}
     platforms = spec.task.placement.platforms
     if len(platforms) == 1:
         tree["platform"] = f"{platforms[0].os}/{platforms[0].architecture}".rstrip("/")
@@ -111,7 +92,7 @@ def _container(container: ContainerSpec) -> Tree:
             f"{name}={address}" for line in container.hosts for address, *names in [line.split()] for name in names
         ],
         devices=[format_device(each) for each in container.devices],
-        healthcheck=_health(container.healthcheck),
+        healthcheck=some(test=list(container.healthcheck.test)),
         labels=own_labels(container.labels),
         security_opt=written(container),
         secrets=[_reference(each.secret_name, each.file) for each in container.secrets],
@@ -120,16 +101,6 @@ def _container(container: ContainerSpec) -> Tree:
             each.name: each.soft if each.soft == each.hard else {"soft": each.soft, "hard": each.hard}
             for each in container.ulimits
         },
-    )
-
-
-def _health(check: HealthConfig) -> Tree:
-    if list(check.test) == ["NONE"]:
-        return {"disable": True}
-    return some(
-        test=list(check.test),
-        retries=check.retries or None,
-        **{field: _duration(check, field) for field in ("interval", "timeout", "start_period", "start_interval")},
     )
 
 
@@ -144,33 +115,11 @@ def _reference(name: str, file: FileTarget) -> Tree:
 def _mount(mount: Mount, volumes: Mapping[str, str]) -> Tree:
     kind = word(Mount.Type, mount.type)
     source = volumes.get(mount.source, mount.source) if kind == "volume" else mount.source
-    return {"type": kind, "target": mount.target} | some(
-        source=source,
-        read_only=mount.read_only,
-        bind=some(
-            propagation=word(Mount.Propagation, mount.bind_propagation) if mount.bind_propagation else None,
-            recursive="disabled" if mount.bind_nonrecursive else "writable" if mount.bind_writable_below else None,
-            create_host_path=mount.bind_create_source,
-        ),
-        volume=some(
-            nocopy=mount.volume_nocopy,
-            subpath=mount.volume_subpath,
-            # Those of the stack's own volumes stand under volumes:.
-            labels={} if NAMESPACE in mount.volume_labels else own_labels(mount.volume_labels),
-        )
-        | ({AFFINITY: "node"} if mount.volume_node_affinity else {})
-        | ({ON_LOSS: word(OnLoss, mount.volume_on_loss)} if mount.volume_on_loss else {})
-        | ({EXTENSION: copies} if (copies := _copies_tree(mount)) else {}),
-        image=some(subpath=mount.image_subpath),
-        tmpfs=some(
-            size=str(mount.tmpfs_size_bytes or ""), mode=f"{mount.tmpfs_mode:04o}" if mount.tmpfs_mode else None
-        ),
-    )
-
-
-def _copies_tree(mount: Mount) -> Tree:
-    times = {key: nanoseconds_of(getattr(mount, field)) for key, field in DURATIONS.items()}
-    return some(copies=mount.volume_copies or None) | {key: format_duration(at) for key, at in times.items() if at}
+    recursive = "disabled" if mount.bind_nonrecursive else "writable" if mount.bind_writable_below else None
+    # The labels of the stack's own volumes are under the top-level `volumes`.
+    labels = {} if NAMESPACE in mount.volume_labels else own_labels(mount.volume_labels)
+    others = some(type=kind, source=source, bind=some(recursive=recursive), volume=some(labels=labels))
+    return merged(keys_of(MOUNT_SETTINGS, mount), others)
 
 
 def volume_tree(mount: Mount, key: str, stack: str) -> Tree:
@@ -221,20 +170,14 @@ def _deploy(spec: ServiceSpec) -> Tree:
     mode = spec.WhichOneof("mode") or "replicated"
     tree = some(
         mode=mode.replace("_", "-") if mode != "replicated" else None,
-        endpoint_mode="dnsrr" if spec.endpoint.mode == EndpointSpec.MODE_DNSRR else None,
         labels=own_labels(spec.annotations.labels),
         placement=some(
             constraints=list(spec.task.placement.constraints),
             preferences=[{"spread": each.spread.descriptor} for each in spec.task.placement.preferences],
-            max_replicas_per_node=spec.task.placement.max_replicas or None,
         ),
         resources=some(
-            limits=_amounts(spec.task.resources.limits, spec.task.resources.pids_limit),
-            reservations=_amounts(spec.task.resources.reservations),
+            limits=_generic(spec.task.resources.limits), reservations=_generic(spec.task.resources.reservations)
         ),
-        restart_policy=_restart(spec.task.restart),
-        update_config=_update(spec.update) if spec.HasField("update") else None,
-        rollback_config=_update(spec.rollback) if spec.HasField("rollback") else None,
     )
     if mode == "replicated":
         tree["replicas"] = spec.replicated.replicas if spec.replicated.HasField("replicas") else 1
@@ -243,40 +186,12 @@ def _deploy(spec: ServiceSpec) -> Tree:
     return tree
 
 
-def _amounts(resources: Resources, pids: int = 0) -> Tree:
+def _generic(resources: Resources) -> Tree:
     return some(
-        cpus=format_cpus(resources.nano_cpus) if resources.nano_cpus else None,
-        memory=str(resources.memory_bytes or ""),
-        pids=pids or None,
         generic_resources=[
             {"discrete_resource_spec": {"kind": each.kind, "value": each.count}} for each in resources.generic
-        ],
+        ]
     )
-
-
-def _restart(restart: RestartPolicy) -> Tree:
-    condition = word(RestartPolicy.Condition, restart.condition)
-    return some(
-        condition=condition if condition != "any" else None,
-        delay=_duration(restart, "delay", RESTART_DELAY_SECONDS),
-        max_attempts=restart.max_attempts or None,
-        window=_duration(restart, "window", 0),
-    )
-
-
-def _update(update: UpdateConfig) -> Tree:
-    action = word(UpdateConfig.FailureAction, update.failure_action)
-    order = word(UpdateConfig.Order, update.order)
-    tree = some(
-        delay=_duration(update, "delay", 0),
-        failure_action=action if action != "pause" else None,
-        monitor=_duration(update, "monitor", MONITOR_SECONDS),
-        max_failure_ratio=f"{round(update.max_failure_ratio, 6):g}" if update.max_failure_ratio else None,
-        order=order if order != "stop-first" else None,
-    )
-    if update.parallelism != PARALLELISM:
-        tree["parallelism"] = update.parallelism
-    return tree
 
 
 def network_tree(spec: NetworkSpec, key: str, stack: str) -> Tree:

@@ -8,7 +8,6 @@ from typing import Any
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
-from flota.specs.syntax.units import duration_message, parse_duration
 from flota.stacks.compose.canonical.mounts import mount_of
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.translation.names import NAMESPACE, labels, object_name
@@ -40,9 +39,6 @@ class Containers:
         security_options(service.get("security_opt", ())).apply(container)
         _set_ulimits(container, service.get("ulimits", {}))
         container.devices.extend(map(parse_device, service.get("devices", ())))
-        health = _health(service.get("healthcheck", {}))
-        if health.ByteSize():
-            container.healthcheck.CopyFrom(health)
         self._set_mounts(container, name, service, spot)
         self._set_files(container, service)
         return container
@@ -116,19 +112,15 @@ def _set_ulimits(container: ContainerSpec, ulimits: Mapping[str, Any]) -> None:
         container.ulimits.append(Ulimit(name=name, soft=limits["soft"], hard=limits["hard"]))
 
 
-def _health(check: Mapping[str, Any]) -> HealthConfig:
+def set_health_test(container: ContainerSpec, check: Mapping[str, Any]) -> None:
+    """Complete the health check, whose other keys the settings table has set. `disable` overrides those."""
+    health = container.healthcheck
     if check.get("disable"):
-        return HealthConfig(test=["NONE"])
-    health = HealthConfig(test=check.get("test", ()), retries=check.get("retries", 0))
-    for key, field in (
-        ("interval", health.interval),
-        ("timeout", health.timeout),
-        ("start_period", health.start_period),
-        ("start_interval", health.start_interval),
-    ):
-        if key in check:
-            field.CopyFrom(duration_message(parse_duration(check[key])))
-    return health
+        health.CopyFrom(HealthConfig(test=["NONE"], action=health.action))
+    else:
+        health.test.extend(check.get("test", ()))
+    if not health.ByteSize():
+        container.ClearField("healthcheck")
 
 
 def platform_of(text: str) -> Platform:

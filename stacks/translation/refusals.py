@@ -10,17 +10,20 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from flota.specs.errors import SpecError
-from flota.specs.rollout import settings as release_settings
+from flota.specs.settings.mount import MOUNT_SETTINGS
+from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.errors import ComposeError
-from flota.stacks.fields import FIELDS
 
 # Placeholders: value and allowed (of the rule), written and key (where the error points in the file).
 Words = str | Callable[[SpecError], str]
 Table = Mapping[str, tuple[str, Words]]
 
-# Fields of the message, * for an index; keys below the service, * for the same index.
+# A field of the message → its key below the service; * stands for the same index in both. The settings tables supply
+# most keys. The other entries are for parts of lists, for whole messages, and for errors with a text of their own.
 SERVICE: Table = {
+    **{each.field: (key, "") for each in SERVICE_SETTINGS if (key := each.key or each.custom_key)},
+    **{f"task.container.mounts.*.{each.field}": (f"volumes.*.{each.key}", "") for each in MOUNT_SETTINGS if each.key},
     "": ("", ""),
     "annotations.name": (
         "",
@@ -30,15 +33,12 @@ SERVICE: Table = {
             else "{key!r} cannot be a service's name in a swarm: {allowed} (it is a name in DNS)"
         ),
     ),
-    "annotations.labels": ("deploy.labels", ""),
     "depends_on.*": ("depends_on.*", ""),
-    "backups": ("x-flota.backups", ""),
     "backups.*": ("x-flota.backups.*", ""),
     **{
         f"backups.*.{key}": (f"x-flota.backups.*.{key}", "") for key in ("path", "to", "schedule", "time_zone", "pause")
     },
     "balance": ("x-flota.balance", "{allowed}"),
-    "endpoint.mode": ("deploy.endpoint_mode", ""),
     "endpoint.ports": (
         "ports",
         "with endpoint_mode: dnsrr there is no address to publish through the mesh; use mode: host, or vip",
@@ -49,23 +49,15 @@ SERVICE: Table = {
     "endpoint.ports.*.target_port": ("ports.*.target", ""),
     "rebalance": ("x-flota.rebalance", "only services in mode replicated are rebalanced"),
     "replicated": ("deploy.replicas", ""),
-    "replicated_job": ("deploy.replicas", ""),
     "rollback": ("deploy.rollback_config", "a job has no updates: a change begins a new run of it"),
     "rollback.failure_action": (
         "deploy.rollback_config",
         "failure_action: rollback of a rollback; pause or continue fits",
     ),
-    "rollback.order": ("deploy.rollback_config.order", ""),
     "routes.*": ("x-flota.routes.*", ""),
     "schedule": ("x-flota", ""),
-    "schedule.cron": ("x-flota.schedule", ""),
-    **{f"schedule.{key}": (f"x-flota.{key}", "") for key in ("time_zone", "time_limit", "catch_up")},
-    **{each.field: (f"x-flota.{each.name}", "") for each in release_settings.SETTINGS},
     "follow_image": ("x-flota", ""),
-    "lost_after": ("x-flota.lost_after", ""),
-    "sleep_after": ("x-flota.sleep_after", ""),
     "task.container": ("", ""),
-    **{setting.field: (key, "") for key, setting in FIELDS.items()},
     "task.container.capability_add.*": ("cap_add.*", "{written!r} is not a capability such as NET_ADMIN"),
     "task.container.capability_drop.*": ("cap_drop.*", "{written!r} is not a capability such as NET_ADMIN"),
     "task.container.configs.*": ("configs.*", "another one has the same target, {value}"),
@@ -74,7 +66,6 @@ SERVICE: Table = {
     "task.container.configs.*.file.name": ("configs.*.target", ""),
     "task.container.configs.*.file.uid": ("configs.*.uid", "{value!r} is not a number"),
     "task.container.devices.*": ("devices.*", ""),
-    "task.container.env": ("environment", ""),
     "task.container.healthcheck": ("healthcheck", ""),
     "task.container.healthcheck.test": (
         "healthcheck.test",
@@ -90,7 +81,6 @@ SERVICE: Table = {
         "healthcheck.test",
         "the list begins with {value!r}; NONE, CMD or CMD-SHELL must come first (or write one text)",
     ),
-    "task.container.hosts": ("extra_hosts", ""),
     "task.container.image": ("image", "{value!r} is not an image: {allowed}"),
     "task.container.mounts.*": ("volumes.*", "another mount has the same target, {value}"),
     "task.container.mounts.*.source": ("volumes.*.source", ""),
@@ -105,7 +95,6 @@ SERVICE: Table = {
         lambda error: "the soft limit {} is above the hard one, {}".format(*str(error.value).split(":")),
     ),
     "task.log_driver": ("logging", ""),
-    "task.log_driver.name": ("logging.driver", ""),
     "task.networks.*": ("networks.*", ""),
     "task.networks.*.addresses.*": (
         "networks.*",
@@ -135,22 +124,9 @@ SERVICE: Table = {
         "{value!r} is nothing to spread over; node.labels.KEY and engine.labels.KEY are",
     ),
     "task.resources": ("deploy.resources", ""),
-    "task.resources.limits.memory_bytes": ("deploy.resources.limits.memory", ""),
-    "task.resources.limits.nano_cpus": ("deploy.resources.limits.cpus", ""),
     "task.resources.memory_swap_bytes": ("memswap_limit", "{allowed}"),
-    "task.resources.reservations.generic": ("deploy.resources.reservations.generic_resources", ""),
-    "task.resources.reservations.memory_bytes": ("deploy.resources.reservations.memory", ""),
-    "task.resources.reservations.nano_cpus": ("deploy.resources.reservations.cpus", ""),
     "task.restart": ("deploy.restart_policy", ""),
     "update": ("deploy.update_config", "a job has no updates: a change begins a new run of it"),
-    "update.deadline": ("x-flota.update_deadline", ""),
-    "rollback.deadline": ("x-flota.rollback_deadline", ""),
-    "update.order": ("deploy.update_config.order", ""),
-    **{
-        f"{phase}.{field}": (f"deploy.{phase}_config.{field}", "")
-        for phase in ("update", "rollback")
-        for field in ("delay", "max_failure_ratio", "monitor", "parallelism")
-    },
 }
 NETWORK: Table = {
     "": ("", ""),

@@ -9,6 +9,7 @@ from flota.specs.errors import within
 from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
 from flota.specs.schedules import asks_for_runs
+from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import left_to, routes_of_labels, traefik_labels, web_port
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
@@ -16,11 +17,11 @@ from flota.stacks.compose.loading import Project, explained
 from flota.stacks.compose.notes import collecting
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.errors import ComposeError
-from flota.stacks.extension import EXTENSION, LABELS, set_extension
-from flota.stacks.fields import fill
+from flota.stacks.extension import LABELS, set_extension
+from flota.stacks.fields import EXTENSION, fill
 from flota.stacks.model import Stack
 from flota.stacks.translation.builds import take_builds
-from flota.stacks.translation.containers import Containers, platform_of
+from flota.stacks.translation.containers import Containers, platform_of, set_health_test
 from flota.stacks.translation.ignored import ignored_keys
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
 from flota.stacks.translation.objects import config_spec, network_spec, secret_spec
@@ -76,16 +77,16 @@ def _service(name: str, key: str, service: Map, spot: Spot, tree: Map, container
     spec = ServiceSpec(annotations=Annotations(name=full, labels=labels(name, deploy.get("labels"))))
     spec.annotations.labels[IMAGE] = service["image"]
     spec.task.container.CopyFrom(containers.container(key, service, spot))
-    fill(spec, service)
     set_deploy(spec, service, spot)
+    fill(SERVICE_SETTINGS, spec, service)
+    set_health_test(spec.task.container, service.get("healthcheck", {}))
     set_extension(spec, service, spot)
     if "platform" in service:
         spec.task.placement.platforms.append(platform_of(service["platform"]))
-    if "logging" in service:
-        logging = service["logging"]
-        if logging.get("driver") or logging.get("options"):
-            spec.task.log_driver.name = logging.get("driver", "")
-            spec.task.log_driver.options.update(logging.get("options", {}))
+    if options := service.get("logging", {}).get("options"):
+        spec.task.log_driver.options.update(options)
+    if not spec.task.log_driver.ByteSize():
+        spec.task.ClearField("log_driver")
     spec.task.networks.extend(_attachments(name, key, service, spot, tree))
     _set_dependencies(spec, name, service)
     return spec

@@ -9,8 +9,10 @@ import click
 
 from flota.cli.completion import one_of
 from flota.cli.failures import BadFlag
+from flota.specs.settings.row import Setting
 
 F = TypeVar("F", bound=Callable[..., Any])
+_CLICK_TYPES = {"INTEGER": int, "FLOAT": float, "FILENAME": click.File()}
 
 
 def format_option(function: F) -> F:
@@ -119,6 +121,37 @@ def refused_option(name: str, why: str, is_flag: bool = False) -> Callable[[F], 
     return click.option(
         name, is_flag=is_flag, expose_value=False, callback=refuse, help=f"Not supported: {why}.", hidden=True
     )
+
+
+def setting_option(
+    setting: Setting, *, negatable: bool = True, complete: Callable[..., Any] | None = None
+) -> Callable[[F], F]:
+    """The flag of a row of the settings tables. A `negatable` switch also has --no-NAME (for --no-NAME: --NAME)."""
+    *short, name = setting.flag.split()
+    if not setting.value:
+        off = f"--{name.removeprefix('--no-')}" if name.startswith("--no-") else f"--no-{name.removeprefix('--')}"
+        names = f"{name}/{off}" if negatable else name
+        return click.option(*short, names, is_flag=True, default=None, help=setting.help)
+    return click.option(
+        *short,
+        name,
+        type=_CLICK_TYPES.get(setting.value),
+        multiple=setting.repeated,
+        metavar=setting.value,
+        help=setting.help,
+        shell_complete=complete or (one_of(setting.choices) if len(setting.choices) > 1 else None),
+    )
+
+
+def all_of(*decorators: Callable[[F], F]) -> Callable[[F], F]:
+    """One decorator that applies several; --help shows their options in this order."""
+
+    def decorate(function: F) -> F:
+        for decorator in reversed(decorators):
+            function = decorator(function)
+        return function
+
+    return decorate
 
 
 def label_option(function: F) -> F:

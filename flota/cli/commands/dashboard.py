@@ -9,10 +9,11 @@ import click
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.cli.swarm.options import options_only_of
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Cluster
-    from flota.v1.specs_pb2 import SignOnConfig
+    from flota.v1.specs_pb2 import DashboardConfig, SignOnConfig
 
 
 @click.command(
@@ -27,24 +28,8 @@ if TYPE_CHECKING:
 )
 @click.option("--port", type=click.IntRange(0, 65535), default=0, help="Port on 127.0.0.1 (default: any free one).")
 @click.option("--no-browser", is_flag=True, help="Only print the link.")
-@click.option("--route", metavar="HOST", help="Serve it at this host through the reverse proxy ('' = stop).")
-@click.option("--link", is_flag=True, help="Print a link that logs you in at that host.")
-@click.option("--oidc-issuer", metavar="URL", help="OpenID Connect provider for single sign-on there ('' = none).")
-@click.option("--oidc-client", metavar="ID", help="The dashboard's client id at the provider.")
-@click.option(
-    "--oidc-secret-file", type=click.File(), metavar="FILE", help="File with the client's secret (- = stdin)."
-)
-@click.option(
-    "--oidc-group",
-    multiple=True,
-    metavar="GROUP=ROLE[:STACK,…]",
-    help="The role of a group's members; can be repeated, replaces the current ones.",
-)
-@click.option("--oidc-claim", metavar="NAME", help="The claim that has a user's groups (default: groups).")
-@click.option(
-    "--oidc-scope", multiple=True, metavar="SCOPE", help="Ask for these instead of profile, email and groups."
-)
-@click.option("--oidc-root", type=click.File(), metavar="FILE", help="PEM of the root of the provider's certificate.")
+@click.option("--link", is_flag=True, help="Print a link that logs you in at the host of --route.")
+@options_only_of("dashboard")
 @talks
 async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool, **settings: Any) -> None:
     """Serve a web page that shows and manages the cluster, until Ctrl-C.
@@ -72,7 +57,6 @@ async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool
 
 async def _configure(session: Session, settings: dict[str, Any]) -> None:
     from flota.client.retry import retry_on_conflict
-    from flota.specs.dashboard import USUAL_PORT
     from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
 
@@ -85,15 +69,7 @@ async def _configure(session: Session, settings: dict[str, Any]) -> None:
             raise CommandFailed(features.refusal(cluster, features.DASHBOARD_ACCESS))
         config = cluster.spec.dashboard
         client = config.sign_on.issuer, config.sign_on.client_id
-        if settings["route"] is not None:
-            config.route = settings["route"].lower()
-            config.port = (config.port or USUAL_PORT) if config.route else config.port
-        if settings["oidc_issuer"] == "":
-            config.ClearField("sign_on")
-        elif any(value not in (None, ()) for name, value in settings.items() if name != "route"):
-            if not config.route:
-                raise BadFlag("single sign-on needs the dashboard's route: add --route HOST")
-            _set_sign_on(config.sign_on, settings)
+        change_dashboard(config, settings)
         await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
         is_other_client = client != (config.sign_on.issuer, config.sign_on.client_id)
         if is_other_client and config.sign_on.issuer and not config.sign_on.client_secret:
@@ -101,6 +77,21 @@ async def _configure(session: Session, settings: dict[str, Any]) -> None:
         return cluster
 
     await _report(session, await retry_on_conflict(once))
+
+
+def change_dashboard(config: DashboardConfig, settings: dict[str, Any]) -> None:
+    """Apply --route and the --oidc-… flags, whose files have been read. Raises BadFlag."""
+    from flota.specs.dashboard import USUAL_PORT
+
+    if settings["route"] is not None:
+        config.route = settings["route"].lower()
+        config.port = (config.port or USUAL_PORT) if config.route else config.port
+    if settings["oidc_issuer"] == "":
+        config.ClearField("sign_on")
+    elif any(value not in (None, ()) for name, value in settings.items() if name.startswith("oidc_")):
+        if not config.route:
+            raise BadFlag("single sign-on needs the dashboard's route: add --route HOST")
+        _set_sign_on(config.sign_on, settings)
 
 
 def _text_of(file: IO[str] | None) -> str | None:

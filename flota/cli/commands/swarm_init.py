@@ -12,7 +12,8 @@ from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
-from flota.cli.swarm.options import address_options, checked_address, cluster_options, set_cluster_spec, unlock_words
+from flota.cli.swarm.options import address_options, checked_address, cluster_options, unlock_words
+from flota.specs.settings.swarm import SWARM_SETTINGS
 
 _LARGEST_PEM = 1 << 20
 
@@ -47,6 +48,7 @@ _LARGEST_PEM = 1 << 20
 @talks
 async def init(session: Session, /, form: str | None, **flags: Any) -> None:
     """Create a swarm; this node becomes its first manager."""
+    from flota.cli.service.scalars import apply_settings, read_settings
     from flota.v1.local_pb2 import InitRequest
     from flota.v1.types_pb2 import NodeAvailability
 
@@ -61,7 +63,7 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
         subnet_length=flags["default_addr_pool_mask_length"],
         force_new_cluster=flags["force_new_cluster"],
     )
-    set_cluster_spec(request.spec, flags)
+    apply_settings(request.spec, read_settings(SWARM_SETTINGS, flags))
     if flags["ca_cert"]:
         request.spec.ca.signing_certificate = read_content(flags["ca_cert"], "root", _LARGEST_PEM)
         request.spec.ca.signing_key = read_content(flags["ca_key"], "root", _LARGEST_PEM)

@@ -6,21 +6,18 @@ Pure; flags are a mapping from click's names to values, and omitted ones are Non
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from flota.cli.failures import BadFlag
 from flota.cli.service.lists import Warn, change_lists
 from flota.cli.service.options import LISTS
-from flota.cli.service.scalars import choice, read_flag, set_scalars
+from flota.cli.service.scalars import apply_settings, read_settings
 from flota.client.services import set_replicas
 from flota.specs.errors import did_you_mean
-from flota.specs.rollout import settings as release_settings
-from flota.specs.rollout.values import set_values, syntax_of
-from flota.specs.syntax.units import duration_message, parse_duration
-from flota.specs.words import words
+from flota.specs.settings.row import Setting
+from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import HealthConfig
 
 MODES = ("replicated", "global", "replicated-job", "global-job")
 
@@ -59,19 +56,12 @@ def _change(spec: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[st
     if spec.task.HasField("log_driver") and flags.get("log_driver") not in (None, spec.task.log_driver.name):
         # A new driver does not take the old one's options.
         spec.task.log_driver.options.clear()
-    set_scalars(spec, flags)
+    values = read_settings(SERVICE_SETTINGS, flags)
+    _reset_health(spec, values, disable=bool(flags.get("no_healthcheck")))
+    apply_settings(spec, values)
     if flags.get("schedule") == "" or not spec.schedule.ByteSize():
         spec.ClearField("schedule")
-    given = (each for each in release_settings.SETTINGS if flags.get(each.name) is not None)
-    set_values(spec, {each.name: read_flag(each.name, syntax_of(each).parse, flags[each.name]) for each in given})
     change_lists(spec, flags, network_ids, warn)
-    _change_health(spec, flags)
-    if flags.get("follow_image") is False:
-        spec.ClearField("follow_image")
-    elif (every := flags.get("follow_image_every")) is not None:
-        spec.follow_image.every.CopyFrom(duration_message(read_flag("follow_image_every", parse_duration, every)))
-    elif flags.get("follow_image"):
-        spec.follow_image.SetInParent()
 
 
 def _set_mode(spec: ServiceSpec, flags: Mapping[str, Any]) -> None:
@@ -110,33 +100,13 @@ def _change_count(spec: ServiceSpec, flags: Mapping[str, Any]) -> None:
         spec.replicated_job.max_concurrent = concurrent
 
 
-def _change_health(spec: ServiceSpec, flags: Mapping[str, Any]) -> None:
-    durations = ("health_interval", "health_timeout", "health_start_period", "health_start_interval")
-    given = [
-        name for name in ("health_cmd", "health_retries", "health_action", *durations) if flags.get(name) is not None
-    ]
+def _reset_health(spec: ServiceSpec, given: Iterable[Setting], *, disable: bool) -> None:
+    """Apply --no-healthcheck, or undo an earlier one because a --health-… flag is given."""
+    flag = next((each.long_flag for each in given if each.field.startswith("task.container.healthcheck.")), "")
+    if disable and flag:
+        raise BadFlag(f"--no-healthcheck conflicts with {flag}")
     check = spec.task.container.healthcheck
-    if flags.get("no_healthcheck"):
-        if given:
-            raise BadFlag(f"--no-healthcheck conflicts with --{given[0].replace('_', '-')}")
+    if disable or (flag and check.test[:1] == ["NONE"]):
         check.Clear()
+    if disable:
         check.test.append("NONE")
-        return
-    if not given:
-        return
-    if check.test and check.test[0] == "NONE":
-        check.Clear()
-    if flags.get("health_cmd") is not None:
-        del check.test[:]
-        if flags["health_cmd"]:
-            check.test.extend(["CMD-SHELL", flags["health_cmd"]])
-    if flags.get("health_retries") is not None:
-        if flags["health_retries"] < 0:
-            raise BadFlag(f"invalid --health-retries {flags['health_retries']}: it cannot be negative")
-        check.retries = flags["health_retries"]
-    if flags.get("health_action") is not None:
-        check.action = read_flag("health_action", choice(words(HealthConfig.Action)), flags["health_action"])
-    for name in durations:
-        if flags.get(name) is not None:
-            duration = duration_message(read_flag(name, parse_duration, flags[name]))
-            getattr(check, name.removeprefix("health_")).CopyFrom(duration)

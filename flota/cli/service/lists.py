@@ -13,10 +13,11 @@ from typing import Any
 
 from flota.cli.failures import BadFlag
 from flota.cli.service import values
+from flota.cli.service.options import LISTS
 from flota.cli.service.scalars import read_flag
 from flota.specs import capabilities
 from flota.specs.errors import BadValue
-from flota.specs.settings import LISTS, Setting
+from flota.specs.settings.row import Setting
 from flota.specs.syntax.devices import GPU, parse_device, parse_gpus
 from flota.specs.syntax.hosts import parse_host
 from flota.specs.syntax.mounts import parse_mount
@@ -104,7 +105,7 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
     _change_map(spec.annotations.labels, _read(flags, "label_add", key_value), flags.get("label_rm") or ())
     _change_map(container.labels, _read(flags, "container_label_add", key_value), flags.get("container_label_rm") or ())
     for setting in LISTS:
-        if setting.key and (flags.get(f"{setting.name}_add") or flags.get(f"{setting.name}_rm")):
+        if not setting.custom_flag and (flags.get(f"{setting.name}_add") or flags.get(f"{setting.name}_rm")):
             _change_plain(getattr(*setting.place(spec)), setting, flags)
     if container.HasField("dns") and not container.dns.ListFields():
         container.ClearField("dns")

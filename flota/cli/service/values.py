@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import re
-import shlex
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -12,8 +11,8 @@ from flota.specs import capabilities, constraints
 from flota.specs.errors import BadValue, SpecError, did_you_mean
 from flota.specs.rules.container import check_capability, check_ulimits, is_domain
 from flota.specs.syntax.hosts import parse_host
-from flota.specs.syntax.mounts import octal_mode
 from flota.specs.syntax.pairs import read_pairs
+from flota.specs.syntax.units import octal_mode
 from flota.specs.words import words
 from flota.v1.types_pb2 import (
     Dependency,
@@ -45,14 +44,6 @@ def strict_key_value(text: str) -> tuple[str, str]:
     if not equals or not key:
         raise BadValue(text, "KEY=VALUE is needed")
     return key, value
-
-
-def split_words(text: str) -> list[str]:
-    """A command line as a shell would split it."""
-    try:
-        return shlex.split(text)
-    except ValueError as error:
-        raise BadValue(text, f"it cannot be split into words ({str(error).lower()})") from None
 
 
 def network(text: str) -> NetworkAttachmentConfig:

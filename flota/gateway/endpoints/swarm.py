@@ -9,8 +9,8 @@ from aiohttp import web
 from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.translation import requests
 from flota.gateway.translation.fields import PORTS, UINT32
-from flota.gateway.translation.preserve_unknown import keep_swarm_unknown_to_docker
 from flota.specs.docker_api import responses
+from flota.specs.docker_json import keep_ours
 from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, GetUnlockKeyRequest, UpdateClusterRequest
 from flota.v1.local_pb2 import InitRequest, JoinRequest, LeaveRequest, UnlockRequest
 from flota.v1.types_pb2 import NodeAvailability, Version
@@ -86,7 +86,7 @@ async def update(call: Call) -> web.StreamResponse:
     if given:
         stored = (await call.backend.control.GetCluster(GetClusterRequest())).cluster.spec
         request.spec.CopyFrom(requests.cluster_spec(given))
-        keep_swarm_unknown_to_docker(request.spec, given, stored)
+        keep_ours(given, request.spec, stored)
         # Docker's clients call every cluster "default".
         request.spec.annotations.name = ""
     await call.backend.control.UpdateCluster(request)

@@ -4,6 +4,7 @@ ignored. A wrong type is refused with the field's path, its value and what is ne
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Mapping
 from typing import Any, TypeVar
@@ -76,6 +77,17 @@ class Fields:
     def text(self, name: str) -> str:
         """A string; empty when absent."""
         return self._typed(name, str, "a string", "")
+
+    def data(self, name: str) -> bytes:
+        """Bytes in base64; empty when absent."""
+        # Go's clients use the standard alphabet; Docker's documentation specifies the URL-safe one.
+        text = self.text(name).translate(str.maketrans("-_", "+/"))
+        try:
+            return base64.b64decode(text, validate=True)
+        except ValueError:
+            # The message must not quote the data, which may be secret. Swarmpit retries with base64 when an error
+            # begins like this.
+            raise InvalidArgument(f"illegal base64 data in {self.at(name)}") from None
 
     def flag(self, name: str) -> bool:
         """A boolean; false when absent."""

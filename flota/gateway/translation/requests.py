@@ -6,19 +6,12 @@ InvalidArgument and Unsupported with the field's path, its value and what is all
 
 from __future__ import annotations
 
-import base64
-import binascii
-
-from google.protobuf.message import Message
-
 from flota.gateway.translation.containers import refuse_unsupported
-from flota.gateway.translation.fields import UINT32, UINT64, Fields
-from flota.gateway.translation.routes import asked_acme
+from flota.gateway.translation.fields import UINT64, Fields
 from flota.gateway.translation.unsupported import refuse_of_network
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.docker_api.responses import ELECTION_TICK, HEARTBEAT_TICK
 from flota.specs.docker_json import from_json
-from flota.specs.syntax.units import duration_message
 from flota.v1 import specs_pb2 as specs
 from flota.v1 import types_pb2 as types
 
@@ -84,11 +77,6 @@ def _mode(given: Fields, spec: specs.ServiceSpec) -> None:
             spec.global_job.SetInParent()
 
 
-def driver(given: Fields) -> types.Driver:
-    """A driver and its options."""
-    return types.Driver(name=given.text("Name"), options=given.labels("Options"))
-
-
 # --- nodes, files, networks, the cluster --------------------------------------------------------------------------
 
 
@@ -104,26 +92,15 @@ def node_spec(given: Fields) -> specs.NodeSpec:
 def secret_spec(given: Fields) -> specs.SecretSpec:
     """POST /secrets/create"""
     return specs.SecretSpec(
-        annotations=named(given), data=_data(given), template_driver=_template_driver(given, "secret")
+        annotations=named(given), data=given.data("Data"), template_driver=_template_driver(given, "secret")
     )
 
 
 def config_spec(given: Fields) -> specs.ConfigSpec:
     """POST /configs/create"""
     return specs.ConfigSpec(
-        annotations=named(given), data=_data(given), template_driver=_template_driver(given, "config")
+        annotations=named(given), data=given.data("Data"), template_driver=_template_driver(given, "config")
     )
-
-
-def _data(given: Fields, name: str = "Data") -> bytes:
-    # Go's clients use the standard alphabet; Docker's documentation specifies the URL-safe one.
-    text = given.text(name).translate(str.maketrans("-_", "+/"))
-    try:
-        return base64.b64decode(text, validate=True)
-    except binascii.Error:
-        # The message must not quote the data, which may be secret. Swarmpit retries with base64 when an error begins
-        # like this.
-        raise InvalidArgument(f"illegal base64 data in {given.at(name)}") from None
 
 
 def _template_driver(given: Fields, kind: str) -> str:
@@ -156,7 +133,8 @@ def network_spec(given: Fields) -> specs.NetworkSpec:
             for each in ipam.parts("Config")
         ],
     )
-    _set(spec.driver, types.Driver(name=given.text("Driver"), options=options))
+    if (name := given.text("Driver")) or options:
+        spec.driver.CopyFrom(types.Driver(name=name, options=options))
     return spec
 
 
@@ -165,58 +143,17 @@ def cluster_spec(given: Fields) -> specs.ClusterSpec:
     authority = given.part("CAConfig")
     if authority.items("ExternalCAs"):
         raise Unsupported("invalid CAConfig.ExternalCAs: the swarm's managers sign its certificates")
-    spec = specs.ClusterSpec(annotations=named(given))
-    history = given.part("Orchestration")
-    if history.has("TaskHistoryRetentionLimit"):
-        spec.orchestration.task_history_retention_limit = history.number("TaskHistoryRetentionLimit")
-    raft = given.part("Raft")
-    asked = specs.RaftConfig(
-        snapshot_interval=raft.number("SnapshotInterval", UINT64),
-        keep_old_snapshots=raft.number("KeepOldSnapshots", UINT64),
-        log_entries_for_slow_followers=raft.number("LogEntriesForSlowFollowers", UINT64),
-    )
-    if (tick := raft.number("ElectionTick", UINT32)) != ELECTION_TICK:
-        asked.election_tick = tick
-    if (tick := raft.number("HeartbeatTick", UINT32)) != HEARTBEAT_TICK:
-        asked.heartbeat_tick = tick
-    if lease := raft.number("ReadLease", UINT64):
-        asked.read_lease.CopyFrom(duration_message(lease))
-    _set(spec.raft, asked)
-    if period := given.part("Dispatcher").number("HeartbeatPeriod"):
-        spec.dispatcher.heartbeat_period.CopyFrom(duration_message(period))
-    if expiry := authority.number("NodeCertExpiry"):
-        spec.ca.node_cert_expiry.CopyFrom(duration_message(expiry))
-    spec.ca.force_rotate = authority.number("ForceRotate", UINT64)
+    spec = specs.ClusterSpec()
+    from_json(given, spec)
+    spec.annotations.SetInParent()
+    # Docker's default ticks are stored as unset.
+    if spec.raft.election_tick == ELECTION_TICK:
+        spec.raft.election_tick = 0
+    if spec.raft.heartbeat_tick == HEARTBEAT_TICK:
+        spec.raft.heartbeat_tick = 0
+    if not spec.raft.ByteSize():
+        spec.ClearField("raft")
     spec.ca.signing_certificate = authority.text("SigningCACert").encode()
     spec.ca.signing_key = authority.text("SigningCAKey").encode()
-    if given.part("EncryptionConfig").flag("AutoLockManagers"):
-        spec.encryption.auto_lock_managers = True
-    if given.has("Acme"):
-        spec.acme.CopyFrom(asked_acme(given.part("Acme")))
-    spec.floating_addresses[:] = given.texts("FloatingAddresses")
-    spec.internal_domains[:] = given.texts("InternalDomains")
-    spec.trusted_proxies[:] = given.texts("TrustedProxies")
-    spec.front_door_constraints[:] = given.texts("FrontDoorConstraints")
-    if given.flag("EncryptNetworks"):
-        spec.encryption.encrypt_networks = True
-    _set(spec.default_log_driver, driver(given.part("TaskDefaults").part("LogDriver")))
-    if port := given.number("DashboardPort", UINT32):
-        spec.dashboard.port = port
-    spec.allowed_registries.extend(given.texts("AllowedRegistries"))
-    spec.registry_mirrors.extend(given.texts("RegistryMirrors"))
-    spec.insecure_registries.extend(given.texts("InsecureRegistries"))
-    for each in given.parts("RequiredSignatures"):
-        spec.required_signatures.add(registry=each.text("Registry"), public_key=_data(each, "PublicKey"))
-    spec.strategy = given.choice("Strategy", types.PlacementStrategy)
-    if given.has("LostAfter"):
-        from_json(given.part("LostAfter"), spec.lost_after)
-    spec.rebalance = given.choice("Rebalance", types.RebalancePolicy)
-    spec.volume_on_loss = given.choice("VolumeOnLoss", types.OnLoss)
     spec.volume_move_rate = given.number("VolumeMoveRate", range(1 << 63))
     return spec
-
-
-def _set(field: Message, value: Message, keep: bool = False) -> None:
-    """Make a message's part equal to `value`; an empty one is left unset unless `keep`."""
-    if keep or value.ByteSize():
-        field.CopyFrom(value)

@@ -8,13 +8,11 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterable, Mapping, Sequence
 
-from flota.specs.docker_api.shapes import Json, driver, head, named, some
+from flota.specs.docker_api.shapes import Json, head, named, some
 from flota.specs.docker_api.shown_spec import service_spec, task_spec
 from flota.specs.docker_api.values import time_of, word
 from flota.specs.docker_json import to_json
 from flota.specs.services.replicas import replicas_of
-from flota.specs.syntax.units import nanoseconds_of
-from flota.specs.words import word as word_of
 from flota.v1 import log_drivers
 from flota.v1 import objects_pb2 as objects
 from flota.v1 import types_pb2 as types
@@ -22,7 +20,6 @@ from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.ids import container_id
 from flota.v1.mac_addresses import mac_of
 from flota.v1.network_options import IPVLAN
-from flota.v1.specs_pb2 import AcmeConfig
 from flota.v1.task_states import short_name, task_name
 
 Networks = Mapping[str, objects.Network]
@@ -341,52 +338,12 @@ def _tls_info(root: objects.RootCa) -> Json:
 
 def cluster(cluster: objects.Cluster) -> Json:
     """GET /swarm, without anything secret."""
-    spec = cluster.spec
-    limit = spec.orchestration.task_history_retention_limit
+    spec = to_json(cluster.spec)
+    spec["Raft"] = {"ElectionTick": ELECTION_TICK, "HeartbeatTick": HEARTBEAT_TICK} | spec["Raft"]
+    spec.setdefault("Orchestration", {"TaskHistoryRetentionLimit": 5})
+    spec.setdefault("TaskDefaults", {})
     return head(cluster) | {
-        "Spec": named(spec.annotations)
-        | {
-            "Orchestration": {
-                "TaskHistoryRetentionLimit": limit if spec.orchestration.HasField("task_history_retention_limit") else 5
-            },
-            "Raft": {
-                "SnapshotInterval": spec.raft.snapshot_interval,
-                "KeepOldSnapshots": spec.raft.keep_old_snapshots,
-                "LogEntriesForSlowFollowers": spec.raft.log_entries_for_slow_followers,
-                "ElectionTick": spec.raft.election_tick or ELECTION_TICK,
-                "HeartbeatTick": spec.raft.heartbeat_tick or HEARTBEAT_TICK,
-            }
-            | some(ReadLease=nanoseconds_of(spec.raft.read_lease) or None),
-            "Dispatcher": {"HeartbeatPeriod": nanoseconds_of(spec.dispatcher.heartbeat_period)},
-            "CAConfig": {
-                "NodeCertExpiry": nanoseconds_of(spec.ca.node_cert_expiry),
-                "ForceRotate": spec.ca.force_rotate,
-            },
-            "EncryptionConfig": {"AutoLockManagers": spec.encryption.auto_lock_managers},
-            "TaskDefaults": some(LogDriver=driver(spec.default_log_driver)),
-        }
-        | some(
-            Strategy=word_of(types.PlacementStrategy, spec.strategy) if spec.strategy else None,
-            Rebalance=word_of(types.RebalancePolicy, spec.rebalance) if spec.rebalance else None,
-            LostAfter=to_json(spec.lost_after) or None,
-            VolumeOnLoss=word_of(types.OnLoss, spec.volume_on_loss) if spec.volume_on_loss else None,
-            VolumeMoveRate=spec.volume_move_rate or None,
-            EncryptNetworks=spec.encryption.encrypt_networks or None,
-            DashboardPort=spec.dashboard.port or None,
-            AllowedRegistries=list(spec.allowed_registries) or None,
-            RegistryMirrors=list(spec.registry_mirrors) or None,
-            InsecureRegistries=list(spec.insecure_registries) or None,
-            RequiredSignatures=[
-                {"Registry": one.registry, "PublicKey": base64.b64encode(one.public_key).decode()}
-                for one in spec.required_signatures
-            ]
-            or None,
-            Acme=shown_acme(spec.acme) if spec.HasField("acme") else None,
-            FloatingAddresses=list(spec.floating_addresses) or None,
-            InternalDomains=list(spec.internal_domains) or None,
-            TrustedProxies=list(spec.trusted_proxies) or None,
-            FrontDoorConstraints=list(spec.front_door_constraints) or None,
-        ),
+        "Spec": spec,
         "TLSInfo": _tls_info(cluster.root_ca),
         "RootRotationInProgress": cluster.root_ca.HasField("rotation"),
         "DefaultAddrPool": list(cluster.address_pools),
@@ -406,14 +363,3 @@ def endpoint_id(task_id: str, network_id: str) -> str:
     import hashlib
 
     return hashlib.sha256(f"{task_id} {network_id}".encode()).hexdigest()
-
-
-def shown_acme(acme: AcmeConfig) -> Json:
-    """`Acme` of a swarm; an empty one is shown, too."""
-    return {"Email": acme.email} | some(
-        Server=acme.server,
-        ServerRoot=acme.server_root,
-        DnsCommand=acme.dns_command,
-        EabSecret=acme.eab_secret,
-        Profile=acme.profile,
-    )

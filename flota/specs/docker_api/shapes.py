@@ -34,8 +34,3 @@ def head(thing: Any) -> Json:
 def named(annotations: types.Annotations) -> Json:
     """The first fields of every spec."""
     return {"Name": annotations.name, "Labels": dict(annotations.labels)}
-
-
-def driver(driver: types.Driver) -> Json:
-    """A driver with its options."""
-    return some(Name=driver.name, Options=dict(driver.options))

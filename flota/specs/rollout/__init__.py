@@ -1,1 +1,1 @@
-"""Settings and verdicts of release commands, canaries and autoscaling."""
+"""Verdicts of canaries."""

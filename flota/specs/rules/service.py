@@ -24,7 +24,7 @@ from flota.specs.rules.routes import check_routes
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.rules.task import check_task
 from flota.specs.services.replicas import max_replicas
-from flota.specs.settings import SETTINGS
+from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.specs.volumes.backup_rules import check_backups
 from flota.specs.volumes.copy_rules import check_copied_volumes
@@ -35,6 +35,7 @@ from flota.v1.types_pb2 import Balance, Dependency, EndpointSpec, PortConfig, Re
 
 # Names of network interfaces: the kernel allows at most 15 characters.
 _INTERFACE = re.compile(r"[^\s/:]{1,15}")
+_BOUNDED = [each for each in SERVICE_SETTINGS if each.allowed or len(each.choices) == 1]
 _JOBS = ("replicated_job", "global_job")
 
 
@@ -71,14 +72,12 @@ def check_service(spec: ServiceSpec) -> None:
 
 def _check_settings(spec: ServiceSpec) -> None:
     """Numbers are within the bounds of their settings, texts are one of the words that the flag takes."""
-    for setting in SETTINGS:
-        if not (setting.allowed or setting.value.islower()):
-            continue
+    for setting in _BOUNDED:
         value: Any = getattr(*setting.place(spec))
         allowed = ""
         if setting.allowed and not setting.allowed[0] <= value <= setting.allowed[1]:
             allowed = "allowed is {} to {}".format(*setting.allowed)
-        elif isinstance(value, str) and value not in ("", *setting.value.split("|")):
+        elif isinstance(value, str) and value not in ("", *setting.choices):
             allowed = f"only {setting.value} is allowed"
         if allowed:
             raise SpecError.of(setting.field, setting.title or setting.name.replace("_", " "), value, allowed)

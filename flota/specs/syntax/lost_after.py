@@ -17,8 +17,9 @@ def parse_lost_after(text: str) -> LostAfter | None:
         raise BadValue(text, "a duration such as 30s or 5m is needed, or never, or default") from None
 
 
-def lost_after_text(lost_after: LostAfter) -> str:
+def lost_after_text(lost_after: LostAfter | None) -> str:
     """The text that `parse_lost_after` reads."""
+    lost_after = lost_after or LostAfter()
     if lost_after.never:
         return "never"
     return format_duration(nanoseconds_of(lost_after.duration)) if lost_after.HasField("duration") else "default"

@@ -8,18 +8,14 @@ from posixpath import isabs, normpath
 
 from flota.specs.errors import BadValue, SpecError, did_you_mean
 from flota.specs.rules.mounts import ABSOLUTE_SOURCE, ABSOLUTE_TARGET, check_form
+from flota.specs.settings.mount import MOUNT_SETTINGS
+from flota.specs.settings.row import Setting
+from flota.specs.settings.values import assign, not_one_of, syntax_of
 from flota.specs.syntax.pairs import read_pairs, split_fields
-from flota.specs.syntax.units import duration_message, parse_duration, parse_size
-from flota.specs.volumes.copy_rules import MAX_COPIES
-from flota.specs.words import read_word, word, words
-from flota.v1.types_pb2 import Mount, OnLoss
+from flota.specs.syntax.units import octal_mode, parse_size
+from flota.specs.words import word, words
+from flota.v1.types_pb2 import Mount
 
-# A flota extension of Compose files: tasks run on the node that has the volume.
-AFFINITY = "x-affinity"
-# Another one: whether a task waits for its volume's node, or starts without its data.
-ON_LOSS = "x-on-loss"
-# Keys of durations, here and under x-flota, and their fields.
-DURATIONS = {"every": "volume_copy_every", "pause": "volume_copy_pause", "lease": "volume_lease"}
 # Handling of mounts below a bind's source: included, and read-only like the bind (enabled, readonly) or not.
 RECURSIVE = ("enabled", "disabled", "writable", "readonly")
 _SYNONYMS = {
@@ -27,15 +23,13 @@ _SYNONYMS = {
     "destination": "target",
     "dst": "target",
     "ro": "readonly",
-    "bind-create-src": "bind-create-source",
+    "bind-create-source": "bind-create-src",
 }
-_KEYS = (
-    *("type", "source", "target", "readonly", "consistency", "bind-propagation", "bind-nonrecursive", "bind-recursive"),
-    *("bind-create-src", "volume-driver", "volume-opt", "volume-label", "volume-nocopy", "volume-subpath"),
-    *("tmpfs-size", "tmpfs-mode", "image-subpath", "affinity", "on-loss", "copies", "every", "pause", "lease"),
-)
-# These may stand without a value.
-_ALONE = ("readonly", "ro", "volume-nocopy", "bind-nonrecursive", "bind-create-source", "bind-create-src")
+_SETTINGS = {setting.flag: setting for setting in MOUNT_SETTINGS if setting.flag}
+# Docker accepts `consistency`, which has no effect on Linux.
+_KEYS = (*_SETTINGS, "consistency")
+# These keys may stand without a value.
+_SWITCHES = (*(key for key, setting in _SETTINGS.items() if not setting.value), "ro", "bind-create-source")
 # C:\data:/data, C:/data:/data; but a:/data is the volume a.
 _WINDOWS = re.compile(r"[A-Za-z]:(?:\\|/[^:]*:/)")
 
@@ -47,17 +41,6 @@ def truth(value: str, whole: object) -> bool:
     if value.lower() in ("0", "f", "false"):
         return False
     raise BadValue(whole, f"{value!r} is neither true nor false")
-
-
-def octal_mode(text: str, whole: object) -> int:
-    """A file's permissions, octal."""
-    try:
-        mode = int(text, 8)
-    except ValueError:
-        mode = -1
-    if not 0 <= mode <= 0o7777:
-        raise BadValue(whole, f"{text!r} is not an octal mode such as 0444")
-    return mode
 
 
 def parse_mount(text: str, folder: str = "", warn: Callable[[str], None] = lambda _: None) -> Mount:
@@ -72,7 +55,7 @@ def parse_mount(text: str, folder: str = "", warn: Callable[[str], None] = lambd
         if (key := field.partition("=")[0]) != key.strip():
             warn(f"--mount {text!r}: the blanks around the key in {field!r} are ignored; Docker refuses them")
     said = {}
-    for typed, value in read_pairs(text, _KEYS, _ALONE):
+    for typed, value in read_pairs(text, _KEYS, _SWITCHES):
         key = _SYNONYMS.get(typed, typed)
         said[key] = value.lower()
         if key in ("volume-label", "volume-opt") and value.startswith("="):
@@ -97,59 +80,32 @@ def parse_mount(text: str, folder: str = "", warn: Callable[[str], None] = lambd
 
 
 def _set(mount: Mount, key: str, value: str, whole: str) -> None:
-    match key:
-        case "type":
-            mount.type = read_word(Mount.Type, value, "type", whole)
-        case "source":
-            mount.source = value
-        case "target":
-            mount.target = value
-        case "readonly":
-            mount.read_only = truth(value, whole)
-        case "consistency":
-            pass  # Docker accepts it, without effect on Linux.
-        case "bind-propagation":
-            mount.bind_propagation = read_word(Mount.Propagation, value, "propagation", whole)
-        case "bind-nonrecursive":
-            mount.bind_nonrecursive = truth(value, whole)
-        case "bind-recursive":
-            if value.lower() not in RECURSIVE:
-                raise BadValue(whole, f"bind-recursive={value} is not one of {', '.join(RECURSIVE)}")
-            set_recursive(mount, value.lower())
-        case "bind-create-source":
-            mount.bind_create_source = truth(value, whole)
-        case "volume-nocopy":
-            mount.volume_nocopy = truth(value, whole)
-        case "volume-subpath":
-            mount.volume_subpath = value
-        case "volume-driver":
-            mount.volume_driver.name = value
-        case "volume-opt":
-            name, option = value.partition("=")[::2]
-            mount.volume_driver.options[name] = option
-        case "volume-label":
-            name, label = value.partition("=")[::2]
-            mount.volume_labels[name] = label
-        case "affinity":
-            if value != "node":
-                raise BadValue(whole, f"the affinity {value!r} is not node")
-            mount.volume_node_affinity = True
-        case "on-loss":
-            mount.volume_on_loss = read_word(OnLoss, value, "on-loss", whole)
-        case "copies":
-            if not re.fullmatch("[1-9][0-9]{0,5}", value):
-                raise BadValue(whole, f"copies may be from 1 to {MAX_COPIES}, the home included")
-            mount.volume_copies = int(value)
-        case "every" | "pause" | "lease":
-            getattr(mount, DURATIONS[key]).CopyFrom(duration_message(parse_duration(value)))
-        case "image-subpath":
-            mount.image_subpath = value
-        case "tmpfs-size":
-            mount.tmpfs_size_bytes = parse_size(value)
-        case "tmpfs-mode":
-            mount.tmpfs_mode = octal_mode(value, whole)
-        case _:
-            raise BadValue(whole, f"the key {key!r} is not known{did_you_mean(key, _KEYS)}")
+    if key not in _KEYS:
+        raise BadValue(whole, f"the key {key!r} is not known{did_you_mean(key, _KEYS)}")
+    if key == "bind-recursive":
+        if value.lower() not in RECURSIVE:
+            raise BadValue(whole, f"bind-recursive={value} is not one of {', '.join(RECURSIVE)}")
+        set_recursive(mount, value.lower())
+    elif setting := _SETTINGS.get(key):
+        if setting.repeated:
+            name, _, entry = value.partition("=")
+            getattr(*setting.place(mount))[name] = entry
+        else:
+            assign(setting, mount, _parsed(setting, value, whole))
+
+
+def _parsed(setting: Setting, value: str, whole: str) -> object:
+    """The value of one key. Errors quote the whole flag, except those about a duration or a size."""
+    if not setting.value:
+        return truth(value, whole)
+    if setting.choices:
+        if value.lower() not in setting.choices:
+            raise BadValue(whole, not_one_of(setting, value))
+        return value.lower()
+    try:
+        return syntax_of(setting).parse(value)
+    except BadValue as error:
+        raise (error if setting.value in ("DURATION", "SIZE") else BadValue(whole, error.allowed)) from None
 
 
 def check_mount(mount: Mount, whole: object) -> None:

@@ -1,4 +1,4 @@
-"""Durations ("1m30s"), sizes ("64m"), CPUs ("1.5") parsed and formatted.
+"""Durations ("1m30s"), sizes ("64m"), CPUs ("1.5") and file modes ("0444"), parsed and formatted.
 
 Durations are Go's, sizes are Docker's (multiples of 1024, in upper or lower case). All parsers raise BadValue.
 """
@@ -111,6 +111,17 @@ def parse_cpus(text: str) -> int:
 def format_cpus(nano_cpus: int) -> str:
     """Write billionths of a CPU as a number of CPUs: 1.5"""
     return _plain(Decimal(nano_cpus) / NANO)
+
+
+def octal_mode(text: str, whole: object) -> int:
+    """A file's permissions, octal."""
+    try:
+        mode = int(text, 8)
+    except ValueError:
+        mode = -1
+    if not 0 <= mode <= 0o7777:
+        raise BadValue(whole, f"{text!r} is not an octal mode such as 0444")
+    return mode
 
 
 def _plain(value: Decimal) -> str:

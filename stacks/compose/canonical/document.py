@@ -5,8 +5,7 @@ from __future__ import annotations
 from functools import cache
 
 from flota.specs.limits import MAX_TASKS
-from flota.specs.rollout import settings as release_settings
-from flota.specs.rollout.values import syntax_of
+from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.mounts import absolute
 from flota.specs.volumes.backup_syntax import MAX_KEPT, PERIODS
 from flota.stacks.compose.canonical import builds, entries, mounts, ports
@@ -19,94 +18,30 @@ from flota.stacks.compose.canonical.leaves import (
     each_value,
     fields,
     flag,
-    in_syntax,
-    lost_after,
     pairs,
-    ratio,
-    same,
     size,
-    size_or_unlimited,
     text,
     texts,
     unique_texts,
     unless_empty,
 )
 from flota.stacks.compose.tree import Map, Spot
-from flota.stacks.extension import EXTENSION
-from flota.stacks.fields import readers
+from flota.stacks.fields import EXTENSION, readers
 
-_UPDATE = fields(
-    {
-        "parallelism": count(most=MAX_TASKS),
-        "delay": duration,
-        "failure_action": same,
-        "monitor": duration,
-        "max_failure_ratio": ratio,
-        "order": same,
-    }
-)
-_DEPLOY = fields(
-    {
-        "mode": same,
-        "endpoint_mode": same,
-        "replicas": count(most=MAX_TASKS),
-        "labels": pairs(),
-        "update_config": _UPDATE,
-        "rollback_config": _UPDATE,
-        "restart_policy": fields({"delay": duration, "max_attempts": count(), "window": duration}),
-        "placement": fields(
-            {
-                "constraints": texts,
-                "preferences": each_item(fields({"spread": text})),
-                "max_replicas_per_node": count(most=MAX_TASKS),
-            }
-        ),
-        "resources": fields(
-            {
-                "limits": fields({"cpus": cpus, "memory": size, "pids": count(-1)}),
-                "reservations": fields(
-                    {
-                        "cpus": cpus,
-                        "memory": size,
-                        "generic_resources": each_item(
-                            fields({"discrete_resource_spec": fields({"kind": text, "value": count(-1)})})
-                        ),
-                    }
-                ),
-            }
-        ),
-    }
-)
-_HEALTH = fields(
-    {
-        "test": entries.health_test,
-        **dict.fromkeys(("interval", "timeout", "start_period", "start_interval"), duration),
-        "retries": count(most=MAX_TASKS),
-        "disable": flag,
-    }
-)
-_EXTENSION = fields(
-    {
-        "max_concurrent": count(1, MAX_TASKS),
-        "stopped": flag,
-        "backups": each_item(
-            fields({"pause": duration, "live": flag, **{f"keep_{period}": count(most=MAX_KEPT) for period in PERIODS}})
-        ),
-        "notify": flag,
-        "routes": unique_texts,
-        **dict.fromkeys(("schedule", "time_zone"), text),
-        **dict.fromkeys(("time_limit", "catch_up"), duration),
-        "sleep_after": duration,
-        "follow_image": flag,
-        "follow_image_every": duration,
-        **{each.name: in_syntax(syntax_of(each)) for each in release_settings.SETTINGS},
-        "update_deadline": duration,
-        "rollback_deadline": duration,
-        "lost_after": lost_after,
-    }
-)
-_PLAIN_READERS: dict[str, Reader] = {
-    **readers(),
+# The keys that are not in the settings table; `readers` adds those that are.
+_DEPLOY = {
+    "replicas": count(most=MAX_TASKS),
+    "labels": pairs(),
+    "placement": {"constraints": texts, "preferences": each_item(fields({"spread": text}))},
+    "resources": {
+        "reservations": {
+            "generic_resources": each_item(fields({"discrete_resource_spec": {"kind": text, "value": count(-1)}}))
+        }
+    },
+}
+_BACKUP = {"pause": duration, "live": flag, **{f"keep_{period}": count(most=MAX_KEPT) for period in PERIODS}}
+_EXTENSION = {"max_concurrent": count(1, MAX_TASKS), "backups": each_item(fields(_BACKUP)), "routes": unique_texts}
+_SERVICE = {
     "cpuset": text,
     "image": text,
     **dict.fromkeys(("attach", "oom_kill_disable", "use_api_socket"), flag),
@@ -121,9 +56,8 @@ _PLAIN_READERS: dict[str, Reader] = {
     "environment": entries.environment,
     "devices": entries.devices,
     "extra_hosts": entries.extra_hosts,
-    "healthcheck": _HEALTH,
-    "logging": fields({"driver": text, "options": pairs()}),
-    "memswap_limit": size_or_unlimited,
+    "healthcheck": {"test": entries.health_test, "disable": flag},
+    "logging": {"options": pairs()},
     "networks": entries.networks,
     "pids_limit": count(-1),
     "platform": unless_empty(entries.platform),
@@ -159,7 +93,7 @@ def _service_readers(folder: str) -> Reader:
         "env_file": entries.files(folder),
         "label_file": entries.files(folder),
     }
-    return fields(_PLAIN_READERS | by_folder)
+    return fields(readers(SERVICE_SETTINGS, _SERVICE | by_folder))
 
 
 def _object(readers: dict[str, Reader]) -> Reader:

@@ -10,8 +10,8 @@ from flota.specs.errors import BadValue
 from flota.specs.syntax.devices import format_device, parse_device
 from flota.specs.syntax.mounts import (
     absolute,
-    octal_mode,
 )
+from flota.specs.syntax.units import octal_mode
 from flota.stacks.compose.canonical.leaves import (
     Reader,
     count,

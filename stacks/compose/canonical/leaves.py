@@ -13,13 +13,12 @@ from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from flota.specs.errors import BadValue
-from flota.specs.rollout.values import Syntax
-from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
+from flota.specs.settings.row import Setting
+from flota.specs.settings.values import Syntax, not_one_of
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
 from flota.stacks.compose.notes import NO_BREAK, WEB_SPACE, note, note_quotes
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.errors import ComposeError
-from flota.v1.specs_pb2 import LostAfter
 
 Reader = Callable[[Any, Spot], Any]
 
@@ -93,9 +92,15 @@ def duration(value: Any, spot: Spot) -> str:
     return format_duration(_parsed(value, spot, lambda text: parse_duration(text, days=True)))
 
 
-def lost_after(value: Any, spot: Spot) -> str:
-    """A duration, never, or default."""
-    return lost_after_text(_parsed(value, spot, parse_lost_after) or LostAfter())
+def one_of(setting: Setting) -> Reader:
+    """One of the setting's words."""
+
+    def read(value: Any, spot: Spot) -> Any:
+        if value not in setting.choices:
+            spot.fail(not_one_of(setting, value))
+        return value
+
+    return read
 
 
 def in_syntax(syntax: Syntax) -> Reader:
@@ -215,11 +220,12 @@ def pairs(missing: str | None = "") -> Reader:
     return read
 
 
-def fields(readers: Mapping[str, Reader]) -> Reader:
+def fields(readers: Mapping[str, Any]) -> Reader:
     """A mapping whose keys each have a reader; keys without a value, or whose reader returns None, are removed.
 
-    Other keys (x-…) stay.
+    Other keys (x-…) stay. In place of a reader there may be the readers of a nested mapping.
     """
+    readers = {key: fields(each) if isinstance(each, Mapping) else each for key, each in readers.items()}
 
     def read(value: Any, spot: Spot) -> Map:
         if not isinstance(value, Map):

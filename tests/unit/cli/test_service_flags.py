@@ -374,11 +374,16 @@ def test_a_bad_value_is_one_line_with_flag_value_and_what_is_allowed(argv: str, 
     assert caught.value.status == 125
 
 
-@pytest.mark.parametrize("flag", ["--replicas", "--health-retries", "--gpus"])
+@pytest.mark.parametrize("flag", ["--replicas", "--gpus"])
 def test_numbers_that_no_field_can_hold_are_the_users_error(flag: str) -> None:
     with pytest.raises(ValueError) as caught:  # noqa: PT011
         created(flag, "99999999999999999999")
     assert describe(caught.value) == ("flota: the number 99999999999999999999 is too large or too small", 125)
+
+
+def test_a_setting_that_cannot_hold_a_number_names_its_flag() -> None:
+    with pytest.raises(InvalidInput, match=r"invalid --health-retries \d+: the number is too large"):
+        created("--health-retries", "99999999999999999999")
 
 
 def test_labels_have_no_blanks_in_their_keys() -> None:

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from flota.gateway.translation import requests
 from flota.gateway.translation.fields import Fields
-from flota.gateway.translation.preserve_unknown import keep_swarm_unknown_to_docker
 from flota.rpc.errors import FlotaError, InvalidArgument, Unsupported
 from flota.specs.docker_api import responses, shown_spec
 from flota.specs.docker_json import keep_ours
@@ -164,12 +163,12 @@ def test_a_cluster_comes_back_as_it_was(spec: specs.ClusterSpec) -> None:
     spec.ca.signing_certificate = spec.ca.signing_key = b""
     # Docker's defaults are stored as unset.
     assume(spec.raft.election_tick != responses.ELECTION_TICK and spec.raft.heartbeat_tick != responses.HEARTBEAT_TICK)
-    # These are kept from the stored spec.
-    port = spec.dashboard.port
-    spec.ClearField("dashboard")
-    spec.ClearField("node_tunnels")
-    if port:
-        spec.dashboard.port = port
+    # It is never shown.
+    spec.dashboard.sign_on.client_secret = ""
+    if not spec.dashboard.sign_on.ByteSize():
+        spec.dashboard.ClearField("sign_on")
+    if not spec.dashboard.ByteSize():
+        spec.ClearField("dashboard")
     back = requests.cluster_spec(over_the_wire(responses.cluster(objects.Cluster(spec=spec))["Spec"]))
     assert back == _with(spec)
 
@@ -205,7 +204,7 @@ def test_a_swarm_that_dockers_client_reads_and_writes_keeps_what_docker_does_not
     del shape["Raft"]["ReadLease"]
     given = over_the_wire(shape)
     back = requests.cluster_spec(given)
-    keep_swarm_unknown_to_docker(back, given, spec)
+    keep_ours(given, back, spec)
     assert back == _with(spec)
 
 
@@ -323,5 +322,5 @@ def test_dockers_client_keeps_the_route_of_the_dashboard() -> None:
     spec = specs.ClusterSpec(dashboard=specs.DashboardConfig(port=8443, route="admin.test", sign_on={"issuer": "i"}))
     given = over_the_wire(responses.cluster(objects.Cluster(spec=spec))["Spec"])
     back = requests.cluster_spec(given)
-    keep_swarm_unknown_to_docker(back, given, spec)
+    keep_ours(given, back, spec)
     assert back.dashboard == spec.dashboard

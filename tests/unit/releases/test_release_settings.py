@@ -5,8 +5,8 @@ import pytest
 from flota.cli.failures import BadFlag
 from flota.cli.service.flags import changed_spec, spec_of_flags
 from flota.specs.errors import SpecError
-from flota.specs.rollout.values import texts_of
 from flota.specs.rules.service import check_service
+from flota.stacks.extension import extension_tree
 
 ALL = {
     "release_command": "sh -c 'migrate --all'", "release_timeout": "1m0s", "canary": "10%:2m0s,50%",
@@ -19,7 +19,7 @@ WEB = {"name": "web", "route": ["web.test"]}
 def test_values_are_written_as_they_are_read_and_an_empty_one_ends_the_feature():
     spec = spec_of_flags("app", (), WEB | ALL | {"reserve_cpu": "1"})
     check_service(spec)
-    assert {setting.name: text for setting, text in texts_of(spec)} == ALL
+    assert ALL.items() <= extension_tree(spec).items()
     off = changed_spec(spec, {"release_command": "", "canary": "", "replicas_max": "0"}, {})
     assert off == spec_of_flags("app", (), WEB | {"reserve_cpu": "1"})
 

@@ -1,12 +1,12 @@
 """Compose files nobody wrote: made by hypothesis from our schema, mostly well-formed, sometimes not at all."""
 
-import json
-from importlib.resources import files
 from typing import Any
 
 from hypothesis import strategies as st
 
-SCHEMA = json.loads(files("flota.stacks.compose").joinpath("schema.json").read_text())
+from flota.stacks.compose.validation import schema
+
+SCHEMA = schema()
 NAMES = st.sampled_from(["a", "b", "web", "default", "x-y", "n_1"])
 TEXTS = st.sampled_from(
     [

@@ -1,0 +1,62 @@
+"""A row of the settings tables."""
+
+from __future__ import annotations
+
+from functools import reduce
+from typing import Any, NamedTuple
+
+
+class Setting(NamedTuple):
+    """A field of a spec, with the names under which users set and see it."""
+
+    # The field's path in ServiceSpec, Mount or ClusterSpec.
+    field: str
+    # The flag, after its short form if it has one; of a mount, the key within --mount.
+    flag: str = ""
+    # What the flag takes, as --help shows it: SIZE, DURATION, or the allowed words as `a|b`. Empty for a switch.
+    value: str = ""
+    help: str = ""
+    # The path of its key in a Compose service, or in an entry of the service's `volumes`.
+    key: str = ""
+    # Its line in `inspect --pretty`: `Label` or `Section/Label`.
+    label: str = ""
+    # The name of its parser in values.py, unless `value` selects it.
+    syntax: str = ""
+    # The value that applies when none is given. Exports omit it.
+    default: str = ""
+    # The lowest and the highest number that managers accept.
+    allowed: tuple[int, int] | None = None
+    # How errors name it, unless by its flag.
+    title: str = ""
+    # Its name in the HostConfig of Docker's containers: `docker run` and `docker inspect`.
+    host_config: str = ""
+    # The flag can be repeated. `service update` then has --NAME-add and --NAME-rm.
+    repeated: bool = False
+    # An empty value turns a feature off: it clears the whole message that contains the field.
+    clears_parent: bool = False
+    # The only command that sets it; by default both `service create` and `update`, or `swarm init` and `update`.
+    command: str = ""
+    # Hand-written code applies the flag, because its value has parts or depends on other flags.
+    custom_flag: bool = False
+    # Instead of `key`: a Compose key that hand-written code translates (stacks/translation/).
+    custom_key: str = ""
+
+    @property
+    def long_flag(self) -> str:
+        """The flag without its short form."""
+        return self.flag.rpartition(" ")[2]
+
+    @property
+    def name(self) -> str:
+        """The name under which click passes the flag's value."""
+        return self.long_flag.removeprefix("--").replace("-", "_")
+
+    @property
+    def choices(self) -> list[str]:
+        """The allowed words; empty if the value is not one of a fixed set."""
+        return self.value.split("|") if self.value.islower() else []
+
+    def place(self, spec: Any) -> tuple[Any, str]:
+        """The message in `spec` that contains the field, and the field's name there."""
+        *parents, name = self.field.split(".")
+        return reduce(getattr, parents, spec), name
