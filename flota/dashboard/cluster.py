@@ -21,6 +21,7 @@ from flota.client.problems import list_problems
 from flota.client.session import failure_of
 from flota.dashboard.storage import Storage, read_storage
 from flota.rpc.staleness import stale_reason
+from flota.specs.node_names import node_name
 from flota.v1.control_pb2 import (
     EventsRequest,
     GetClusterRequest,
@@ -146,7 +147,7 @@ class Watched:
     def missing(self) -> list[str]:
         """Names of managers that cannot be reached."""
         return sorted(
-            node.description.hostname or node.id
+            node_name(node)
             for node in self.tables.nodes.values()
             if node.HasField("manager_status")
             and node.manager_status.reachability == ManagerStatus.REACHABILITY_UNREACHABLE

@@ -4,6 +4,7 @@ A new leader asks again whoever has not answered in the store: a node that has t
 """
 
 import asyncio
+import copy
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -154,8 +155,7 @@ def _request(service: Service) -> PrefetchImagesRequest:
 
 
 def _with_answers(service: Service, errors: dict[str, str], now: float, *, last: bool) -> Service:
-    changed = Service()
-    changed.CopyFrom(service)
+    changed = copy.deepcopy(service)
     known = changed.update_status.prefetch
     known.CopyFrom(prefetch.answers(service))
     known.fetched.extend(node_id for node_id, error in errors.items() if not error)

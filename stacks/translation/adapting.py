@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 from flota.stacks.translation.back import own_labels
 from flota.stacks.translation.names import IMAGE
 from flota.v1.network_options import ENCRYPTED_OPTION
@@ -10,8 +12,7 @@ from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 
 def adapted(asked: ServiceSpec, stored: ServiceSpec, resolve_image: str) -> ServiceSpec:
     """`asked`, with the fields that Compose files lack copied from the existing service."""
-    spec = ServiceSpec()
-    spec.CopyFrom(asked)
+    spec = copy.deepcopy(asked)
     # Files cannot force an update: keep the counter of `service update --force`.
     spec.task.force_update = stored.task.force_update
     if asked.annotations.labels[IMAGE] == stored.task.container.image and IMAGE in stored.annotations.labels:

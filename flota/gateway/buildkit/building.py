@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
@@ -51,8 +52,7 @@ class Building:
 
     async def _image(self, agent: AgentAsyncStub) -> Image:
         wanted = self._wanted
-        options = BuildImageRequest.Options()
-        options.CopyFrom(wanted.options)
+        options = copy.deepcopy(wanted.options)
         options.answers = True
         session = await self._sessions.of(wanted.session)
         # Context → a function that reads paths of it.

@@ -4,6 +4,7 @@ A condition becomes an alert. The alert puts one notice into the outbox at once,
 been absent for a while. Alerts are stored, so a new leader neither repeats nor forgets one.
 """
 
+import copy
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -26,8 +27,7 @@ def decide(
     stored: Notifier, conditions: Mapping[str, Condition], now: float, deploys: Iterable[Deploy] = ()
 ) -> tuple[Notifier, float]:
     """The notifier with its alerts and outbox brought up to date, and when time alone will change them."""
-    notifier = Notifier()
-    notifier.CopyFrom(stored)
+    notifier = copy.deepcopy(stored)
     wanted = _selected(stored, conditions)
     wake_at = math.inf
     for key in sorted(wanted.keys() | stored.alerts.keys()):

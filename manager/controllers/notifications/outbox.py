@@ -4,6 +4,7 @@ Chat, mail and webhooks get all waiting notices in one message, under a rate lim
 notice, with a deduplication key. A heartbeat has no notices, and is due every minute.
 """
 
+import copy
 import hashlib
 import math
 from dataclasses import dataclass
@@ -155,8 +156,7 @@ def messages_for_test(notifier: Notifier) -> list[Message]:
 
 def after_delivery(stored: Notifier, sent: Notifier, error: str, now: float) -> Notifier:
     """Record the result of a delivery. `sent` is the notifier from which the message was made; newer notices stay."""
-    notifier = Notifier()
-    notifier.CopyFrom(stored)
+    notifier = copy.deepcopy(stored)
     notifier.error = one_line(error)
     if error:
         notifier.failures += 1
