@@ -10,7 +10,19 @@ from flota.cli.arguments.options import filter_option
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 
-_KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "volume", "backup", "notifier")
+_KINDS = (
+    "service",
+    "task",
+    "node",
+    "network",
+    "secret",
+    "config",
+    "cluster",
+    "volume",
+    "backup",
+    "notifier",
+    "followed_stack",
+)
 _FILTERS = (
     "type", "event", "service", "task", "node", "network", "secret", "config", "stack", "image", "scope",
     # Docker's actions for tasks and nodes.

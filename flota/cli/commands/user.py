@@ -137,7 +137,7 @@ async def create(
     wanted = UserRole.Value(f"USER_ROLE_{role.upper()}")
     life = duration_of(expires or (_LIFE_FOR_CI if ci else None))
     if life is not None:
-        await _check_level(session)
+        await _check_supported(session)
     answer = await session.users.CreateUser(
         CreateUserRequest(name=name, role=wanted, csr=csr, stacks=stacks, life=life)
     )
@@ -181,8 +181,8 @@ def _print_credentials(session: Session, managers: Iterable[str], answer: Create
     click.echo(f"Store it as the secret variable FLOTA_CREDENTIALS. It ends {end:%Y-%m-%d}.", err=True)
 
 
-async def _check_level(session: Session) -> None:
-    """Managers of earlier releases would ignore the life, and name no managers."""
+async def _check_supported(session: Session) -> None:
+    """Refuse --ci and --expires while a manager would ignore the expiry. Raises CommandFailed."""
     from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest
 

@@ -11,7 +11,9 @@ from types import SimpleNamespace
 import grpc
 
 from flota.cli.arguments.filters import Filters
+from flota.cli.commands import events as command
 from flota.cli.streams import events
+from flota.manager.store.schema import KINDS
 from flota.v1.control_pb2 import EventsRequest
 from flota.v1.store_pb2 import SwarmEvent
 from tests.unit.cli.conftest import Flota
@@ -115,3 +117,7 @@ async def test_events_during_the_outage_before_the_first_are_asked_for() -> None
     session = SimpleNamespace(control=SimpleNamespace(Events=stream), doubt_manager=lambda: None)
     await events.follow(session, EventsRequest(follow=True), events.EventPrinter(Filters((), ()), None), None)
     assert asked[0] == 0 < asked[1] <= opened[0]
+
+
+def test_every_type_of_event_can_be_filtered_for():
+    assert set(command._KINDS) == {kind.event_type or kind.word for kind in KINDS.values() if kind.summary}

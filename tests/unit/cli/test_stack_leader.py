@@ -4,6 +4,7 @@ import asyncio
 import copy
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,6 +20,7 @@ from flota.stacks import model, records
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.stack import translate
 from flota.v1.control_pb2 import RemoveConfigRequest, UpdateServiceRequest
+from flota.v1.features import LEVEL
 from flota.v1.logs_pb2 import LogOptions
 from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest, StackRun
 from flota.v1.users_pb2 import Owner, UserRole
@@ -31,6 +33,9 @@ from tests.unit.stacks.help import project
 WEB = "services: {{web: {{image: 'web:{0}', secrets: [key]}}}}\nsecrets: {{key: {{content: v{0}}}}}"
 # Without workers db never starts.
 WAITING = "services: {db: {image: db}, web: {image: web, depends_on: [db]}}"
+
+# In place of the module `features`: a client that deploys stacks itself, whatever the swarm's level is.
+OLDER_CLIENT = SimpleNamespace(supports=lambda *_: False, STACK_RUNS=None)
 
 
 @pytest.fixture
@@ -101,7 +106,7 @@ def test_an_older_client_shares_the_history(
     deploy(WEB.format(1))
     deploy(WEB.format(2))
     with monkeypatch.context() as older:
-        older.setattr(inventory, "_LEVEL", 5)
+        older.setattr(inventory, "features", OLDER_CLIENT)
         assert flota("stack", "history", "-q", "shop").lines == ["2", "1"]
         deploy(WEB.format(3))
         assert names(swarm, "secrets") == ["shop_key", "shop_key.2", "shop_key.3"], "it keeps what revisions need"
@@ -114,7 +119,7 @@ def test_an_older_client_shares_the_history(
     oldest = RemoveConfigRequest(config_id=next(iter(swarm.cluster.store.stack_revisions)).id)
     with pytest.raises(PermissionDenied, match="a revision of the running stack shop needs the role admin"):
         call(swarm, "RemoveConfig", oldest, "ci")
-    monkeypatch.setattr(inventory, "_LEVEL", 5)
+    monkeypatch.setattr(inventory, "features", OLDER_CLIENT)
     assert flota("stack", "rm", "-d", "shop").status == 0
     assert not names(swarm, "configs")
     assert not list(swarm.cluster.store.stack_revisions)
@@ -222,7 +227,7 @@ def test_an_accepted_deploy_needs_no_registry_for_signatures(swarm: Daemon, monk
 
 
 def test_adopted_revisions_are_limited_too(swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inventory, "_LEVEL", 5)
+    monkeypatch.setattr(inventory, "features", OLDER_CLIENT)
     monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
     # An older client of an operator may not remove revisions.
     monkeypatch.setattr("flota.manager.controllers.stacks.history.remove_as_config", lambda *_: None)
@@ -330,7 +335,8 @@ def test_nothing_of_a_removed_stack_stays(swarm: Daemon, flota: Flota, deploy, m
     deploy(WEB.format(1))
     assert flota("stack", "rm", "shop").status == 0
     monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
-    swarm.set_level(5)
+    # A change of the level makes the controller check its records again.
+    swarm.set_level(LEVEL + 1)
     store = swarm.cluster.store
     swarm.until(lambda: not [*store.stacks, *store.stack_runs, *store.stack_batches, *store.stack_revisions])
 

@@ -10,9 +10,11 @@ from flota.manager.raft.interface import MemberStatus
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.errors import FailedPrecondition, Unavailable
+from flota.v1 import features
 from flota.v1.features import LEVEL
-from flota.v1.objects_pb2 import Cluster
+from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.raft_pb2 import RaftJoinRequest
+from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from tests.simulation.virtual_time import run
 
 
@@ -62,3 +64,29 @@ async def test_who_understands_less_is_no_new_manager() -> None:
     for request in (RaftJoinRequest(address="a:1", raft_id=7), RaftJoinRequest(address="a:1", feature_level=2)):
         with pytest.raises(Unavailable, match="starting"):
             await service.Join(request, context)
+
+
+@pytest.mark.parametrize(
+    ("version", "level"), [("0.1.0", 3), ("0.2.0", 4), ("0.2.0+1", 4), ("0.3.0", 5), ("0.10.0", 5)]
+)
+def test_a_node_supports_the_features_of_its_release(version, level):
+    node = Node()
+    node.description.engine.version = version
+    for feature in (features.AUDIT_LOG, features.LOAD_REPORTS, features.PROBLEM_LIST):
+        assert features.supports(node, feature) == (feature.level <= level)
+
+
+def test_fields_declare_their_features_at_any_depth():
+    spec = ServiceSpec()
+    spec.task.container.mounts.add(target="/a")
+    spec.task.container.labels["a"] = "b"
+    assert not list(features.used_by(spec))
+    spec.task.container.mounts.add(target="/b", volume_copies=2)
+    spec.follow_image.SetInParent()
+    assert set(features.used_by(spec)) == {(4, "a mount with copies"), (4, "--follow-image")}
+
+
+def test_an_unchanged_setting_of_the_swarm_needs_no_feature():
+    stored = ClusterSpec(trusted_proxies=["10.0.0.0/8"])
+    changed = ClusterSpec(trusted_proxies=["10.0.0.0/8"], volume_move_rate=1 << 20)
+    assert [feature.what for feature in features.used_by(changed, stored)] == ["--volume-move-bwlimit"]
