@@ -18,7 +18,8 @@ def main(address: str, folder: str, callback: str, *users: str) -> None:
             "SECRET_KEY": "for tests",
             "SERVER_NAME": address,
             "PREFERRED_URL_SCHEME": "https",
-            "CANAILLE": {"DATABASE": "memory"},
+            # With htmx, the validation request of a field races with the submission of its form.
+            "CANAILLE": {"DATABASE": "memory", "HTMX": False},
             "CANAILLE_OIDC": {"ACTIVE_JWKS": keys},
         }
     )

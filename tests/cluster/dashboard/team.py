@@ -126,9 +126,6 @@ def sign_on(browser: Browser, name: str, path: str = "/") -> Page:
 def log_in_at_provider(page: Page, name: str) -> None:
     for field, text in (("login", name), ("password", f"{name}-word")):
         entry = page.locator(f"input[name={field}]")
-        entry.wait_for()
-        # The provider's scripts move the focus and take over the form while the page loads.
-        page.wait_for_load_state("networkidle")
         entry.fill(text)
         entry.press("Enter")
     # The provider asks for consent only at a user's first login.
