@@ -15,10 +15,10 @@ from functools import partial
 
 import structlog
 
-from flota.overlay.errors import OverlayError
 from flota.overlay.ingress.loader import Publisher
 from flota.overlay.kernel.netlink_monitor import NetlinkMonitor
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads
+from flota.overlay.refusals import applying
 from flota.overlay.vxlan.segments import Segments
 from flota.v1.objects_pb2 import Network
 
@@ -61,7 +61,8 @@ class KernelRepair:
         # When each network was looked at last, and how long it took; when the kernel refused something (monotonic).
         self._seen: dict[str, tuple[float, float]] = {}
         self._refused = 0.0
-        self._last_error = ""
+        # The networks whose last repair failed.
+        self._failing: set[str] = set()
 
     def check_now(self) -> None:
         """Look now: the kernel refused something."""
@@ -102,28 +103,31 @@ class KernelRepair:
         self._rules = not self._segments.is_ready
         if self._rules:
             return
-        try:
-            exceptions = self._segments.firewall_exceptions
+        exceptions = self._segments.firewall_exceptions
+        with applying("its exceptions in other firewalls") as firewalls:
             await self._threads.inside(None, exceptions.repair if rules else exceptions.repair_legacy)
+        # After a partial repair, ports may have to be published again.
+        lost = True
+        with applying("its own interfaces and firewall rules") as node:
             lost = await self._kernel.call(partial(self._segments.repair, rules=rules))
-            if rules:
-                lost |= await self._publisher.reread_rules()
+            lost |= rules and await self._publisher.reread_rules()
             lost |= await self._publisher.addresses_changed()
-            networks = list(self._networks())
-            self._seen = {network.id: self._seen[network.id] for network in networks if network.id in self._seen}
-            for network in networks:
-                now = time.monotonic()
-                last, took = self._seen.setdefault(network.id, (now, 0.0))
-                pause = PERIOD if self._refused > last else max(_INSIDE, took / SHARE)
-                if now - last >= pause or self._segments.is_unchecked(network.id):
+        self._rules |= firewalls.failed or node.failed
+        if await self._check_networks() or lost:
+            self._lost()
+
+    async def _check_networks(self) -> bool:
+        """Repair the networks whose check is due. Returns whether ports have to be published again."""
+        networks, lost = list(self._networks()), False
+        self._seen = {network.id: self._seen[network.id] for network in networks if network.id in self._seen}
+        self._failing &= self._seen.keys()
+        for network in networks:
+            now = time.monotonic()
+            last, took = self._seen.setdefault(network.id, (now, 0.0))
+            pause = PERIOD if self._refused > last or network.id in self._failing else max(_INSIDE, took / SHARE)
+            if now - last >= pause or self._segments.is_unchecked(network.id):
+                with applying(f"the repair of network {network.spec.annotations.name}") as attempt:
                     lost |= await self._kernel.call(self._segments.repair_network, network)
-                    self._seen[network.id] = now, time.monotonic() - now
-            if lost:
-                self._lost()
-            self._last_error = ""
-        except (OverlayError, OSError) as error:
-            if str(error) != self._last_error:
-                _log.warning("cannot repair networks' kernel state", reason=str(error))
-            self._last_error, self._rules = str(error), True
-        except Exception:  # noqa: BLE001 - logged; the next repair tries again
-            _log.exception("repair of networks' kernel state failed")
+                self._seen[network.id] = now, time.monotonic() - now
+                (self._failing.add if attempt.failed else self._failing.discard)(network.id)
+        return lost

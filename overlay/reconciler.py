@@ -11,9 +11,8 @@ Never decides the desired state (desired_state.py), nor which tasks are attached
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Set
-
-import structlog
+from collections.abc import Callable, Iterable, Iterator, Set
+from contextlib import contextmanager
 
 from flota.overlay.desired_state import DesiredState
 from flota.overlay.errors import OverlayError
@@ -21,10 +20,9 @@ from flota.overlay.ingress.loader import Publisher
 from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.load_balancing.growth import QUIET, Growth
 from flota.overlay.load_balancing.loader import Balancer
+from flota.overlay.refusals import Attempt, applying
 from flota.overlay.vxlan.segments import Segments, Uplinks
 from flota.overlay.wireguard.encryption import Encryption
-
-_log = structlog.get_logger("overlay")
 
 # Seconds after which a refused change is tried again.
 _RETRY = 1.0
@@ -150,11 +148,7 @@ class Reconciler:
             refused |= await self._program_network(network_id)
         ways = None
         if self._wanted.ingress() or not self._publisher.is_idle():
-            try:
-                ways = await self._kernel.call(self._segments.uplinks)
-            except (OverlayError, OSError) as error:
-                self._refused("published ports", error)
-                refused |= dirty
+            ways = await self._kernel.call(self._segments.uplinks)
         async with self._rules:
             # Concurrently: both work in different namespaces, and the kernel is slow in each.
             return refused.union(*await asyncio.gather(self._program_balance(networks), self._publish(dirty, ways)))
@@ -165,26 +159,22 @@ class Reconciler:
         if networks.keys() == self._held:
             return set()
         forwardings = {network_id: self._wanted.forwarding(network_id) for network_id in networks}
-        try:
+        with self._applying("the ingress network") as attempt:
             await self._kernel.call(self._segments.hold, networks, forwardings)
-        except (OverlayError, OSError) as error:
-            self._refused("ingress network", error)
-            return dirty
-        self._held = set(networks)
-        return set()
+            self._held = set(networks)
+        return dirty if attempt.failed else set()
 
     async def _program_network(self, network_id: str) -> set[str]:
-        """Forwarding entries and subnets of one network; returns it if the kernel refused."""
-        try:
-            # Subnets first: the kernel refuses a route through a node whose address a former gateway still has.
-            network = self._wanted.model.networks.get(network_id)
+        """Apply the subnets and forwarding entries of one network. Returns its id if the kernel refused."""
+        network = self._wanted.model.networks.get(network_id)
+        name = network.spec.annotations.name if network is not None else network_id
+        # Subnets first: the kernel refuses a route through a node whose address a former gateway still has.
+        with self._applying(f"the subnets of network {name}") as subnets:
             if network is not None and (len(network.ipam) > 1 or network.renumbering):
                 await self._kernel.call(self._segments.widen, network, self._wanted.tasks_on(network_id))
+        with self._applying(f"network {name}") as entries:
             await self._kernel.call(self._segments.program, network_id, self._wanted.forwarding(network_id))
-        except (OverlayError, OSError) as error:
-            self._refused(f"network {network_id}", error)
-            return {network_id}
-        return set()
+        return {network_id} if subnets.failed or entries.failed else set()
 
     async def _program_balance(self, networks: Set[str]) -> set[str]:
         """Virtual addresses for every task on one of `networks`; returns those of tasks where the kernel refused."""
@@ -217,28 +207,30 @@ class Reconciler:
         results = await asyncio.gather(*(update for _, update in updates.values()), return_exceptions=True)
         refused: set[str] = set()
         for (task_id, (on, _)), result in zip(updates.items(), results, strict=True):
-            # A task that was detached meanwhile has no namespace to be changed.
-            if isinstance(result, OverlayError | OSError) and task_id in self._wanted.tasks:
-                self._refused(f"task {task_id}", result)
+            # A task that was detached meanwhile has no namespace to change.
+            if isinstance(result, OverlayError | OSError) and task_id not in self._wanted.tasks:
+                continue
+            with self._applying(f"the virtual addresses in task {task_id}") as attempt:
+                if isinstance(result, BaseException):
+                    raise result
+            if attempt.failed:
                 refused |= on
-            elif isinstance(result, BaseException) and not isinstance(result, OverlayError | OSError):
-                raise result
         return refused
 
     async def _publish(self, dirty: set[str], ways: Uplinks | None) -> set[str]:
         """Published ports, unless there are no `ways` to any; returns `dirty` if the kernel refused."""
         if ways is None:
             return set()
-        try:
+        with self._applying("published ports") as attempt:
             await self._publisher.update(self._wanted.mesh(), ways, self._wanted.alive())
-        except (OverlayError, OSError) as error:
-            self._refused("published ports", error)
-            return dirty
-        return set()
+        return dirty if attempt.failed else set()
 
-    def _refused(self, what: str, error: Exception) -> None:
-        _log.warning("the kernel refused a network change", what=what, reason=str(error))
-        self.on_refusal()
+    @contextmanager
+    def _applying(self, subject: str) -> Iterator[Attempt]:
+        with applying(subject) as attempt:
+            yield attempt
+        if attempt.failed:
+            self.on_refusal()
 
     def _end_wait(self) -> None:
         waiting, self._waiting, self._paced = self._waiting, set(), None

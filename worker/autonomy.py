@@ -113,11 +113,15 @@ class Autonomy:
         while True:
             if not self._has_session():
                 self.save()
-            await self._network.mute_unready()
+            await self._network.probes.mute()
             await self._probe()
             if self._has_session() and self._suspicion.is_calm:
-                await self._network.mute_unready()
+                await self._network.probes.mute()
                 await asyncio.sleep(TIMEOUT)
+
+    async def probe_data_path(self) -> None:
+        """Report paths that lose traffic, including those to tasks that this node avoids. Runs until cancelled."""
+        await self._network.data_path.run(self._readiness.ready, self._has_session)
 
     async def _probe(self) -> None:
         # This node's tasks are probed too: if they do not answer either, the silence of others means nothing.
@@ -135,7 +139,7 @@ class Autonomy:
 
         async def probe(network_id: str, addresses: dict[str, str]) -> None:
             try:
-                answering = await self._network.answering(network_id, addresses.values())
+                answering = await self._network.probes.answering(network_id, addresses.values())
             except (OverlayError, OSError) as error:
                 _log.debug("cannot probe a network's tasks", network=network_id, reason=str(error))
                 return

@@ -24,6 +24,7 @@ from flota.worker import metrics
 from flota.worker.addresses import AddressHolder
 from flota.worker.agent.description import Description, describe
 from flota.worker.agent.link import Companion
+from flota.worker.agent.listener_certificates import watch_listeners
 from flota.worker.agent.managers import Managers
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.node_pressure import Gauge
@@ -45,6 +46,7 @@ from flota.worker.volumes.leases import LeaseLink, Leases
 
 # proc(5); names after two lines of headings, each with a colon.
 _DEVICES = Path("/proc/self/net/dev")
+_IMAGE_SERVER, _MANAGER_PORT = "serving images to other nodes", "the manager's port"
 
 
 class Enrolment:
@@ -87,7 +89,7 @@ class Enrolment:
         managers = Managers(config.managers, SystemRandom(), config.join_addresses)
         self._door = Door(
             run / "door",
-            network,
+            network.ingress,
             lambda: self.description.refresh_soon(),
             state / "door",
             config.node_id or self.identity.node_id,
@@ -120,6 +122,8 @@ class Enrolment:
             (self._logs.run, answering, self._door.sleepers.run, load.run),
             self._in_force,
         )
+        self._listeners: dict[str, tuple[str, int]] = {}
+        self._watch_listeners = partial(watch_listeners, self.identity.directory, self._listeners)
         self._stack = AsyncExitStack()
 
     async def start(self) -> None:
@@ -131,6 +135,11 @@ class Enrolment:
         shared = self._images.shared
         host = self._network.listen_address
         port = await serving.serve(shared, self.identity, host, self.session.image_access, stack)
+        if port:
+            self._listeners["the port for images"] = host, port
+        else:
+            conditions.report(Code.COMPONENT_FAILING, _IMAGE_SERVER, "other programs use all of its ports")
+            stack.callback(conditions.clear, Code.COMPONENT_FAILING, _IMAGE_SERVER)
         self._images.on_change(lambda: self.description.hold(serving.report(shared, port)))
         self._images.nodes = OtherNodes(
             self.identity, self.session.image_holders, self.session.claim_layer, self._network.wan.way_to
@@ -148,6 +157,8 @@ class Enrolment:
             essential(self._dispatch_messages(), "the managers' data about this node"),
             asyncio.create_task(lasting(self._door.run, "the front door")),
             asyncio.create_task(lasting(self.autonomy.run, "probes of other nodes' tasks")),
+            asyncio.create_task(lasting(self.autonomy.probe_data_path, "probes of the data path")),
+            asyncio.create_task(lasting(self._watch_listeners, "checks of the listeners' certificates")),
             asyncio.create_task(lasting(self._addresses.run, "floating addresses")),
             asyncio.create_task(lasting(self._renew_leases, "leases of tasks")),
         ]
@@ -226,6 +237,10 @@ class Enrolment:
             self._addresses.on_message(message)
             self._images.use_registries(message.registry_mirrors, message.insecure_registries)
             self._bridges.offer(message.local_subnets)
+            self._listeners.pop(_MANAGER_PORT, None)
+            host, _, port = message.node.manager_status.address.rpartition(":")
+            if port.isdecimal():
+                self._listeners[_MANAGER_PORT] = host.strip("[]"), int(port)
 
     async def _in_force(self) -> None:
         """Returns when neither the kernel nor the front door sends connections to what was withdrawn."""

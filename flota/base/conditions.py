@@ -22,6 +22,8 @@ from flota.v1.objects_pb2 import NodeCondition
 PERSISTENCE = 15.0
 # Minimum seconds between two changes of a listed condition's cause. Each change is a write to the store.
 CAUSE_INTERVAL = 300.0
+# A `ttl` for failures that are retried every few seconds.
+RETRY_TTL = 30.0
 MAX_LISTED = 20
 MAX_TRACKED = 1000
 MAX_TEXT_LENGTH = 300

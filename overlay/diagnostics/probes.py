@@ -121,12 +121,17 @@ def accepts(address: str, port: int) -> bool | None:
     return None
 
 
-def _syn(way: socket.socket, source: str, source_port: int, address: str, port: int) -> bool | None:
+def syn_segment(source: str, source_port: int, address: str, port: int) -> bytes:
+    """A TCP SYN with its checksum, for a raw socket."""
     segment = struct.pack("!HH4sIBBHHH", source_port, port, os.urandom(4), 0, 5 << 4, _SYN, 1024, 0, 0)
     # The pseudo-headers of both IP versions have the same sum (RFC 9293, 3.1).
-    ends = socket.inet_pton(way.family, source) + socket.inet_pton(way.family, address)
+    ends = b"".join(socket.inet_pton(_family(address).family, one) for one in (source, address))
     summed = checksum(ends + struct.pack("!HH", socket.IPPROTO_TCP, len(segment)) + segment)
-    way.send(segment[:16] + struct.pack("!H", summed) + segment[18:])
+    return segment[:16] + struct.pack("!H", summed) + segment[18:]
+
+
+def _syn(way: socket.socket, source: str, source_port: int, address: str, port: int) -> bool | None:
+    way.send(syn_segment(source, source_port, address, port))
     end = time.monotonic() + _SYN_TIMEOUT
     while (left := end - time.monotonic()) > 0 and select.select([way], [], [], left)[0]:
         answer = way.recv(128)

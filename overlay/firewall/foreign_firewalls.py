@@ -23,13 +23,16 @@ from typing import NamedTuple
 
 import structlog
 
-from flota.base import blocking_programs
+from flota.base import blocking_programs, conditions
+from flota.base.conditions import Code
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall.rules import TRANSFER_PORTS, UPLINK_PREFIX, WAN_PREFIX
 from flota.overlay.kernel import libnftables
 from flota.overlay.wireguard.keys import PORTS
 
 _log = structlog.get_logger("overlay")
+# Seconds; longer than the time between two checks of the rules (kernel_repair.py).
+_REFUSAL_TTL = 150.0
 
 CHAIN = "FLOTA-FORWARD"
 _INPUT_CHAIN = "FLOTA-INPUT"
@@ -132,8 +135,6 @@ class FirewallExceptions:
         # Whether there are networks that need it.
         self.is_wanted = False
         self._lock = threading.Lock()
-        # Failures that were logged, so that each is logged once.
-        self._refused: set[str] = set()
 
     def repair(self) -> None:
         """Add missing exceptions. Failures are logged: `flota doctor` says what to do."""
@@ -175,11 +176,12 @@ class FirewallExceptions:
 
     def _run(self, command: list[str], commands: str = "") -> None:
         _, error = run(command, commands)
-        if not error:
-            self._refused.discard(command[0])
-        elif command[0] not in self._refused:
-            self._refused.add(command[0])
-            _log.warning(f"{command[0]} may block networks' traffic (see flota doctor)", reason=str(error))
+        subject = f"its firewall exceptions with {command[0]}"
+        if error:
+            _log.warning("another firewall may block networks' traffic", program=command[0], reason=error)
+            conditions.report(Code.NETWORK_NOT_APPLIED, subject, error, ttl=_REFUSAL_TTL)
+        else:
+            conditions.clear(Code.NETWORK_NOT_APPLIED, subject)
 
 
 def _listings(*, legacy: bool = False) -> Iterator[tuple[Tables, str]]:

@@ -94,6 +94,11 @@ class Publisher:
         """Nothing is published."""
         return not self._held and not self._node
 
+    def backends(self, network_id: str, port: Port) -> tuple[str, ...]:
+        """The addresses of the tasks to which the loaded rules send a port's connections."""
+        loaded = self._networks.get(network_id)
+        return loaded.ports[port].addresses if loaded is not None and port in loaded.ports else ()
+
     def hold_ports(self, task: Task, reached: Set[int]) -> list[PortConfig]:
         """Take the task's host-mode ports; those that were not chosen are now. Raises PortTaken, and takes none then.
 

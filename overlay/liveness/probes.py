@@ -6,19 +6,18 @@ drops these probes, and no other packets.
 """
 
 import asyncio
-import os
-import socket
-import struct
-from collections.abc import Collection, Set
-from contextlib import suppress
+from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 
 import structlog
 
 from flota.overlay.addresses import task_namespace
-from flota.overlay.diagnostics.probes import checksum
+from flota.overlay.desired_state import DesiredState
+from flota.overlay.diagnostics.echo import ICMP_HEADER_SIZE, Echo, EchoBatch
 from flota.overlay.errors import OverlayError
 from flota.overlay.firewall.rules import remove_table
+from flota.overlay.ingress.namespace import Ingress
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.threads import NamespaceThreads
 
@@ -26,17 +25,14 @@ _log = structlog.get_logger("overlay")
 
 # Seconds for an answer.
 TIMEOUT = 0.5
-_ECHO_REPLY, _ECHO_REQUEST = 0, 8
-_ICMP_HEADER = 8
 # How the payload begins. NAT may change the identifier, so that cannot tell probes from a user's ping.
 _MARK = b"flot"
-_MAX_REPLIES = 1000
 _TABLE = "flota-unready"
 _MUTE = f"""{remove_table(_TABLE)}
 table inet {_TABLE} {{
     chain input {{
         type filter hook input priority filter; policy accept;
-        icmp type echo-request @th,{8 * _ICMP_HEADER},32 0x{_MARK.hex()} drop
+        icmp type echo-request @th,{8 * ICMP_HEADER_SIZE},32 0x{_MARK.hex()} drop
     }}
 }}
 """
@@ -45,33 +41,37 @@ table inet {_TABLE} {{
 class Probes:
     """Owned by one Network. `unready` are the tasks to mute: change it, then call `mute`."""
 
-    def __init__(self, run_directory: Path, threads: NamespaceThreads) -> None:
+    def __init__(self, run_directory: Path, wanted: DesiredState, ingress: Ingress, threads: NamespaceThreads) -> None:
         self.unready: set[str] = set()
         self._run_directory = run_directory
+        self._wanted = wanted
+        self._ingress = ingress
         self._threads = threads
         self._muted: set[str] = set()
         self._lock = asyncio.Lock()
 
-    async def answering(self, namespace: Path, addresses: Collection[str]) -> set[str]:
-        """The IPv4 addresses that answer from this namespace within TIMEOUT. Raises OverlayError, OSError."""
-        payload = _MARK + os.urandom(8)
-        sockets: list[socket.socket] = []
-
-        def send() -> None:
-            sockets.append(socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMP))
-            _send(sockets[0], addresses, payload)
-
-        try:
-            await self._threads.quickly_inside(namespace, send)
+    async def answering(self, network_id: str, addresses: Iterable[str]) -> set[str]:
+        """The IPv4 addresses on a network that answer within TIMEOUT. Raises OverlayError, OSError."""
+        echoes = [Echo(address) for address in addresses]
+        namespace = await self._source(network_id)
+        with closing(EchoBatch(_MARK, echoes)) as batch:
+            await self._threads.quickly_inside(namespace, batch.send)
             await asyncio.sleep(TIMEOUT)
-            # The kernel has queued the replies, however late this process gets to read them.
-            return _replies(sockets[0], payload)
-        finally:
-            for one in sockets:
-                one.close()
+            return {echoes[position].address for position in batch.answered()}
 
-    async def mute(self, attached: Set[str]) -> None:
-        """Mute the `attached` tasks that are `unready`, and no others."""
+    async def _source(self, network_id: str) -> Path:
+        """The namespace from which connections on a network start."""
+        if network_id in self._wanted.ingress():
+            if (ingress := await self._ingress.namespace()) is not None:
+                return ingress.namespace
+        # The network's own namespace has the same address on every node, so answers would not come back to it.
+        elif tasks := self._wanted.tasks_on(network_id):
+            return task_namespace(self._run_directory, tasks[0].id)
+        raise OverlayError(f"network {network_id} is not on this node")
+
+    async def mute(self) -> None:
+        """Make the attached tasks that are `unready`, and no others, drop probes."""
+        attached = self._wanted.tasks
         async with self._lock:
             for task_id in self._muted ^ {one for one in self.unready if one in attached}:
                 rules = remove_table(_TABLE) if task_id in self._muted else _MUTE
@@ -89,24 +89,3 @@ class Probes:
 
     async def _load(self, task_id: str, rules: str) -> None:
         await self._threads.inside(task_namespace(self._run_directory, task_id), lambda: libnftables.load(rules))
-
-
-def _send(way: socket.socket, addresses: Collection[str], payload: bytes) -> None:
-    # Always the same identifier: one conntrack entry for each task, not one for each probe.
-    unsummed = struct.pack("!BBHHH", _ECHO_REQUEST, 0, 0, 1, 0) + payload
-    packet = unsummed[:2] + struct.pack("!H", checksum(unsummed)) + unsummed[4:]
-    for address in addresses:
-        # A connection would not get there either.
-        with suppress(OSError):
-            way.sendto(packet, (address, 0))
-
-
-def _replies(way: socket.socket, payload: bytes) -> set[str]:
-    found = set()
-    with suppress(BlockingIOError):
-        for _ in range(_MAX_REPLIES):
-            packet, (source, _) = way.recvfrom(256)
-            message = packet[(packet[0] & 15) * 4 :]
-            if message[_ICMP_HEADER:] == payload and message[0] == _ECHO_REPLY:
-                found.add(source)
-    return found

@@ -4,6 +4,7 @@ Blocking: belongs on the overlay's kernel thread.
 """
 
 import socket
+from functools import partial
 from pathlib import Path
 
 from flota.overlay.addresses import hop_of_mark, node_hop, node_mac, node_mark
@@ -11,6 +12,7 @@ from flota.overlay.firewall import rules as firewall
 from flota.overlay.kernel import libnftables, namespaces, netlink
 from flota.overlay.kernel.links import default_route, family, mark_rule, mark_rule_removal, table_removal
 from flota.overlay.kernel.netlink import Message, RouteSocket
+from flota.overlay.refusals import run_all
 from flota.overlay.vxlan.forwarding import Forwarding, ForwardingChange, difference
 
 _PERMANENT, _STATIC = 0x80, 0x42  # NUD_PERMANENT; NUD_NOARP | NUD_REACHABLE
@@ -61,14 +63,14 @@ class Entries:
         if not change:
             self._done = wanted
             return
-        # Stored only once the kernel accepted all of it: after a refusal the next call reads the kernel's entries.
+        send = partial(self._routes.send, self._messages(change))
         try:
-            self._routes.send(self._messages(change))
+            run_all([send, self.mark] if change.put_entries or change.drop_entries else [send])
         except BaseException:
             self._programmed = self._read()
+            # An entry node needs a route, a routing rule and a mark, but `_read` sees only the rule.
+            self._programmed.entries -= set(change.put_entries)
             raise
-        if change.put_entries or change.drop_entries:
-            self.mark()
         self._programmed = self._wanted
         self._done = wanted
 

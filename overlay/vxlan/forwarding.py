@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from flota.overlay.addresses import node_hop, node_mac
+from flota.overlay.addresses import node_hop, node_mac, version_of
 from flota.overlay.wireguard.keys import newest, oldest, tunnel_address
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.mac_addresses import mac_of
@@ -155,7 +155,9 @@ class ForwardingTable:
             for version in here.versions:
                 yield self._neighbours, node_hop(vtep, version), mac
         for address in addresses:
-            yield self._neighbours, address.partition("/")[0], mac if end else ""
+            # The kernel refuses IPv6 neighbours where the MTU leaves this node with IPv4 only.
+            if version_of(address) in here.versions:
+                yield self._neighbours, address.partition("/")[0], mac if end else ""
 
 
 def difference(old: Forwarding, new: Forwarding) -> ForwardingChange:

@@ -8,22 +8,24 @@ Blocking, and only ever used on the overlay's kernel thread, which keeps it cons
 """
 
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
-
-import structlog
 
 from flota.overlay import attachments, lan
 from flota.overlay.addresses import task_namespace, uplink_index, version_of
 from flota.overlay.attachments import InterfacePlan
 from flota.overlay.dns.server import Sockets
+from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions
 from flota.overlay.firewall.node_namespace import NodeNamespace
 from flota.overlay.kernel import namespaces
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.spare_namespaces import SpareNamespaces
+from flota.overlay.refusals import run_all
 from flota.overlay.vxlan.forwarding import Forwarding
 from flota.overlay.vxlan.renumbering import layout
 from flota.overlay.vxlan.segment import Segment
@@ -31,8 +33,6 @@ from flota.overlay.vxlan.underlay import Underlay, versions
 from flota.overlay.wireguard.mesh import Tunnels
 from flota.v1.network_options import is_encrypted
 from flota.v1.objects_pb2 import Network, Task
-
-_log = structlog.get_logger("overlay")
 
 
 class Uplink(NamedTuple):
@@ -173,13 +173,11 @@ class Segments:
         self._remove_unused()
 
     def program(self, network_id: str, forwarding: Forwarding) -> None:
-        """Make a network's entries be `forwarding`; nothing if the network is not here."""
-        segment = self._segments.get(network_id)
+        """Apply a network's entries, if the network is on this node. Raises the first refusal after trying all."""
+        segment, network = self._segments.get(network_id), self.networks.get(network_id)
         if segment is not None:
-            if (network := self.networks.get(network_id)) is not None:
-                self._refit(network)
-            self._admit(network_id, forwarding)
-            segment.program(forwarding)
+            refit = [partial(self._refit, network)] if network is not None else []
+            run_all([*refit, partial(self._admit, network_id, forwarding), partial(segment.program, forwarding)])
 
     def widen(self, network: Network, tasks: Iterable[Task]) -> None:
         """Have a network's present subnets, and no others, be reached from here and from these tasks on it.
@@ -195,10 +193,12 @@ class Segments:
             if not network.spec.internal:
                 segment.add_gateways(network)
             there = set()
-        for task in tasks:
-            if task.id in self._attached and task.id not in there:
-                attachments.widen(task, network, self._run_directory, self._underlay)
-                there.add(task.id)
+
+        def route(task: Task) -> None:
+            attachments.widen(task, network, self._run_directory, self._underlay)
+            there.add(task.id)
+
+        run_all(partial(route, task) for task in tasks if task.id in self._attached and task.id not in there)
         if is_new:
             segment.prune_gateways(network)
             self._subnets[network.id] = layout(network), there
@@ -210,17 +210,21 @@ class Segments:
         """
         if not self._node.is_ready:
             return False
+        made = self._node_made
         with RouteSocket() as node:
             links, holders = node.interfaces(), node.holders()
-            self._node.repair(node, links)
-            for segment in self._segments.values():
-                segment.repair(node, links, holders)
+            steps: list[Callable[[], None]] = [partial(self._node.repair, node, links)]
+            steps += [partial(segment.repair, node, links, holders) for segment in self._segments.values()]
+            run_all([*steps, self._repair_peers, *([self._repair_rules] if rules else [])])
+        return made != self._node_made
+
+    def _repair_peers(self) -> None:
         self._admit()
         self._recent_peers = self._endpoints()
-        if rules and self._node.repair_rules():
+
+    def _repair_rules(self) -> None:
+        if self._node.repair_rules():
             self._node_made = self._next()
-            return True
-        return False
 
     def repair_network(self, network: Network) -> bool:
         """The same for a network's namespace. Raises OverlayError, OSError."""
@@ -264,10 +268,10 @@ class Segments:
             },
         )
 
-    def take_over(self, keep: Mapping[str, Task], served: Collection[str]) -> dict[str, Sockets]:
+    def take_over(self, keep: Mapping[str, Task], served: Collection[str]) -> dict[str, Sockets | OSError]:
         """After a restart: find the networks of `keep`, remove all other tasks (but `served` ones) and networks.
 
-        Returns new sockets for the DNS servers of `keep`.
+        Returns new sockets for the DNS server of each task in `keep`, or the error that prevented them.
         """
         tasks, networks = attachments.leftovers(self._run_directory)
         self._held |= attachments.recall_held(self._run_directory) & networks
@@ -295,12 +299,12 @@ class Segments:
             self._admit()
         else:
             self._node.remove()
-        reopened: dict[str, Sockets] = {}
+        reopened: dict[str, Sockets | OSError] = {}
         for task_id in keep:
             try:
                 reopened[task_id] = attachments.reopen(task_id, self._run_directory, self._underlay)
             except OSError as error:
-                _log.warning("cannot restore a task's DNS", task=task_id, reason=str(error))
+                reopened[task_id] = error
         return reopened
 
     def stock_up(self) -> bool:
@@ -363,7 +367,7 @@ class Segments:
                 # It received no updates meanwhile.
                 self._refit(network)
                 self.widen(network, ())
-                known.program(forwarding)
+                _preload(known, forwarding)
             return
         # A network that was deleted may still linger, and its identifier be another one's now.
         for network_id in [one for one in self._unused if network.vni and self._vnis.get(one) == network.vni]:
@@ -385,7 +389,7 @@ class Segments:
         self._vnis[network.id] = network.vni
         self._subnets[network.id] = layout(network), set()
         self._admit(network.id, forwarding)
-        segment.program(forwarding)
+        _preload(segment, forwarding)
 
     def _admit(self, network_id: str = "", coming: Forwarding | None = None) -> None:
         """Let frames in from the nodes that networks have entries for; `coming` are those that one gets now."""
@@ -442,3 +446,12 @@ class Segments:
         if network_id in self._encrypted:
             self._encrypted.discard(network_id)
             self._tunnels.remember(self._encrypted)
+
+
+def _preload(segment: Segment, forwarding: Forwarding) -> None:
+    """Apply a network's entries before its first task starts.
+
+    One refused entry must not keep the task from starting. The reconciler retries the entry, and reports it.
+    """
+    with suppress(KernelRefused):
+        segment.program(forwarding)

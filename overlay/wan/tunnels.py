@@ -9,21 +9,18 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-import structlog
-
 from flota.overlay.addresses import version_of
 from flota.overlay.errors import OverlayError
 from flota.overlay.kernel.own_addresses import source_toward
 from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.model import Model
+from flota.overlay.refusals import applying
 from flota.overlay.vxlan.underlay import Underlay
 from flota.overlay.wan.device import WanDevice
 from flota.overlay.wan.links import PROBE_EVERY, Links, wan_mtu
 from flota.v1.node_addresses import node_address
 from flota.v1.node_reach import tunnel_address_of
 from flota.v1.objects_pb2 import NodeReach
-
-_log = structlog.get_logger("overlay")
 
 # Seconds between polls while a new peer is about to answer.
 _SOON = 0.25
@@ -60,7 +57,6 @@ class Wan:
         self._lock = asyncio.Lock()
         # Whether there may be a device: that of an earlier worker is not known yet.
         self._is_up = True
-        self._last_error = ""
 
     async def start(self, run_directory: Path, implementation: str) -> None:
         """Find or make the node's key, and see which tunnels of an earlier worker are alive."""
@@ -115,13 +111,8 @@ class Wan:
         """Runs until cancelled."""
         while True:
             self._wake.clear()
-            try:
+            with applying("the tunnels between nodes"):
                 await self._step()
-                self._last_error = ""
-            except (OverlayError, OSError) as error:
-                if str(error) != self._last_error:
-                    _log.warning("cannot update the tunnels between nodes", reason=str(error))
-                self._last_error = str(error)
             pause = _SOON if self._links.is_settling(time.monotonic()) else PROBE_EVERY
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause if self._links.peers else None):

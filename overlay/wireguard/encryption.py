@@ -8,12 +8,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import structlog
-
 from flota.base.background import cancel, lasting
-from flota.overlay.errors import OverlayError
 from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.model import Model
+from flota.overlay.refusals import applying
 from flota.overlay.vxlan.underlay import Underlay
 from flota.overlay.wireguard.key_rotation import Rotation
 from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys, newest
@@ -21,8 +19,6 @@ from flota.overlay.wireguard.mesh import Tunnels
 from flota.v1.network_options import is_encrypted
 from flota.v1.node_reach import is_private
 from flota.v1.types_pb2 import TunnelKey
-
-_log = structlog.get_logger("overlay")
 
 
 class Encryption:
@@ -143,13 +139,10 @@ class Encryption:
         encrypted = set(filter(self.is_encrypted, dirty))
         if not encrypted:
             return set()
-        try:
+        with applying("the tunnels of encrypted networks") as attempt:
             await self.program(in_use)
-        except (OverlayError, OSError) as error:
-            _log.warning("cannot update the tunnels of encrypted networks", reason=str(error))
-            return encrypted
-        # Keys that there is no session with yet are looked at again.
-        return encrypted if self._awaits_sessions else set()
+        # Keys without a session yet need another check.
+        return encrypted if attempt.failed or self._awaits_sessions else set()
 
     async def _change_keys(self, keys: OwnKeys) -> None:
         await self._kernel.call(self._tunnels.change, keys)

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
-from flota.overlay.errors import OverlayError
+from flota.overlay.refusals import applying
 from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys
 
 _log = structlog.get_logger("overlay")
@@ -56,10 +56,9 @@ class Rotation:
     async def run(self) -> None:
         """Runs until cancelled."""
         while True:
-            try:
+            with applying("a new WireGuard key") as attempt:
                 await self._step()
-            except (OverlayError, OSError) as error:
-                _log.warning("cannot rotate the WireGuard key", reason=str(error))
+            if attempt.failed:
                 await asyncio.sleep(_POLL_INTERVAL)
 
     async def _step(self) -> None:

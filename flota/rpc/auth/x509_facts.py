@@ -6,6 +6,7 @@ Nothing is verified here: it is for files that this machine keeps, never for wha
 
 from __future__ import annotations
 
+import datetime
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -54,6 +55,12 @@ def is_issuer(root_pem: bytes, told: TlsInfo) -> bool:
     """Whether the root is the one that has signed a node's certificate, as the node itself says."""
     issuer = read(root_pem)
     return (told.issuer_subject, told.issuer_public_key) == (issuer.subject_der, issuer.public_key_der)
+
+
+def validity(pem: bytes) -> tuple[datetime.datetime, datetime.datetime]:
+    """When the first certificate in `pem` becomes valid, and when it expires. Raises ValueError."""
+    certificate = _first(pem)
+    return certificate.not_valid_before_utc, certificate.not_valid_after_utc
 
 
 def dns_names(pem: bytes) -> list[str]:

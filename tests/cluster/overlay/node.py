@@ -6,16 +6,23 @@ input ({"call": …}), one answer line each on standard output. The end of input
 
 import asyncio
 import json
-import logging
 import os
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
+import structlog
+
+from flota.base import conditions
 from flota.overlay import Network, OverlayError
+from flota.overlay.data_path import prober
+from flota.overlay.liveness.readiness import Readiness
 from flota.v1.dispatcher_pb2 import AssignmentsMessage
 from flota.v1.objects_pb2 import Task
+
+READINESS = Readiness(lambda changes, complete: None)
+PROBING = []
 
 
 async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
@@ -25,7 +32,20 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
             begin = time.perf_counter()
             network.apply(message.changes, message.type == AssignmentsMessage.TYPE_COMPLETE)
             await network.settled()
-            return {"seconds": time.perf_counter() - begin}
+            took = time.perf_counter() - begin
+            READINESS.apply(message.changes, message.type == AssignmentsMessage.TYPE_COMPLETE)
+            return {"seconds": took}
+        case "probe":
+            if not request.get("real_time"):
+                prober.INTERVAL, prober._BURST_INTERVAL, prober._TIMEOUT = 0.25, 0.1, 0.05
+            PROBING.append(asyncio.create_task(network.data_path.run(READINESS.ready, lambda: True)))
+            return {}
+        case "processor":
+            return {"seconds": time.process_time()}
+        case "conditions":
+            # All that are set, whether or not they have persisted.
+            entries = conditions._OF_PROCESS._entries
+            return {"conditions": sorted((*key, entry.cause) for key, entry in entries.items())}
         case "withdraw":
             message = AssignmentsMessage.FromString(bytes.fromhex(request["message"]))
             begin = time.perf_counter()
@@ -120,5 +140,5 @@ async def main(run_directory: str, address: str, port: str, node_id: str, resolv
 
 
 if __name__ == "__main__":
-    logging.basicConfig(level=logging.INFO)
+    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
     asyncio.run(main(*sys.argv[1:]))

@@ -40,7 +40,9 @@ def test_a_local_peer_needs_nothing() -> None:
 def test_both_addresses_of_a_dual_stack_peer_lead_to_one_mac() -> None:
     peer = a_peer("t", "10.0.1.5/24", 2)
     peer.addresses.append("fd00::5/64")
-    assert wanted([peer], *HERE).neighbours == dict.fromkeys(("10.0.1.5", "fd00::5"), "02:42:0a:00:01:05")
+    both = wanted([peer], *HERE, versions=(4, 6))
+    assert both.neighbours == dict.fromkeys(("10.0.1.5", "fd00::5"), "02:42:0a:00:01:05")
+    assert list(wanted([peer], *HERE, versions=(4,)).neighbours) == ["10.0.1.5"]
 
 
 @pytest.mark.parametrize("order", [1, -1])

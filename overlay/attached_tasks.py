@@ -1,0 +1,281 @@
+"""The life cycle of a task's network namespace: attach, change, close, detach, and adopt after a restart.
+
+Coordinates the parts that each hold something for a task: interfaces, virtual addresses, published ports, PROXY
+protocol listeners and the DNS server. Operations on one task run in order, and those on different tasks concurrently.
+"""
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import structlog
+
+from flota.base import conditions
+from flota.base.conditions import Code
+from flota.overlay import attachments
+from flota.overlay.addresses import task_namespace
+from flota.overlay.desired_state import DesiredState
+from flota.overlay.dns.resolver import links_of
+from flota.overlay.dns.server import Sockets
+from flota.overlay.dns.task_servers import TaskServers
+from flota.overlay.errors import NotAttached, OverlayError
+from flota.overlay.firewall import rules as firewall
+from flota.overlay.ingress.loader import Publisher
+from flota.overlay.ingress.proxies import Proxies
+from flota.overlay.kernel import libnftables, sockets
+from flota.overlay.kernel.threads import KernelThread, NamespaceThreads
+from flota.overlay.liveness.probes import Probes
+from flota.overlay.load_balancing.loader import Balancer
+from flota.overlay.reconciler import Reconciler
+from flota.overlay.sandbox import Sandbox, host_sandbox, is_on_host, task_sandbox
+from flota.overlay.vxlan.segments import Segments
+from flota.v1.host_lines import name_node
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import NetworkAttachment
+
+_log = structlog.get_logger("overlay")
+
+# Seconds without a new task after which spare namespaces are created.
+_IDLE_TIME = 1.0
+# Seconds for which a detached task's namespace stays, at most, until its peers have acknowledged all data.
+_DRAIN_TIMEOUT = 2.0
+
+
+@dataclass(kw_only=True)
+class AttachedTasks:
+    """Owned by one Network. Call all methods on the event loop.
+
+    `tasks` has the record of each attached task (attachments.memory). Only this class changes it.
+    """
+
+    run_directory: Path
+    tasks: dict[str, Task]
+    wanted: DesiredState
+    reconciler: Reconciler
+    kernel: KernelThread
+    segments: Segments
+    threads: NamespaceThreads
+    balancer: Balancer
+    publisher: Publisher
+    proxies: Proxies
+    probes: Probes
+    dns: TaskServers
+    _locks: dict[str, asyncio.Lock] = field(default_factory=dict)
+    _spares_needed: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def attach(self, task: Task) -> Sandbox:
+        """Create the task's namespace and interfaces, unless they exist. Raises OverlayError, and leaves nothing then.
+
+        A task on the network `host` uses the node's namespace.
+        """
+        if is_on_host(task):
+            return host_sandbox(task, self.dns.host.read())
+        model, underlay = self.wanted.model, self.wanted.underlay
+        async with self._lock(task.id):
+            if task.id not in self.tasks:
+                await self._attach_new(task)
+        await self._wait_for_ports(task)
+        node_address = ""
+        if name_node(task.spec.container.hosts):
+            # The task reaches its node through the network that has its default route.
+            plans = attachments.plan(task, model.networks, underlay)
+            routed = [one.network_id for one in plans if one.gateways]
+            node_address = await self.kernel.call(self.segments.node_address, routed)
+        netns = task_namespace(self.run_directory, task.id)
+        ports = self.tasks[task.id].endpoint.ports if task.id in self.tasks else ()
+        return task_sandbox(task, self.dns.host.read(), netns, node_address or underlay.address, ports)
+
+    async def change(self, task_id: str, networks: Sequence[NetworkAttachment]) -> None:
+        """Put a running task on exactly these networks. It loses the DNS names of a network before the interface.
+
+        Raises NotAttached, another OverlayError or OSError; the task keeps its former networks then.
+        """
+        wanted = self.wanted
+        async with self._lock(task_id):
+            old = self.tasks.get(task_id)
+            if old is None:
+                raise NotAttached(task_id)
+            new = Task()
+            new.CopyFrom(old)
+            del new.networks[:]
+            new.networks.extend(networks)
+            plans = attachments.plan(new, wanted.model.networks, wanted.underlay)
+            joined = {one.network_id: wanted.model.networks[one.network_id] for one in plans}
+            forwardings = {network_id: wanted.forwarding(network_id) for network_id in joined}
+            await wanted.encryption.program({*joined, *wanted.in_use()})
+            server = self.dns[task_id]
+            had_uplink, has_uplink = server.has_uplink, attachments.has_uplink(plans)
+            stays = [one.network_id for one in old.networks if one.network_id in joined]
+            server.follow(stays, has_uplink=had_uplink and has_uplink)
+            kept = old
+            try:
+                await self.balancer.update(task_id, wanted.balance_of(new, wanted.balances(joined)), wanted.alive())
+                await self.kernel.call(self.segments.change, old, new, plans, joined, forwardings)
+                kept = new
+            finally:
+                self.tasks[task_id] = kept
+                self.publisher.follow(kept)
+                server.links = links_of(kept)
+                server.follow(
+                    [one.network_id for one in kept.networks], has_uplink=has_uplink if kept is new else had_uplink
+                )
+                self.reconciler.touch(one.network_id for task in (old, new) for one in task.networks)
+
+    async def close(self, task_id: str) -> None:
+        """Before a task is stopped: drop connections that it would refuse (firewall.closing_rules). Never raises."""
+        if task_id not in self.tasks:
+            return
+        namespace = task_namespace(self.run_directory, task_id)
+        try:
+            # Loading rules takes milliseconds, so skip tasks whose only listener is the DNS server.
+            if await self.threads.quickly_inside(namespace, lambda: sockets.has_listener(own=1)):
+                await self.threads.inside(namespace, lambda: libnftables.load(firewall.closing_rules()))
+        except (OverlayError, OSError) as error:
+            _log.info("a task refuses new connections while it stops", task=task_id, reason=str(error))
+
+    async def detach(self, task_id: str) -> None:
+        """Remove the task's namespace and interfaces. An unknown id is no error."""
+        async with self._lock(task_id):
+            task = self.tasks.pop(task_id, None)
+            self.balancer.forget(task_id)
+            self.probes.forget(task_id)
+            self.publisher.release_ports(task_id)
+            conditions.clear(Code.NETWORK_NOT_APPLIED, _restoring(task_id))
+            await self.proxies.remove(task_id)
+            if task is not None:
+                await self.dns.stop(task_id)
+                await self._drain(task_id)
+            await self.kernel.call(self.segments.detach, task_id)
+            if task is not None and task.endpoint.ports:
+                self.reconciler.touch(network.network_id for network in task.networks)
+        self._locks.pop(task_id, None)
+        if task is not None:
+            await self._wait_for_ports(task)
+
+    async def adopt(self, task_ids: set[str]) -> None:
+        """After a restart: serve these tasks again, and remove the namespaces and interfaces of all others.
+
+        Forwarding entries and published ports stay unchanged until the first complete set of assignments arrives.
+        """
+        remembered = await self.kernel.call(attachments.recall, self.run_directory)
+        for task_id in self.tasks.keys() - task_ids:
+            await self.detach(task_id)
+        keep = {
+            task_id: remembered[task_id] for task_id in remembered if task_id in task_ids and task_id not in self.tasks
+        }
+        reopened = await self.kernel.call(self.segments.take_over, keep, set(self.tasks))
+        if self.segments.linger:
+            await self.kernel.call(self.segments.make_ready)
+        await self.publisher.adopt(await self.kernel.call(self.segments.uplinks))
+        for task_id, listening in reopened.items():
+            if isinstance(listening, OSError):
+                _report_not_restored(task_id, listening)
+                continue
+            self._serve(keep[task_id], listening)
+            self.publisher.hold_again(keep[task_id])
+            try:
+                await self.balancer.adopt(task_id)
+                await self.proxies.add(keep[task_id])
+            except (OverlayError, OSError) as error:
+                _report_not_restored(task_id, error)
+        self.reconciler.touch(self.wanted.in_use())
+
+    def expect_tasks(self) -> None:
+        """Have `create_spares` run soon, although no task was attached."""
+        self._spares_needed.set()
+
+    async def create_spares(self) -> None:
+        """Create namespaces for the next tasks, one at a time and only while no task starts. Runs until cancelled."""
+        while True:
+            await self._spares_needed.wait()
+            while self._spares_needed.is_set():
+                self._spares_needed.clear()
+                await asyncio.sleep(_IDLE_TIME)
+            # After a failure the next task creates its own namespace, and reports the error.
+            with suppress(OverlayError, OSError):
+                while not self._spares_needed.is_set() and await self.kernel.call(self.segments.stock_up):
+                    pass
+
+    async def stop(self) -> None:
+        """Close the tasks' listeners and DNS servers. Their namespaces stay for the next worker."""
+        await self.proxies.stop()
+        await self.dns.stop_all()
+
+    def _lock(self, task_id: str) -> asyncio.Lock:
+        return self._locks.setdefault(task_id, asyncio.Lock())
+
+    async def _attach_new(self, task: Task) -> None:
+        self._spares_needed.set()
+        model = self.wanted.model
+        networks = {one.network_id for one in task.networks}
+        revision = model.revision
+        with self.wanted.encryption.expecting(networks):
+            kept, listening = await self._build(task)
+        # The reconciler has skipped this task and its new networks so far, and only the reconciler publishes ports.
+        needs_reconciling = (
+            revision != model.revision
+            or task.endpoint.ports
+            or not networks <= self.wanted.in_use()
+            or any(model.networks[one].retired.subnets for one in networks)
+        )
+        self._serve(kept, listening)
+        if task.id in self.probes.unready:
+            await self.probes.mute()
+        if needs_reconciling:
+            self.reconciler.touch(networks)
+
+    async def _build(self, task: Task) -> tuple[Task, Sockets]:
+        """Create the task's namespace and reserve its ports. Returns its record and the sockets of its DNS server."""
+        wanted = self.wanted
+        plans = attachments.plan(task, wanted.model.networks, wanted.underlay)
+        networks = {one.network_id: wanted.model.networks[one.network_id] for one in plans}
+        forwardings = {network_id: wanted.forwarding(network_id) for network_id in networks}
+        ports = self.publisher.hold_ports(task, attachments.reached_from_outside(plans))
+        kept = attachments.memory(task, ports)
+        try:
+            await wanted.encryption.program(wanted.in_use())
+            listening = await self.kernel.call(self.segments.attach, kept, plans, networks, forwardings)
+            try:
+                await self.balancer.add(task.id, wanted.balance_of(kept, wanted.balances(networks)))
+                await self.proxies.add(kept)
+            except BaseException:
+                await self.proxies.remove(task.id)
+                listening.close()
+                await self.kernel.call(self.segments.detach, task.id)
+                raise
+        except BaseException:
+            self.publisher.release_ports(task.id)
+            raise
+        return kept, listening
+
+    def _serve(self, task: Task, listening: Sockets) -> None:
+        self.tasks[task.id] = task
+        self.dns.start(task, listening)
+
+    async def _wait_for_ports(self, task: Task) -> None:
+        """A user who starts or stops a standalone container expects its ports to be open or closed on return."""
+        if task.endpoint.ports and not task.service_id:
+            await self.reconciler.in_force()
+
+    async def _drain(self, task_id: str) -> None:
+        """Wait, up to _DRAIN_TIMEOUT, until the task's peers have acknowledged all that it sent."""
+        namespace = task_namespace(self.run_directory, task_id)
+        end = time.monotonic() + _DRAIN_TIMEOUT
+        with suppress(OSError):
+            while time.monotonic() < end:
+                if not await self.threads.quickly_inside(namespace, sockets.has_unacknowledged_data):
+                    return
+                await asyncio.sleep(0.02)
+
+
+def _restoring(task_id: str) -> str:
+    return f"the DNS server and ports of task {task_id}"
+
+
+def _report_not_restored(task_id: str, error: Exception) -> None:
+    """Nothing retries this, so the condition lasts until the task is detached."""
+    _log.warning("cannot restore a task's DNS server, virtual addresses or ports", task=task_id, reason=str(error))
+    conditions.report(Code.NETWORK_NOT_APPLIED, _restoring(task_id), str(error))

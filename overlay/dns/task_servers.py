@@ -1,0 +1,60 @@
+"""The DNS servers of this node's tasks, one in each task's namespace."""
+
+import socket
+from pathlib import Path
+from random import Random
+
+from flota.overlay.addresses import task_namespace
+from flota.overlay.dns.resolver import Resolver, links_of
+from flota.overlay.dns.server import ADDRESS, Server, Sockets
+from flota.overlay.dns.upstream import HostConfiguration, Open, Upstream, make_socket
+from flota.overlay.kernel.threads import NamespaceThreads
+from flota.overlay.model import Model
+from flota.v1.objects_pb2 import Task
+
+
+class TaskServers:
+    """The servers by task id. They share one resolver, and the node's upstream servers unless a task has its own."""
+
+    def __init__(self, run_directory: Path, model: Model, threads: NamespaceThreads, host: HostConfiguration) -> None:
+        self.host = host
+        self._run_directory = run_directory
+        self._threads = threads
+        self._resolver = Resolver(model, Random())
+        self._upstream = Upstream()
+        self._servers: dict[str, Server] = {}
+
+    def __getitem__(self, task_id: str) -> Server:
+        return self._servers[task_id]
+
+    def start(self, task: Task, sockets: Sockets) -> None:
+        """Answer the task's queries on these sockets."""
+        # The server must not forward queries to itself.
+        nameservers = [one for one in task.spec.container.dns.nameservers if one != ADDRESS]
+        server = self._servers[task.id] = Server(
+            sockets,
+            networks=[attachment.network_id for attachment in task.networks],
+            nameservers=nameservers,
+            resolver=self._resolver,
+            upstream=Upstream(self._opener(task.id)) if nameservers else self._upstream,
+            host=self.host,
+        )
+        server.links = links_of(task)
+
+    async def stop(self, task_id: str) -> None:
+        """Close a task's server, if it has one."""
+        if (server := self._servers.pop(task_id, None)) is not None:
+            await server.close()
+
+    async def stop_all(self) -> None:
+        for task_id in list(self._servers):
+            await self.stop(task_id)
+
+    def _opener(self, task_id: str) -> Open:
+        """Opens sockets in a task's namespace, because its own name servers may be on its networks."""
+
+        async def opened(family: int, kind: int) -> socket.socket:
+            namespace = task_namespace(self._run_directory, task_id)
+            return await self._threads.inside(namespace, lambda: make_socket(family, kind))
+
+        return opened
