@@ -14,7 +14,9 @@ from contextlib import suppress
 import grpc.aio
 import structlog
 
+from flota.base import conditions
 from flota.base.background import TaskGroup
+from flota.base.conditions import Code
 from flota.overlay.errors import KernelRefused
 from flota.overlay.ingress import floating_addresses as kernel
 from flota.overlay.ingress.announcements import announce
@@ -29,6 +31,8 @@ from flota.v1.floating_addresses import LEASE, PERIOD
 from flota.v1.objects_pb2 import FloatingAddress
 
 _log = structlog.get_logger("addresses")
+_SUBJECT = "floating addresses"
+_REFUSAL_TTL = 40.0
 # Seconds between a failed request and the next, and the first timeout of a request: then another manager is tried, with
 # a longer timeout.
 _RETRY, _TIMEOUT = 0.1, 0.4
@@ -192,7 +196,9 @@ class AddressHolder:
                     await asyncio.to_thread(announce, address, interface)
         except (OSError, KernelRefused) as error:
             _log.warning("cannot update floating addresses on interfaces", reason=str(error))
+            conditions.report(Code.NETWORK_NOT_APPLIED, _SUBJECT, str(error), ttl=_REFUSAL_TTL)
             return
+        conditions.clear(Code.NETWORK_NOT_APPLIED, _SUBJECT)
         for address in self._places.keys() - places.keys():
             _log.info("this node released a floating address", address=address)
         self._places = places

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import structlog
 
+from flota.base import conditions
+from flota.base.conditions import RETRY_TTL, Code
 from flota.door.listening import MakeSocket
 from flota.rpc.channels import MANAGER_NAME
 from flota.v1.front_door import IS_CURRENT
@@ -61,6 +63,7 @@ class Relay:
             except OSError as error:
                 # The other routes do not need it; the next round retries.
                 _log.warning("requests do not reach the dashboard yet", reason=str(error))
+                conditions.report(Code.COMPONENT_FAILING, "the dashboard's route", str(error), ttl=RETRY_TTL)
                 return
             self._listening = namespace, server
         if self.is_cut_off and (self._retry is None or self._retry.done()):

@@ -17,6 +17,8 @@ import structlog
 from google.protobuf.duration_pb2 import Duration
 
 from flota.base.background import until_any_set
+from flota.base import conditions
+from flota.base.conditions import RETRY_TTL, Code
 from flota.door.admin import HAProxyError, ask
 from flota.door.configuration import backend_name
 from flota.door.listening import MakeSocket
@@ -105,6 +107,7 @@ class Sleepers:
         except OSError as error:
             # Continue without it, as the other routes do not need it; the next update retries.
             _log.warning("requests do not wake services yet", reason=str(error))
+            conditions.report(Code.COMPONENT_FAILING, "waking sleeping services", str(error), ttl=RETRY_TTL)
 
     def close(self) -> None:
         """Close the bell."""

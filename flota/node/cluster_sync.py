@@ -14,8 +14,10 @@ import structlog
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
+from flota.base import conditions
 from flota.base.background import TaskGroup
 from flota.base.backoff import Backoff
+from flota.base.conditions import PERSISTENCE, RETRY_TTL, Code
 from flota.manager.ca.certificates import BACKDATE
 from flota.manager.ca.join import renew_certificate
 from flota.manager.ca.service import wants_new_certificate
@@ -32,6 +34,9 @@ from flota.v1.local_pb2 import WatchManagerRequest, WatchSessionRequest
 from flota.v1.local_pb2_grpc import AgentStub, ManagerHereStub
 
 _log = structlog.get_logger("node")
+_RENEWAL, _NEW_ROOT = "renewal", "the new root certificate"
+# A renewal fails while the swarm has no leader, and is retried up to a minute later.
+_REPORT_RENEWAL_AFTER = 120.0
 # Between two looks at a worker that does not answer.
 _PAUSE = 0.1
 # Between two tries to get a certificate: grows from the first to the second.
@@ -92,6 +97,7 @@ class ClusterSync:
                 _log.debug("cannot follow the manager", reason=str(error))
             except (OSError, ValueError) as error:
                 _log.error("cannot store this node's key with the swarm's autolock setting", reason=str(error))
+                conditions.report(Code.COMPONENT_FAILING, "storing its key for autolock", str(error), ttl=RETRY_TTL)
             node.manager_problem = ""
             await asyncio.sleep(_PAUSE)
 
@@ -131,7 +137,9 @@ class ClusterSync:
             _log.warning("managers announce another root certificate than this node's", reason=str(error))
         except OSError as error:
             _log.warning("cannot store the root certificate", reason=str(error))
+            conditions.report(Code.CERTIFICATE_NOT_RENEWED, _NEW_ROOT, str(error))
         else:
+            conditions.clear(Code.CERTIFICATE_NOT_RENEWED, _NEW_ROOT)
             _log.info("this node trusts a new root certificate")
 
     async def _renew(self) -> None:
@@ -142,6 +150,7 @@ class ClusterSync:
                     await self._changed.wait()
             self._changed.clear()
             if await self._renew_if_due():
+                conditions.clear(Code.CERTIFICATE_NOT_RENEWED, _RENEWAL)
                 backoff.reset()
                 continue
             await asyncio.sleep(backoff.next_delay())
@@ -170,6 +179,12 @@ class ClusterSync:
                 await node.renewed(issued)
             except (FlotaError, OSError) as error:
                 _log.warning("cannot renew this node's certificate yet", reason=str(error))
+                conditions.report(
+                    Code.CERTIFICATE_NOT_RENEWED,
+                    _RENEWAL,
+                    str(error),
+                    after=_REPORT_RENEWAL_AFTER if isinstance(error, FlotaError) else PERSISTENCE,
+                )
                 return await after_refusal(node, managers)
             _log.info("this node has a new certificate", good_until=str(identity.certificate.not_valid_after_utc))
             node.key_exposed = False

@@ -20,7 +20,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
+from flota.base import conditions
 from flota.base.background import to_the_end
+from flota.base.conditions import RETRY_TTL, Code
 from flota.node.process import ChildFailed, ChildProcess
 from flota.rpc.calls import messages
 from flota.rpc.errors import FlotaError
@@ -112,6 +114,7 @@ class Dashboard:
             except (ChildFailed, OSError) as failure:
                 how = str(failure)
             _log.warning("cannot serve the dashboard", reason=how, again_in=_PAUSE)
+            conditions.report(Code.COMPONENT_FAILING, "the dashboard", how, ttl=RETRY_TTL)
             await asyncio.sleep(_PAUSE)
 
     def _write_files(self) -> None:

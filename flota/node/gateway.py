@@ -12,6 +12,8 @@ from pathlib import Path
 
 import structlog
 
+from flota.base import conditions
+from flota.base.conditions import RETRY_TTL, Code
 from flota.base.socket_files import root_only, share
 from flota.node.paths import CannotStart
 from flota.node.process import ChildFailed, ChildProcess
@@ -107,6 +109,7 @@ class Gateway:
                 how = str(failure)
             if loop.time() - began < _STABLE:
                 _log.warning("the gateway has ended", reason=how, again_in=_PAUSE)
+                conditions.report(Code.COMPONENT_FAILING, "the Docker API", how, ttl=RETRY_TTL)
                 await asyncio.sleep(_PAUSE)
 
     async def _until_request(self) -> None:

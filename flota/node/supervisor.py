@@ -14,8 +14,10 @@ import structlog
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
+from flota.base import conditions
 from flota.base.background import to_the_end
 from flota.base.backoff import Backoff
+from flota.base.conditions import RETRY_TTL, Code
 from flota.node.process import ChildFailed, ChildProcess, Launch, execute, write_pid_file
 from flota.rpc.channels import local_channel
 from flota.rpc.errors import Unavailable
@@ -185,6 +187,7 @@ class Child:
                 backoff.reset()
             pause = backoff.next_delay()
             _log.warning("a child process is not running", child=self.name, reason=self.error, again_in=pause)
+            conditions.report(Code.COMPONENT_FAILING, f"the {self.name} process", self.error, ttl=RETRY_TTL)
             async with self._changed:
                 self._changed.notify_all()
             await asyncio.sleep(pause)

@@ -19,7 +19,9 @@ from typing import Any, Protocol
 
 import structlog
 
-from flota.base.background import cancel
+from flota.base import conditions
+from flota.base.background import cancel, reason
+from flota.base.conditions import Code
 from flota.base.notifier import Notifier
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import (
@@ -273,10 +275,16 @@ class Membership:
     def assigned(self, assigned: Assigned) -> None:
         """What the node shall have."""
         for taker in self._takers:
+            subject = f"applying assignments ({type(taker).__name__})"
             try:
                 taker.apply(assigned.changes, assigned.complete)
-            except Exception:  # noqa: BLE001 - one part's problem is not the others'
+            except Exception as error:  # noqa: BLE001 - the other components must still get the assignments
                 _log.exception("applying assignments failed with an internal error", by=type(taker).__name__)
+                conditions.report(Code.COMPONENT_FAILING, subject, reason(error))
+            else:
+                # Only a complete set makes up for changes that were missed.
+                if assigned.complete:
+                    conditions.clear(Code.COMPONENT_FAILING, subject)
 
     async def in_force(self) -> None:
         """Returns when what was assigned last is what the node does."""

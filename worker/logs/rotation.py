@@ -18,8 +18,9 @@ from pathlib import Path
 import structlog
 from asyncinotify import Mask
 
-from flota.base import small_files
+from flota.base import conditions, small_files
 from flota.base.background import cancel, lasting
+from flota.base.conditions import RETRY_TTL, Code
 from flota.base.stored import json_text, read_json, to_dataclass
 from flota.worker.logs import chain
 from flota.worker.logs.changes import Changes
@@ -155,6 +156,7 @@ class Rotation:
             pass
         except OSError as error:
             _log.warning("cannot rotate a log", log=str(one.log), error=str(error))
+            conditions.report(Code.COMPONENT_FAILING, "log rotation", str(error), ttl=RETRY_TTL)
 
     async def _compress(self) -> None:
         while True:

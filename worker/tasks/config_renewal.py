@@ -7,7 +7,9 @@ from contextlib import asynccontextmanager
 
 import structlog
 
+from flota.base import conditions
 from flota.base.background import cancel
+from flota.base.conditions import RETRY_TTL, Code
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ConfigChange
 from flota.worker.runtime.container import ContainerError
@@ -63,6 +65,9 @@ class ConfigRenewal:
                     self._installed = list(container.configs)
                 except (ContainerError, OSError) as error:
                     _log.warning("cannot update a task's configs, retrying", task=task.id, reason=str(error))
+                    conditions.report(
+                        Code.COMPONENT_FAILING, f"updating the configs of task {task.id}", str(error), ttl=RETRY_TTL
+                    )
                     await asyncio.sleep(_RETRY_INTERVAL)
         finally:
             self._renewing = None

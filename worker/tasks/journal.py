@@ -16,12 +16,15 @@ from pathlib import Path
 
 import structlog
 
+from flota.base import conditions
+from flota.base.conditions import Code
 from flota.base.stored import message_bytes, parse_message
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask, TaskRecord
 from flota.v1.types_pb2 import TaskStatus
 
 _log = structlog.get_logger("tasks")
+_SUBJECT = "the journal of tasks"
 _HEAD = struct.Struct("<II")
 _MAX_ENTRY = 64 << 20
 # A file smaller than this is not compacted.
@@ -120,6 +123,7 @@ class Journal:
         # The next reader drops a partial entry and everything after it, so the file must be rewritten first.
         self._broken = True
         _log.warning("cannot write the tasks' journal", path=str(self._path), reason=error.strerror)
+        conditions.report(Code.COMPONENT_FAILING, _SUBJECT, str(error))
 
     def _rewrite(self) -> None:
         """Compact the journal into a new file."""
@@ -131,6 +135,7 @@ class Journal:
         self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
         self._size = self._live = len(data)
         self._broken = False
+        conditions.clear(Code.COMPONENT_FAILING, _SUBJECT)
 
 
 def _records(known: Remembered) -> Iterator[TaskRecord]:

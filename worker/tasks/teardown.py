@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
+from flota.base import conditions
+from flota.base.conditions import Code
 from flota.overlay import OverlayError
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
@@ -47,7 +49,8 @@ class Teardown:
                     except TimeoutError:
                         self.kill_reason = f"killed: it had not ended after its stop grace period of {grace:g} s"
                 await containers.signal(self._id, signal.SIGKILL)
-                return await containers.wait(self._id)
+                with conditions.during(Code.TASK_STUCK, self._id, "its processes do not end after SIGKILL"):
+                    return await containers.wait(self._id)
             except ContainerError:
                 return None
 
@@ -75,12 +78,16 @@ class Teardown:
         )
 
     async def _retry(self, work: Callable[[], Awaitable[None]]) -> None:
-        while True:
-            try:
-                return await work()
-            except (ContainerError, OverlayError, OSError) as error:
-                _log.warning("cannot clean up after a task, retrying", task=self._id, reason=str(error))
-            await asyncio.sleep(_RETRY_INTERVAL)
+        try:
+            while True:
+                try:
+                    return await work()
+                except (ContainerError, OverlayError, OSError) as error:
+                    _log.warning("cannot clean up after a task, retrying", task=self._id, reason=str(error))
+                    conditions.report(Code.TASK_STUCK, self._id, f"it cannot be removed: {error}")
+                await asyncio.sleep(_RETRY_INTERVAL)
+        finally:
+            conditions.clear(Code.TASK_STUCK, self._id)
 
 
 def _stop_signal(task: Task, prepared: PreparedTask | None) -> int:

@@ -10,7 +10,9 @@ from typing import Protocol
 
 import structlog
 
+from flota.base import conditions
 from flota.base.backoff import Backoff
+from flota.base.conditions import Code
 from flota.v1 import log_drivers
 from flota.worker import metrics
 from flota.worker.logs.shipping.fluentd import Fluentd
@@ -20,6 +22,8 @@ from flota.worker.logs.shipping.reading import Line, Spool
 from flota.worker.logs.shipping.syslog import Syslog
 
 _log = structlog.get_logger("logs")
+# Seconds; longer than an attempt and the pause after it.
+_REFUSAL_TTL = 90.0
 # Bytes of one group, about; seconds for which lines are gathered, and between attempts.
 _MAX_BYTES = 512 << 10
 _GATHERED = 0.1
@@ -172,9 +176,10 @@ class Destination:
                 await self._collector.take(parts)
             except (OSError, TimeoutError) as error:
                 metrics.LOGS_REFUSED.labels(driver).inc()
+                reason = str(error) or "it does not answer"
+                conditions.report(Code.LOGS_NOT_SHIPPED, driver, reason, ttl=_REFUSAL_TTL)
                 if not since:
                     metrics.LOGS_HELD_UP.labels(driver).inc()
-                    reason = str(error) or "it does not answer"
                     _log.warning("log collector unreachable: buffering on disk", driver=driver, reason=reason)
                 since += 1
                 if self._collector is not None:
@@ -186,6 +191,7 @@ class Destination:
             break
         if since:
             metrics.LOGS_HELD_UP.labels(driver).dec()
+            conditions.clear(Code.LOGS_NOT_SHIPPED, driver)
             _log.info("log collector reachable again", driver=driver, attempts=since)
         metrics.LOGS_SENT.labels(driver).inc(sum(len(lines) for _, lines in parts))
         return True

@@ -1,0 +1,123 @@
+"""Problems that nodes report themselves, as conditions in their descriptions (flota/base/conditions.py).
+
+A node lists a condition only once it has persisted, so these codes need no delay of their own.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from flota.base import conditions
+from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_node, node_name
+from flota.v1.objects_pb2 import Node, NodeCondition
+from flota.v1.types_pb2 import NodeState
+
+_READ_LOG = "journalctl -u flota"
+# More conditions of one code on one node are only counted.
+_MAX_QUOTED = 2
+
+NETWORK_NOT_APPLIED = Code(
+    conditions.Code.NETWORK_NOT_APPLIED.value,
+    "network",
+    CRITICAL,
+    meaning="A node's kernel has refused a route, a neighbour entry, a firewall rule, a tunnel or an address for over "
+    "15 seconds. The node applies everything else, and keeps retrying.",
+    remedy="The text has the kernel's reason. Run `flota doctor` on the node, which checks kernel modules, settings "
+    "and other firewalls.",
+)
+COMPONENT_FAILING = Code(
+    conditions.Code.COMPONENT_FAILING.value,
+    "node",
+    WARNING,
+    meaning="A part of a node fails again and again: a background loop, a child process such as the manager or the "
+    "dashboard, or a write to its disk. The problem ends up to 90 seconds after the last failure. A condition that a "
+    "node of a newer release reports, and that the leader does not know, also has this code.",
+    remedy=f"Remove the cause that the text names. `{_READ_LOG}` on the node has the details.",
+)
+CERTIFICATE_NOT_RENEWED = Code(
+    conditions.Code.CERTIFICATE_NOT_RENEWED.value,
+    "certificate",
+    WARNING,
+    meaning="A node keeps failing to renew or store its certificate, or one of its ports presents a certificate with "
+    "less than 5 % of its lifetime left. Other nodes refuse it once that has expired.",
+    remedy="Run `flota doctor` on the node to check its disk and clock. Then restart flota there; tasks keep running.",
+)
+TASK_STUCK = Code(
+    conditions.Code.TASK_STUCK.value,
+    "node",
+    WARNING,
+    meaning="A task's processes do not end after SIGKILL, or its container cannot be removed. The usual cause is a "
+    "network share or a disk that hangs.",
+    remedy="Repair the storage that the task uses. If that is not possible, drain the node and reboot it.",
+)
+CLOCK_SKEW = Code(
+    conditions.Code.CLOCK_SKEW.value,
+    "node",
+    WARNING,
+    meaning="A node's clock differs from the leader's by more than 2 seconds. If all other nodes have this problem, "
+    "the leader's clock is the wrong one.",
+    remedy="Synchronize the clocks of all nodes: run `timedatectl set-ntp true`, or install chrony.",
+)
+LOGS_NOT_SHIPPED = Code(
+    conditions.Code.LOGS_NOT_SHIPPED.value,
+    "node",
+    WARNING,
+    meaning="A node cannot deliver log lines to a log collector. It buffers them on its disk, up to a limit.",
+    remedy="Start the collector, or correct its address with `flota service update --log-opt`.",
+)
+BALANCER_LOSS = Code(
+    conditions.Code.BALANCER_LOSS.value,
+    "network",
+    CRITICAL,
+    meaning="On one node, probes to a published port or a virtual address do not reach the service's tasks, although "
+    "the paths to other nodes work. Either another program has changed the node's firewall rules, or a task has "
+    "stopped accepting connections and its queue is full.",
+    remedy="`flota network doctor` tries the ports on all nodes. Restarting flota on the node loads its rules again, "
+    "and `flota service update --force` replaces the tasks.",
+)
+
+
+class _Wording(NamedTuple):
+    """Templates with the fields node, subject and cause."""
+
+    code: Code
+    text: str
+    fix: str
+
+
+_UNKNOWN = _Wording(COMPONENT_FAILING, "{subject} keeps failing: {cause}", f"on {{node}}: {_READ_LOG}")
+_WORDINGS = {
+    wording.code.name: wording
+    for wording in (
+        _UNKNOWN,
+        _Wording(NETWORK_NOT_APPLIED, "cannot apply {subject}: {cause}", "on {node}: flota doctor"),
+        _Wording(CERTIFICATE_NOT_RENEWED, "{subject}: {cause}", "on {node}: flota doctor; systemctl restart flota"),
+        _Wording(TASK_STUCK, "task {subject} is stuck: {cause}", "repair its storage, or drain and reboot {node}"),
+        _Wording(CLOCK_SKEW, "its clock is {cause} the leader's", "on {node} and the leader: timedatectl set-ntp true"),
+        _Wording(LOGS_NOT_SHIPPED, "cannot ship logs to {subject}: {cause}", "start the log collector"),
+        _Wording(BALANCER_LOSS, "{subject} loses traffic: {cause}", "flota network doctor"),
+    )
+}
+
+
+@each_node
+def reported_conditions(view: View, node: Node) -> Findings:
+    """One problem for each code, however many subjects have it. Lossy paths are in data_path.py."""
+    by_wording: dict[_Wording, list[NodeCondition]] = {}
+    for condition in node.description.conditions:
+        if condition.code != conditions.Code.PATH_LOSS:
+            by_wording.setdefault(_WORDINGS.get(condition.code, _UNKNOWN), []).append(condition)
+    name = node_name(node)
+    for wording, found in by_wording.items():
+        if node.status.state == NodeState.NODE_STATE_READY:
+            text = f"node {name}: {'; '.join(_sentences(wording, found))}"
+            yield wording.code.problem(node, text, wording.fix.format(node=name))
+        elif node.status.state != NodeState.NODE_STATE_DOWN:
+            yield wording.code.undecided(node)
+
+
+def _sentences(wording: _Wording, found: Sequence[NodeCondition]) -> Iterable[str]:
+    for condition in found[:_MAX_QUOTED]:
+        subject = condition.subject if condition.code in _WORDINGS else f"{condition.subject} ({condition.code})"
+        yield wording.text.format(subject=subject, cause=condition.cause)
+    if len(found) > _MAX_QUOTED:
+        yield f"and {len(found) - _MAX_QUOTED} more"
