@@ -16,8 +16,8 @@ import grpc.aio
 import structlog
 from google.protobuf.duration_pb2 import Duration
 
-from flota.base.background import until_any_set
 from flota.base import conditions
+from flota.base.background import until_any_set
 from flota.base.conditions import RETRY_TTL, Code
 from flota.door.admin import HAProxyError, ask
 from flota.door.configuration import backend_name

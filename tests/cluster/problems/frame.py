@@ -33,7 +33,14 @@ from flota.specs.problems import NO_LEADER_CODE
 from tests.cluster.waiting import wait_until
 
 # Managers and workers of each lab.
-LABS = {"services": (1, 1), "advice": (1, 3), "nodes": (1, 5), "managers": (3, 0), "controllers": (1, 0)}
+LABS = {
+    "conditions": (1, 3),
+    "services": (1, 1),
+    "advice": (1, 3),
+    "nodes": (1, 5),
+    "managers": (3, 0),
+    "controllers": (1, 0),
+}
 # Codes that no lab can cause → the test that covers them instead.
 WITHOUT_ROW = {
     "check-failed": "needs a defect in a rule: tests/simulation/orchestration/test_problems.py",

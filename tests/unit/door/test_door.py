@@ -134,8 +134,8 @@ async def test_a_node_without_haproxy_says_so_to_managers_and_complains_only_of_
     said: list[str] = []
 
     class Log:
-        def warning(self, event: str, problem: str) -> None:
-            said.append(problem)
+        def warning(self, event: str, trouble: str) -> None:
+            said.append(trouble)
 
         info = warning
 

@@ -1,0 +1,129 @@
+"""Rows for the conditions that nodes report."""
+
+import json
+import os
+import sys
+from unittest.mock import patch
+
+from tests.cluster.problems.frame import row
+from tests.cluster.waiting import wait_until
+
+# A FUSE file system that accepts lookups and never answers them. Their callers cannot be killed until it ends.
+HANGING_SHARE = """
+import ctypes, os, struct, sys
+fuse = os.open("/dev/fuse", os.O_RDWR)
+options = f"fd={fuse},rootmode=40000,user_id=0,group_id=0".encode()
+assert ctypes.CDLL(None).mount(b"share", sys.argv[1].encode(), b"fuse", 0, options) == 0
+if child := os.fork():
+    sys.exit(print(child))
+os.closerange(0, 3)
+LOOKUP, FORGET, GETATTR, INIT, INTERRUPT = 1, 2, 3, 26, 36
+DIRECTORY = struct.pack("<QQ6Q10I", 3600, 0, 1, *[0] * 8, 0o40755, 2, *[0] * 5)
+ANSWERS = {INIT: struct.pack("<6I", 7, 22, 0, 0, 0, 4096), GETATTR: DIRECTORY}
+while True:
+    opcode, unique = struct.unpack_from("<IQ", os.read(fuse, 1 << 20), 4)
+    if opcode not in (LOOKUP, FORGET, INTERRUPT):
+        body = ANSWERS.get(opcode, b"")
+        os.write(fuse, struct.pack("<IiQ", 16 + len(body), 0 if body else -38, unique) + body)
+"""
+# The nodes of a lab share the machine's clock, so only the time that flota reads can differ.
+FAST_CLOCK = """
+import os, sys, time
+real = time.time
+def fast():
+    is_wrong = os.uname().nodename == "{node}" and os.path.exists("{flag}")
+    return real() + 30 * (is_wrong and sys._getframe(1).f_globals["__name__"].startswith("flota."))
+time.time = fast
+"""
+
+
+def on(node):
+    return "--constraint", f"node.hostname=={node}"
+
+
+def in_ingress(scene, node, *command):
+    network_id = json.loads(scene.flota("network", "inspect", "ingress"))[0]["Id"]
+    namespace = f"/run/flota/netns/net-{network_id}"
+    # The namespace exists once a port is published.
+    wait_until(
+        lambda: not scene.nodes[node].exec(["nsenter", f"--net={namespace}", *command], check=False).returncode,
+        namespace,
+    )
+
+
+@row("data-path-loss", "conditions", "m1", "between node m1 and w1 is lost: .* bytes are lost and small ones pass")
+def large_packets_are_lost(scene):
+    scene.service("far", "-p", "8081:80", *on("w1"))
+    rule = f"ip saddr {scene.nodes['m1'].address} udp dport 4789 meta length gt 1400 drop"
+    chain = f"chain fault {{ type filter hook prerouting priority raw; {rule}; }}"
+    scene.nodes["w1"].exec(["nft", f"table inet fault {{ {chain}; }}"])
+    yield
+    scene.nodes["w1"].exec(["nft", "delete table inet fault"])
+
+
+@row("load-balancer-loss", "conditions", "w2", "published port 8082 of service near loses traffic")
+def rules_of_a_port_are_removed(scene):
+    scene.service("near", "-p", "8082:80", *on("w2"))
+    in_ingress(scene, "w2", "nft", "flush chain inet flota pub_tcp_8082")
+    yield
+    scene.flota("service", "update", "--force", "near")
+
+
+@row("network-not-applied", "conditions", "m1", "cannot apply network ingress: neighbour entry")
+def kernel_refuses_a_neighbour(scene):
+    scene.service("first", "-p", "8083:80", *on("w2"))
+    in_ingress(scene, "m1", "sysctl", "-w", "net.ipv6.conf.br0.disable_ipv6=1")
+    scene.flota("service", "scale", "first=2")
+    yield
+    in_ingress(scene, "m1", "sysctl", "-w", "net.ipv6.conf.br0.disable_ipv6=0")
+
+
+@row("task-stuck", "conditions", "w1", "do not end after SIGKILL")
+def share_hangs(scene):
+    w1, share = scene.nodes["w1"], scene.folder / "share"
+    share.mkdir()
+    server = w1.exec([sys.executable, "-c", HANGING_SHARE, str(share)]).stdout.strip()
+    mount = ("--mount", f"type=bind,source={share},target=/share")
+    scene.service("hung", *mount, *on("w1"), script="exec cat /share/file")
+    scene.flota("service", "scale", "-d", "hung=0")
+    yield
+    w1.exec(["sh", "-c", f"kill {server}"])
+
+
+@row("logs-not-shipped", "conditions", "w2", "cannot ship logs to syslog")
+def collector_is_down(scene):
+    collector = ("--log-driver", "syslog", "--log-opt", "syslog-address=tcp://127.0.0.1:5140")
+    scene.service("chatty", *collector, *on("w2"), script="echo hello; exec sleep 1d")
+    yield
+    scene.service("collector", "--network", "host", *on("w2"), script="exec nc -ll -p 5140 -e cat")
+
+
+@row("node-component-failing", "conditions", "m1", "the dashboard keeps failing")
+def port_of_the_dashboard_is_taken(scene):
+    scene.service("squatter", "--network", "host", *on("m1"), script="exec httpd -f -p 8641")
+    scene.flota("swarm", "update", "--dashboard", "8641")
+    yield
+    scene.flota("service", "rm", "squatter")
+
+
+@row("clock-skew", "conditions", "w3", r"its clock is \d+ s ahead of the leader's")
+def clock_is_fast(scene):
+    folder = scene.folder / "clock"
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text(FAST_CLOCK.format(node="w3", flag=folder / "wrong"))
+    (folder / "wrong").touch()
+    scene.lab.kill("w3")
+    with patch.dict(os.environ, PYTHONPATH=str(folder)):
+        scene.lab.start("w3")
+    yield
+    (folder / "wrong").unlink()
+
+
+@row("node-certificate-not-renewed", "conditions", "w3", "renewal: .*Read-only file system", stage=1)
+def identity_is_read_only(scene):
+    w3 = scene.nodes["w3"]
+    identity = str(w3.disk / "flota/identity")
+    w3.exec(["mount", "--bind", "-o", "ro", identity, identity])
+    scene.flota("swarm", "ca", "--rotate", "--detach")
+    yield
+    w3.exec(["umount", identity])
