@@ -5,6 +5,7 @@ protocol listeners and the DNS server. Operations on one task run in order, and 
 """
 
 import asyncio
+import copy
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -98,8 +99,7 @@ class AttachedTasks:
             old = self.tasks.get(task_id)
             if old is None:
                 raise NotAttached(task_id)
-            new = Task()
-            new.CopyFrom(old)
+            new = copy.deepcopy(old)
             del new.networks[:]
             new.networks.extend(networks)
             plans = attachments.plan(new, wanted.model.networks, wanted.underlay)

@@ -5,6 +5,7 @@ two hold one (the next task of a slot is made while the last one still runs), th
 """
 
 import asyncio
+import copy
 import errno
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
@@ -111,8 +112,7 @@ class Publisher:
                     by = " by IPv6" if config.host_address and reached else ""
                     why = f"the task is on no network with a way out{by} through this node"
                     raise PortTaken(config.published_port, why)
-                chosen = PortConfig()
-                chosen.CopyFrom(config)
+                chosen = copy.deepcopy(config)
                 chosen.published_port = self._chosen_port(config)
                 chosen.ClearField("last_published_port")
                 if chosen in held:
@@ -317,8 +317,7 @@ class Publisher:
         """The port that is asked for, the first free one of a range, or any; it may still be taken."""
         if not config.published_port:
             return self._free_port(config)
-        one = PortConfig()
-        one.CopyFrom(config)
+        one = copy.deepcopy(config)
         for one.published_port in range(config.published_port, config.last_published_port + 1):
             port = port_of(one)
             if (
@@ -350,8 +349,7 @@ def _at_addresses(ports: Iterable[PortConfig], reached: Set[int]) -> Iterator[Po
         if not addresses:
             raise PortTaken(config.published_port, f"this node has no address on an interface {config.interface}")
         for address in addresses:
-            one = PortConfig()
-            one.CopyFrom(config)
+            one = copy.deepcopy(config)
             one.ClearField("interface")
             one.host_address = address
             yield one

@@ -7,6 +7,7 @@ start, and the next task often comes soon. The node's own rules exist while any 
 Blocking, and only ever used on the overlay's kernel thread, which keeps it consistent without locks.
 """
 
+import copy
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
@@ -126,8 +127,7 @@ class Segments:
         added, gone = networks.keys() - before, before - networks.keys()
         self._attached[new.id] = before | added
         # A crash in the midst of it leaves a record of all that may be there.
-        both = Task()
-        both.CopyFrom(new)
+        both = copy.deepcopy(new)
         both.networks.extend(one for one in old.networks if one.network_id in gone)
         try:
             for network_id in added:

@@ -41,7 +41,7 @@ def without_secrets(text: str, url: str) -> str:
 
 def answer(job: dict[str, str]) -> str:
     """Check the URL, and send the message if the job has one. Returns the error, or an empty string."""
-    reasons, logger = _Reasons(), logging.getLogger("apprise")
+    reasons, logger = _Reasons(), logging.getLogger("apprise")  # noqa: TID251 - Apprise's own log
     logger.addHandler(reasons)
     logger.propagate = False
     asset = apprise.AppriseAsset(app_id="flota", app_desc="flota", async_mode=False)

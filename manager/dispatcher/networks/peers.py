@@ -1,5 +1,6 @@
 """What others on a network are told of tasks and services: NetworkPeer and NetworkService. Pure."""
 
+import copy
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -34,8 +35,7 @@ def as_sent(task: Task) -> Task:
     """The task as its worker is told of it: one that is set aside is neither stopped nor started."""
     if not is_presumed_lost(task):
         return task
-    sent = Task()
-    sent.CopyFrom(task)
+    sent = copy.deepcopy(task)
     started = task.status.state >= TaskState.TASK_STATE_STARTING
     sent.desired_state = task.set_aside.desired_state if started else TaskState.TASK_STATE_READY
     return sent
