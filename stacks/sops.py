@@ -6,23 +6,21 @@ The program `sops` would also call the key services that a file names, with this
 import base64
 import hashlib
 import hmac
-import io
 import json
 import re
-from decimal import Decimal
 from typing import Any
 
 import pyrage
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
-from ruamel.yaml.events import AliasEvent
+
+from flota.stacks import sops_formats
+from flota.stacks.sops_formats import NULL, Literal, Mapping, Value
 
 _VALUE = re.compile(r"ENC\[AES256_GCM,data:([^,]*),iv:([^,]+),tag:([^,]+),type:(\w+)\]")
 _MAC = re.compile(rb"""(\bsops_mac=|\bmac"? *[:=] *"?)ENC\[AES256_GCM,""")
 _AGE_KEY = re.compile(r"sops_age__list_\d+__map_enc")
-_COMMENT = object()
 
 
 def decrypted(data: bytes, path: str, identities: bytes) -> bytes:
@@ -38,46 +36,35 @@ def decrypted(data: bytes, path: str, identities: bytes) -> bytes:
 
 
 def _in_format(text: str, ending: str, identities: bytes) -> bytes:
-    if ending == "env":
-        plain = _decrypt([_from_dotenv(text)], identities)[0]
-        return "".join(f"{key}={value}".replace("\n", r"\n") + "\n" for key, value in plain.items()).encode()
-    if ending in ("yaml", "yml"):
-        yaml, written = YAML(typ="safe", pure=True), io.BytesIO()
-        # SOPS writes none, and a few nested ones can stand for more values than memory holds.
-        if any(isinstance(event, AliasEvent) for event in yaml.parse(text)):
-            raise TypeError
-        documents = _decrypt(list(YAML(typ="safe", pure=True).load_all(text)), identities)
-        writer = YAML(typ="safe", pure=True)
-        # For readers of YAML 1.1, to which an unquoted `no` or `22:22` is no text.
-        writer.default_flow_style, writer.version, writer.width = False, (1, 1), 1 << 20
-        writer.representer.sort_base_mapping_type_on_output = False
-        writer.dump_all(documents, written)
-        return written.getvalue().replace(b"%YAML 1.1\n---\n", b"", 1).replace(b"...\n%YAML 1.1\n", b"")
-    plain = _decrypt([json.loads(text)], identities)[0]
-    if ending == "json":
-        return json.dumps(plain, indent="\t", ensure_ascii=False).encode() + b"\n"
-    content: str = plain["data"]
-    return content.encode(errors="surrogateescape")
-
-
-def _from_dotenv(text: str) -> dict[str, Any]:
-    lines = (line.partition("=") for line in text.splitlines() if line and not line.startswith("#"))
-    values = {key: value.replace(r"\n", "\n") for key, _, value in lines}
-    about: dict[str, Any] = {key.removeprefix("sops_"): value for key, value in values.items()}
-    about["age"] = [{"enc": value} for key, value in values.items() if _AGE_KEY.fullmatch(key)]
-    about["mac_only_encrypted"] = values.get("sops_mac_only_encrypted") == "true"
-    return {key: value for key, value in values.items() if not key.startswith("sops_")} | {"sops": about}
-
-
-def _decrypt(documents: list[Any], identities: bytes) -> list[Any]:
-    about, *_ = [document.pop("sops") for document in documents]
-    cipher = _Cipher(_data_key(about, identities), bool(about.get("mac_only_encrypted")))
+    documents = sops_formats.read(text, ending)
+    about, *_ = [_take_metadata(document, ending) for document in documents]
+    cipher = _Cipher(_data_key(about, identities), about.get("mac_only_encrypted") in ("true", "True"))
     plain = [cipher.walk(document, "") for document in documents]
-    if not hmac.compare_digest(
-        cipher.open(about["mac"], about["lastmodified"]), cipher.mac.hexdigest().upper().encode()
-    ):
+    mac = cipher.open(about["mac"], about["lastmodified"])
+    if not hmac.compare_digest(mac, cipher.mac.hexdigest().upper().encode()):
         raise ValueError("it was changed after SOPS had encrypted it")
-    return plain
+    return sops_formats.write(plain, ending)
+
+
+def _take_metadata(document: Value, ending: str) -> dict[str, Any]:
+    """Remove the entries that SOPS has added to the document, and return them."""
+    if not isinstance(document, Mapping):
+        raise TypeError
+    entries = dict(document.pairs)
+    if ending != "env":
+        document.pairs = [(key, value) for key, value in document.pairs if key != "sops"]
+        return dict(_as_python(entries["sops"]))
+    document.pairs = [(key, value) for key, value in document.pairs if not key.startswith("sops_")]
+    about = {key.removeprefix("sops_"): value for key, value in entries.items() if key.startswith("sops_")}
+    return {**about, "age": [{"enc": value} for key, value in entries.items() if _AGE_KEY.fullmatch(key)]}
+
+
+def _as_python(value: Value) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _as_python(one) for key, one in value.pairs}
+    if isinstance(value, list):
+        return [_as_python(one) for one in value]
+    return value.text if isinstance(value, Literal) else value
 
 
 def _data_key(about: dict[str, Any], identities: bytes) -> bytes:
@@ -102,22 +89,20 @@ class _Cipher:
         self._aes, self._only_encrypted = AESGCM(key), only_encrypted
         self.mac = hashlib.sha512(hashlib.sha256(b"sops").digest() if only_encrypted else b"")
 
-    def walk(self, node: Any, path: str) -> Any:
-        if isinstance(node, dict):
-            return {key: self.walk(value, f"{path}{key}:") for key, value in node.items()}
+    def walk(self, node: Value, path: str) -> Value:
+        """Decrypt `node`, and add its values to the MAC. Comments are dropped: the MAC does not cover them."""
+        if isinstance(node, Mapping):
+            return Mapping([(key, self.walk(value, f"{path}{key}:")) for key, value in node.pairs])
         if isinstance(node, list):
-            return [item for item in (self.walk(each, path) for each in node) if item is not _COMMENT]
-        found = _VALUE.fullmatch(node) if isinstance(node, str) else None
-        if found is None:
-            if node is not None and not self._only_encrypted:
-                self.mac.update(_as_hashed(node).encode())
+            return [self.walk(item, path) for item in node if _type_of(item) != "comment"]
+        if isinstance(node, Literal) or not (kind := _type_of(node)):
+            if node != NULL and not self._only_encrypted:
+                self.mac.update((node.text if isinstance(node, Literal) else node).encode())
             return node
-        if found[4] == "comment":
-            return _COMMENT
         plain = self.open(node, path)
         self.mac.update(plain)
         text = plain.decode(errors="surrogateescape")
-        return text.lower() == "true" if found[4] == "bool" else {"int": int, "float": float}.get(found[4], str)(text)
+        return Literal(kind, text) if kind in ("bool", "int", "float", "time") else text
 
     def open(self, value: str, bound_to: str) -> bytes:
         found = _VALUE.fullmatch(value)
@@ -130,5 +115,7 @@ class _Cipher:
             raise ValueError("it was changed after SOPS had encrypted it") from None
 
 
-def _as_hashed(value: object) -> str:
-    return f"{Decimal(repr(value)).normalize():f}" if isinstance(value, float) else str(value)
+def _type_of(node: Value) -> str:
+    """The type that an encrypted value declares; empty if `node` is not encrypted."""
+    found = _VALUE.fullmatch(node) if isinstance(node, str) else None
+    return found[4] if found else ""
