@@ -72,6 +72,19 @@ def test_volumes_history_users_and_audit_log_are_whole(rel2: Lab) -> None:
     assert "deployer" in m1.flota("audit")
 
 
+def test_status_names_the_protection_that_is_off(rel2: Lab) -> None:
+    m1 = rel2.nodes["m1"]
+
+    def listed() -> list[dict[str, str]]:
+        problems = json.loads(m1.flota("status", "--format", "json"))["Attention"]
+        return [one for one in problems if one["Code"].startswith("protection-")]
+
+    (problem,) = wait_until(listed, "the protection is listed", step=1)
+    assert (problem["Code"], problem["What"].rpartition(": ")[2]) == ("protection-volumes", "keeper, shop_page")
+    # This swarm's feature level has not risen yet, and the fix says so.
+    assert problem["Advice"].endswith("is upgraded: flota swarm update --volume-on-loss wait")
+
+
 def test_both_releases_side_by_side_down_and_up_again(rel2: Lab, tmp_path: Path) -> None:
     old = disks.release(tmp_path, disks.SECOND)
     # A busy machine takes its time to start a daemon.

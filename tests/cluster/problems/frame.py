@@ -45,6 +45,8 @@ LABS = {
 WITHOUT_ROW = {
     "check-failed": "needs a defect in a rule: tests/simulation/orchestration/test_problems.py",
     "manager-stalled": "needs a disk that hangs: tests/unit/problems/test_rules.py",
+    "protection-tunnels": "needs an older swarm with public addresses: tests/unit/problems/test_protections.py",
+    "protection-volumes": "needs an older swarm: tests/released/test_second_release.py",
     "user-certificate-expires": "needs 45 minutes with the shortest certificate: tests/unit/problems/test_rules.py",
 }
 # A problem with a longer delay is only seen pending.

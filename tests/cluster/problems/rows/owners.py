@@ -1,0 +1,43 @@
+"""Rows for notifiers, and for what runs with a user's rights."""
+
+from tests.cluster.problems.frame import row
+
+NIGHTLY = ("service", "create", "--mode", "replicated-job", "--schedule", "0 3 29 2 *")
+
+
+def new_user(scene, name, role):
+    """Create a user, and return a function that runs flota as that user."""
+    scene.flota("user", "create", name, str(scene.folder / name), "--role", role)
+    m1 = scene.nodes["m1"]
+    flota = ["env", f"FLOTA_CERT_PATH={scene.folder / name}", "flota", "--host", f"tcp://{m1.address}"]
+    return lambda *words: m1.exec([*flota, *words]).stdout
+
+
+@row("owner-lost", "services", "of-eve", "the schedule of service of-eve does not run: user eve was removed")
+def schedule_of_a_removed_user(scene):
+    new_user(scene, "eve", "operator")(*NIGHTLY, "--name", "of-eve", "busybox", "true")
+    removal = scene.nodes["m1"].exec(["flota", "user", "rm", "eve"])
+    assert (removal.stdout, "schedule of service of-eve stops" in removal.stderr) == ("eve\n", True)
+    scene.run_fix((yield))
+
+
+@row("owner-lost", "services", "of-ann", "the followed stack of-ann does not run: user ann is viewer")
+def followed_stack_of_a_demoted_user(scene):
+    new_user(scene, "ann", "operator")("stack", "follow", "-d", "--git", "https://127.0.0.1:1/shop.git", "of-ann")
+    scene.flota("user", "update", "--role", "viewer", "ann")
+    new_user(scene, "ben", "operator")
+    assert scene.run_fix((yield), USER="ben") == "the followed stack of-ann now belongs to ben\n"
+
+    # A removal with a transfer leaves nothing behind, and one whose transfer is refused removes nobody.
+    new_user(scene, "cid", "operator")
+    refused = scene.nodes["m1"].exec(["flota", "user", "rm", "--transfer-to", "ann", "ben"], check=False)
+    assert (refused.returncode, "cannot be transferred: user ann is viewer" in refused.stderr) == (1, True)
+    removal = scene.nodes["m1"].exec(["flota", "user", "rm", "--transfer-to", "cid", "ben"])
+    assert (removal.stdout, removal.stderr) == ("ben\n", "the followed stack of-ann now belongs to cid\n")
+
+
+@row("notifier-failing", "services", "nobody-listens", "heartbeat nobody-listens fails: the server cannot be reached")
+def heartbeat_to_a_closed_port(scene):
+    scene.flota("notify", "heartbeat", "--name", "nobody-listens", "http://127.0.0.1:1/ping")
+    problem = yield
+    scene.run_fix({"Advice": problem["Advice"].rpartition(": ")[2]})
