@@ -144,7 +144,7 @@ def job(storm):
 
 def faulty_neighbour(storm):
     """Routes of others that cannot work. They may be refused or closed, and must not change the answers of `web`."""
-    name = f"neighbour{len(storm.record.events)}"
+    name = f"{workloads.FAULTY}{len(storm.record.events)}"
     with storm.event("services with faulty routes are created"):
         storm.attempt("config", "create", "--label", "flota.front-door=page", name, "-", input="<p>sorry</p>" * 1700)
         labels = (f"rule=Host(`z.{name}.test`)", "middlewares=missing@file")

@@ -168,6 +168,9 @@ class Storm:
             self._wait_until_whole()
 
     def _wait_until_status_clears(self):
+        names = [service.spec.annotations.name for service in self._services()]
+        if faulty := [name for name in names if name.startswith(workloads.FAULTY)]:
+            self.flota("service", "rm", *faulty)
         self.record.well_at = now()
         while not status.has_cleared(self.record):
             time.sleep(status.POLL_INTERVAL)

@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 
 NETWORK = "storm"
+# The prefix of services whose routes are faulty on purpose.
+FAULTY = "neighbour"
 WEB_PORT, DOOR_PORT, WEB_HOST = 8080, 80, "web.test"
 # Seconds of silence after which a single replica gets a replacement task by default (docs/reference/failures.md).
 LOST_AFTER = 15.0

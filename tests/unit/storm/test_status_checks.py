@@ -6,14 +6,17 @@ import sys
 import pytest
 
 from tests.storm import logs, status
-from tests.storm.record import Record, Request
-from tests.storm.status import Reading
+from tests.storm.record import Deploy, Record, Request
+from tests.storm.status import Listed, Reading
+
+NODE_DOWN = Listed("node-down", "node", "w1", "node w1 is lost")
+ROLLED_BACK = Listed("update-failed", "service", "web", "the update of service web was rolled back")
 
 
-def readings(*with_problem, until=300):
+def readings(*with_problem, until=300, problem=NODE_DOWN):
     """One every five seconds; those within the given (from, to) ranges name a problem."""
     return [
-        Reading(at, ("node w1 is lost",) if any(start <= at <= end for start, end in with_problem) else ())
+        Reading(at, (problem,) if any(start <= at <= end for start, end in with_problem) else ())
         for at in range(0, until, 5)
     ]
 
@@ -39,6 +42,28 @@ def failing(start, end, every=1, node="w1"):
 def test_failed_requests_count_after_a_minute_without_a_listed_problem(count, requests, named):
     record = Record(began=0.0, requests=requests, readings=readings(*named))
     assert len(list(status.failures_unreported(record))) == count
+
+
+@pytest.mark.parametrize(
+    ("count", "problem"),
+    [
+        (1, ROLLED_BACK),
+        (1, Listed("route-no-backend", "service", "neighbour1-0", "")),
+        (0, Listed("route-no-backend", "service", "web", "")),
+    ],
+)
+def test_only_a_problem_that_may_be_the_cause_excuses_an_outage(count, problem):
+    record = Record(began=0.0, requests=failing(10, 200), readings=readings((0, 300), problem=problem))
+    assert len(list(status.failures_unreported(record))) == count
+
+
+@pytest.mark.parametrize(
+    ("count", "verdicts"), [(0, ["completed", "rollback_completed"]), (1, ["rollback_completed", "completed"]), (1, [])]
+)
+def test_a_failed_update_may_stay_listed_only_if_it_was_the_last(count, verdicts):
+    deploys = [Deploy("web", "v1", False, 0.0, 1.0, verdict) for verdict in verdicts]
+    record = Record(well_at=100.0, deploys=deploys, readings=readings((0, 300), problem=ROLLED_BACK))
+    assert len(list(status.problems_lingering(record))) == count
 
 
 @pytest.mark.parametrize(("count", "pause", "named"), [(1, 70, ()), (0, 50, ()), (0, 70, [(40, 80)])])
