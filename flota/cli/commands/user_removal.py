@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.failures import BadFlag
+from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 from flota.specs.delegations import described, removal_effects
@@ -53,7 +53,10 @@ async def transfer(session: Session, name: str, successor: str) -> None:
 
 
 async def _transfer(session: Session, name: str, successor: str) -> list[str]:
+    from flota.client.compat.calls import unless_unimplemented
     from flota.v1.users_pb2 import TransferOwnershipRequest
 
-    answer = await session.users.TransferOwnership(TransferOwnershipRequest(name=name, to=successor))
+    call = session.users.TransferOwnership(TransferOwnershipRequest(name=name, to=successor))
+    if (answer := await unless_unimplemented(call, None)) is None:
+        raise CommandFailed("the leader runs an earlier release, which cannot transfer ownership: upgrade it first")
     return [f"the {described(one.kind, one.name)} now belongs to {successor}" for one in answer.transferred]

@@ -36,7 +36,7 @@ class Receiver:
 
     async def _run(self):
         store, clock = self.world.store, self.world.clock
-        problems = Problems(store, clock)
+        problems = self.problems = Problems(store, clock)
         loops = problems, Notifications(store, clock, problems), Deliveries(store, clock, self.deliver)
         await asyncio.gather(*(loop.run() for loop in loops))
 

@@ -8,8 +8,11 @@ from flota.manager.access.users import Users
 from flota.manager.operations import git_sync, notifiers
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.delegations import removal_effects
+from flota.specs.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
 from flota.v1.following_pb2 import FollowSpec
 from flota.v1.notifications_pb2 import Notifier
+from flota.v1.objects_pb2 import Config
+from flota.v1.stack_records import RECORD
 from flota.v1.users_pb2 import Owner, RemoveUserRequest, TransferOwnershipRequest, UpdateUserRequest, User, UserRole
 from tests.simulation.orchestration.receiver import DOWN, notified, set_state
 from tests.simulation.orchestration.scheduled import change_cluster, jobs
@@ -100,6 +103,23 @@ async def test_a_refused_transfer_changes_nothing(name, to, error, words):
             await transfer(world, name, to)
         assert [world.service(name).schedule_status.owner.user for name in ("job", "of-root")] == ["eve", ""]
         assert world.store.followed_stacks.by_name("shop").owner.user == "eve"
+
+
+@on_virtual_time
+async def test_a_webhook_is_never_transferred_and_goes_with_its_owner():
+    async with jobs() as world:
+        await add_users(world, eve=OPERATOR, ben=OPERATOR)
+        web = await world.add("replicated { replicas: 0 }", "web")
+        hook = Config(id="hook")
+        hook.spec.annotations.name = "web.hook"
+        hook.spec.annotations.labels.update({RECORD: HOOK, HOOK_SERVICE: web.id, HOOK_USER: "eve", HOOK_SERIAL: "1"})
+        await world.store.update(lambda tx: tx.create(hook))
+        assert not await lost(world)
+        await Users(world.store).UpdateUser(UpdateUserRequest(name="eve", role=VIEWER), None)
+        assert await lost(world) == [("web", "create the webhook again, on the dashboard's page of web")]
+        assert await transfer(world, "eve", "ben") == []
+        assert await remove(world, "eve") == ["the webhook of service web is removed with its owner eve"]
+        assert not await lost(world)
 
 
 @on_virtual_time

@@ -6,11 +6,15 @@ import itertools
 import pytest
 
 from flota.manager.controllers.notifications import decide, outbox
-from flota.manager.operations import notifiers
+from flota.manager.controllers.notifications.conditions import Condition
+from flota.manager.operations import acknowledgements, notifiers, services
 from flota.manager.raft.interface import NoQuorum
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.problems import is_advice
+from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Node
-from flota.v1.types_pb2 import NodePressure
+from flota.v1.problems_pb2 import AcknowledgeProblemsRequest, Problem
+from flota.v1.types_pb2 import NodePressure, OnLoss
 from tests.simulation.orchestration.followed import followed
 from tests.simulation.orchestration.receiver import DOWN, READY, Receiver, notified, set_state
 from tests.simulation.orchestration.scheduled import change_cluster
@@ -91,6 +95,47 @@ async def test_a_resolve_event_that_is_refused_for_good_delays_no_page():
 
 
 @on_virtual_time
+async def test_advice_and_acknowledged_problems_do_not_page_and_an_acknowledged_incident_is_still_resolved():
+    async def acknowledge():
+        listed = (await receiver.problems.current()).problems
+        request = AcknowledgeProblemsRequest(reason="known", duration={"seconds": 3600})
+        await world.do(acknowledgements.acknowledge, [one for one in listed if one.code == "node-down"], request)
+
+    async with notified(url=PAGER, nodes=3) as (world, receiver):
+        first, second, _ = world.agents
+        world.lasts = 1e6
+        await change_cluster(world, lambda cluster: setattr(cluster.spec, "volume_on_loss", OnLoss.ON_LOSS_WAIT))
+        await world.add('task { container { mounts { type: TYPE_VOLUME source: "data" target: "/data" } } }', "db")
+        await asyncio.sleep(600)
+        assert [is_advice(one) for one in (await receiver.problems.current()).problems] == [True]
+        assert not receiver.messages
+        await world.do(services.remove_service, "db")
+        await set_state(world, DOWN, first)
+        await asyncio.sleep(60)
+        await set_state(world, DOWN, second)
+        await asyncio.sleep(3)
+        await acknowledge()
+        await leaders_change(world, receiver)
+        ((_, incident),) = events(receiver)
+        for node in (first, second):
+            await set_state(world, READY, node)
+        await asyncio.sleep(100)
+        assert events(receiver) == [("failure", incident), ("success", incident)]
+
+
+@pytest.mark.parametrize(("scheme", "expected"), [("pagerduty", ["warning", "failure"]), ("json", ["failure"])])
+def test_only_a_pager_is_told_again_when_a_warning_becomes_critical(scheme, expected):
+    notifier, sent = Notifier(id="n1", scheme=scheme), []
+    for severity in (Problem.SEVERITY_WARNING, Problem.SEVERITY_CRITICAL) * 2:
+        notifier, _ = decide.decide(notifier, {"replicas/web": Condition("web is short", severity=severity)}, 1000)
+        if notifier.outbox:
+            sent.append(outbox.message_of(notifier, "swarm"))
+            notifier = outbox.after_delivery(notifier, notifier, "", 1000)
+    assert [message.kind for message in sent] == expected
+    assert len({message.incident for message in sent}) == 1
+
+
+@on_virtual_time
 async def test_a_flapping_node_pages_a_limited_number_of_times_and_delays_no_other_page():
     async with notified("node", url=PAGER) as (world, receiver):
         first, second = world.agents
@@ -150,7 +195,7 @@ async def test_a_heartbeat_is_not_delayed_by_hanging_receivers_or_by_a_clock_tha
         await asyncio.sleep(90)
 
         def sent_tomorrow(stored):
-            changed = type(stored).FromString(stored.SerializeToString())
+            changed = Notifier.FromString(stored.SerializeToString())
             changed.sent_at.seconds += 86400
             return changed
 

@@ -1,5 +1,6 @@
 """`flota upgrade` as a person sees it. What it decides: test_upgrade_plan.py."""
 
+import copy
 import sys
 from pathlib import Path
 
@@ -39,6 +40,18 @@ def test_check_says_what_is_due(swarm: Daemon, flota: Flota) -> None:
     done = flota("upgrade", "--check", "--format", "{{.Node}}: {{.Due}}")
     assert done.lines == [f"{name}: its package sources have no flota" for name in ("w1", "w2", "m1")]
     assert flota("upgrade").err == "flota: no node's package sources offer flota (details: flota upgrade --check)\n"
+
+
+def test_it_ends_with_the_protections_that_are_still_off(swarm: Daemon, flota: Flota) -> None:
+    older = copy.deepcopy(swarm.cluster.store.cluster)
+    older.spec.ClearField("volume_on_loss")
+    swarm.run(swarm.cluster.put(older))
+    flota("service", "create", "-d", "--name", "db", "--mount", "source=data,target=/data", "busybox")
+    done, heading, text, fix = flota("upgrade").lines[-4:]
+    assert (done, heading) == ("All 1 nodes run flota 2.0.", "These protections are not switched on yet:")
+    assert text.endswith("starts on an empty volume, or writes twice to a shared one: db")
+    assert flota(*fix.split()[2:]).status == 0
+    assert flota("upgrade").lines == ["All 1 nodes run flota 2.0."]
 
 
 def test_a_backup_then_all_nodes(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:

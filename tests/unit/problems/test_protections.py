@@ -1,4 +1,4 @@
-"""A protection that an upgraded swarm has not switched on is a problem, and `flota upgrade` lists it."""
+"""A protection that an upgraded swarm has not switched on is a problem."""
 
 import copy
 from types import SimpleNamespace
@@ -71,19 +71,6 @@ async def test_tunnels_are_a_problem_only_between_public_addresses():
     assert [one.code for one in await listed(cluster)] == ["protection-tunnels"]
     await change(cluster, node_tunnels=NodeTunnels.NODE_TUNNELS_OFF)
     assert not await listed(cluster)
-
-
-async def test_an_upgrade_ends_with_the_missing_protections_and_no_other_problem(monkeypatch, capsys):
-    cluster = await upgraded()
-    await add_database(cluster, "db")
-    monkeypatch.setattr(protections, "list_problems", lambda _: found(cluster.store, cluster.clock.now()))
-    await protections.print_missing_protections(SimpleNamespace())
-    heading, text, fix = capsys.readouterr().out.splitlines()
-    assert (heading, text[-4:]) == ("These protections are not switched on yet:", ": db")
-    assert fix.endswith("flota swarm update --volume-on-loss wait")
-    await change(cluster, volume_on_loss=OnLoss.ON_LOSS_WAIT)
-    await protections.print_missing_protections(SimpleNamespace())
-    assert capsys.readouterr() == ("", "")
 
 
 async def test_an_upgrade_warns_if_it_cannot_read_the_list(monkeypatch, capsys):
