@@ -55,6 +55,8 @@ class ClusterSync:
         self._changed = asyncio.Event()
         # The last message that asked for a certificate: the worker repeats its last one to each new listener.
         self._answered: SessionMessage | None = None
+        # The managers regard a certificate as delivered once they have issued it, and do not ask again.
+        self._failed_to_store = False
         self._due: tuple[x509.Certificate, datetime.datetime] | None = None
 
     async def run(self) -> None:
@@ -151,6 +153,7 @@ class ClusterSync:
             self._changed.clear()
             if await self._renew_if_due():
                 conditions.clear(Code.CERTIFICATE_NOT_RENEWED, _RENEWAL)
+                self._failed_to_store = False
                 backoff.reset()
                 continue
             await asyncio.sleep(backoff.next_delay())
@@ -169,7 +172,7 @@ class ClusterSync:
                 and session.node.id == identity.node_id
                 and wants_new_certificate(session.node, identity.role)
             )
-            if not asked and not node.key_exposed and self._seconds_left() > 0:
+            if not (asked or node.key_exposed or self._failed_to_store) and self._seconds_left() > 0:
                 return True
             managers = [*node.other_managers(), record.advertise_address] if node.is_manager else node.other_managers()
             try:
@@ -179,12 +182,9 @@ class ClusterSync:
                 await node.renewed(issued)
             except (FlotaError, OSError) as error:
                 _log.warning("cannot renew this node's certificate yet", reason=str(error))
-                conditions.report(
-                    Code.CERTIFICATE_NOT_RENEWED,
-                    _RENEWAL,
-                    str(error),
-                    after=_REPORT_RENEWAL_AFTER if isinstance(error, FlotaError) else PERSISTENCE,
-                )
+                self._failed_to_store |= isinstance(error, OSError)
+                after = PERSISTENCE if self._failed_to_store else _REPORT_RENEWAL_AFTER
+                conditions.report(Code.CERTIFICATE_NOT_RENEWED, _RENEWAL, str(error), after=after)
                 return await after_refusal(node, managers)
             _log.info("this node has a new certificate", good_until=str(identity.certificate.not_valid_after_utc))
             node.key_exposed = False

@@ -122,8 +122,10 @@ def clock_is_fast(scene):
 @row("node-certificate-not-renewed", "conditions", "w3", "renewal: .*Read-only file system", stage=1)
 def identity_is_read_only(scene):
     w3 = scene.nodes["w3"]
-    identity = str(w3.disk / "flota/identity")
-    w3.exec(["mount", "--bind", "-o", "ro", identity, identity])
+    identity = w3.disk / "flota/identity"
+    w3.exec(["mount", "--bind", "-o", "ro", str(identity), str(identity)])
     scene.flota("swarm", "ca", "--rotate", "--detach")
     yield
-    w3.exec(["umount", identity])
+    before = (identity / "cert.pem").read_bytes()
+    w3.exec(["umount", str(identity)])
+    wait_until(lambda: (identity / "cert.pem").read_bytes() != before, "the node renews its certificate", 120)
