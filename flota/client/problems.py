@@ -24,4 +24,4 @@ async def list_problems(session: Session) -> list[Problem]:
     if answer.is_detailed:
         return list(answer.detailed)
     stale = stale_reason(await call.trailing_metadata())
-    return [*([no_leader(stale)] if stale not in ("", AS_ASKED) else []), *from_earlier_release(answer)]
+    return [*([no_leader()] if stale not in ("", AS_ASKED) else []), *from_earlier_release(answer)]

@@ -41,7 +41,7 @@ def urgency(problem: Problem) -> tuple[bool, bool, int, bool, str, str]:
     return is_advice(problem), not is_alarm(problem), -problem.severity, is_effect, problem.name, problem.id
 
 
-def no_leader(reason: str = "") -> Problem:
+def no_leader() -> Problem:
     """The problem that no leader can report."""
     return Problem(
         id=f"swarm/swarm {NO_LEADER_CODE}",
@@ -50,6 +50,6 @@ def no_leader(reason: str = "") -> Problem:
         severity=Problem.SEVERITY_CRITICAL,
         kind="swarm",
         name="swarm",
-        text="the swarm has no leader: nothing can be changed" + (f" ({reason})" if reason else ""),
+        text="the swarm has no leader with a quorum: nothing can be changed",
         fix=RESTORE_QUORUM,
     )

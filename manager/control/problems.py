@@ -30,8 +30,7 @@ class ProblemCalls(ControlBase):
         """Without a quorum, the list begins with `no-leader` and comes from this manager's own state."""
         problems = await self._visible_problems()
         if request.detailed:
-            stale = why_stale()
-            first = [no_leader(stale)] if stale not in ("", AS_ASKED) else []
+            first = [no_leader()] if why_stale() not in ("", AS_ASKED) else []
             return ListProblemsResponse(is_detailed=True, detailed=[*first, *problems])
         answer = ListProblemsResponse()
         for one in problems:

@@ -46,7 +46,7 @@ def clone(scene):
     shutil.copy(original.disk / "flota/node.json", copy.disk / "flota")
     scene.lab.start("w4")
     assert "flota swarm leave" in (yield)["Advice"]
-    wait_until(lambda: "is a clone" in copy.flota("info", check=False), "the clone knows", step=0.5)
+    wait_until(lambda: "is a clone and takes no part" in copy.flota("doctor", check=False), "the clone knows", step=0.5)
     copy.flota("swarm", "leave")
 
 

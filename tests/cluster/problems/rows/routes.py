@@ -37,7 +37,7 @@ def no_proxy(scene):
     scene.run_fix((yield), CONSTRAINT="node.hostname==m1")
 
 
-@row("floating-address-unassigned", "services", "192.0.2.9/24", "no node can hold the floating address")
+@row("floating-address-unassigned", "nodes", "192.0.2.9/24", "no node can hold the floating address", stage=1)
 def floating_address(scene):
     w1 = scene.nodes["w1"]
     interface = "ip link add lan type veth peer name lan-peer && ip link set lan up && ip link set lan-peer up"
@@ -45,9 +45,9 @@ def floating_address(scene):
     wait_until(
         lambda: scene.flota("swarm", "update", "--floating-address", "192.0.2.9/24", check=False), "a subnet", step=1
     )
-    w1.exec(["ip", "address", "flush", "dev", "lan"])
+    scene.flota("node", "update", "--availability", "drain", "w1")
     scene.run_fix((yield))
-    w1.exec(["ip", "address", "add", "192.0.2.2/24", "dev", "lan"])
+    scene.flota("node", "update", "--availability", "active", "w1")
 
 
 def replace_certificate(scene, name, days):
