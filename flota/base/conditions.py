@@ -36,6 +36,7 @@ class Code(StrEnum):
     COMPONENT_FAILING = "node-component-failing"
     CERTIFICATE_NOT_RENEWED = "node-certificate-not-renewed"
     IMAGE_TRANSFER_STALLED = "image-transfer-stalled"
+    BUILD_STALLED = "build-stalled"
     TASK_STUCK = "task-stuck"
     CLOCK_SKEW = "clock-skew"
     LOGS_NOT_SHIPPED = "logs-not-shipped"

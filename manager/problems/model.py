@@ -13,7 +13,7 @@ from typing import TypeVar
 from flota.manager.loop_health import Failure
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Store
-from flota.specs.node_names import node_name as node_name
+from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.problems_pb2 import Problem

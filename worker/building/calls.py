@@ -1,9 +1,10 @@
 """The build calls of the Agent service."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from typing import Any
 
+from flota.base import conditions
 from flota.rpc.errors import InvalidArgument
 from flota.v1.local_pb2 import (
     BuildImageMessage,
@@ -15,6 +16,15 @@ from flota.v1.local_pb2 import (
 )
 from flota.worker.building.builder import Builder, BuildSpec
 from flota.worker.engine_events import EventSource
+
+# Seconds without output after which the node reports a build. The build continues.
+STALL_TIMEOUT = 600.0
+
+
+async def _next_output(build: AsyncIterator[BuildImageMessage], tags: Sequence[str]) -> BuildImageMessage | None:
+    subject, cause = tags[0] if tags else "an image", f"no output for {STALL_TIMEOUT / 60:g} minutes"
+    with conditions.during(conditions.Code.BUILD_STALLED, subject, cause, after=STALL_TIMEOUT):
+        return await anext(build, None)
 
 
 class BuildCalls(EventSource):
@@ -31,7 +41,7 @@ class BuildCalls(EventSource):
         if first is None or not first.HasField("options"):
             raise InvalidArgument("options are missing: they come first, then the context")
         async with aclosing(self.builder.build(BuildSpec.of(first.options), parts)) as build:
-            async for message in build:
+            while (message := await _next_output(build, first.options.references)) is not None:
                 if message.HasField("image"):
                     self.record_event("image", "build", message.image.id, name=message.image.id)
                 yield message

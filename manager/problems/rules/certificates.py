@@ -17,12 +17,12 @@ from flota.manager.problems.model import (
     each,
     each_node,
     each_service,
-    node_name,
     utc,
     whole_swarm,
 )
 from flota.rpc.auth.site_certificates import Summary, warning_time, wildcard_of
 from flota.specs.dashboard import as_service, host_of
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, Service
 
 _USER_WARNING = 14 * 86400

@@ -1,7 +1,8 @@
 """Paths between nodes that lose traffic, as the nodes' probes find them (overlay/data_path)."""
 
 from flota.base import conditions
-from flota.manager.problems.model import CRITICAL, Code, Findings, View, node_name, whole_swarm
+from flota.manager.problems.model import CRITICAL, Code, Findings, View, whole_swarm
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 

@@ -7,9 +7,9 @@ from flota.manager.problems.model import (
     Code,
     Findings,
     View,
-    node_name,
     whole_swarm,
 )
+from flota.specs.node_names import node_name
 from flota.specs.problems import NO_LEADER_CODE, RESTORE_QUORUM
 from flota.v1.types_pb2 import NodeRole, NodeState
 

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from flota.base import conditions
-from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_node, node_name
+from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_node
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, NodeCondition
 from flota.v1.types_pb2 import NodeState
 
@@ -48,6 +49,15 @@ TASK_STUCK = Code(
     meaning="A task's processes do not end after SIGKILL, or its container cannot be removed. The usual cause is a "
     "network share or a disk that hangs.",
     remedy="Repair the storage that the task uses. If that is not possible, drain the node and reboot it.",
+)
+BUILD_STALLED = Code(
+    conditions.Code.BUILD_STALLED.value,
+    "deploy",
+    WARNING,
+    meaning="An image build has printed nothing for ten minutes. This includes the builds of stacks that follow a "
+    "repository.",
+    remedy="Read the build's last output to find the step that hangs, and interrupt the command. If the step is only "
+    "slow, make it print its progress.",
 )
 CLOCK_SKEW = Code(
     conditions.Code.CLOCK_SKEW.value,
@@ -92,6 +102,7 @@ _WORDINGS = {
         _Wording(NETWORK_NOT_APPLIED, "cannot apply {subject}: {cause}", "on {node}: flota doctor"),
         _Wording(CERTIFICATE_NOT_RENEWED, "{subject}: {cause}", "on {node}: flota doctor; systemctl restart flota"),
         _Wording(TASK_STUCK, "task {subject} is stuck: {cause}", "repair its storage, or drain and reboot {node}"),
+        _Wording(BUILD_STALLED, "the build of {subject} is stalled: {cause}", "interrupt the build, and run it again"),
         _Wording(CLOCK_SKEW, "its clock is {cause} the leader's", "on {node} and the leader: timedatectl set-ntp true"),
         _Wording(LOGS_NOT_SHIPPED, "cannot ship logs to {subject}: {cause}", "start the log collector"),
         _Wording(BALANCER_LOSS, "{subject} loses traffic: {cause}", "flota network doctor"),

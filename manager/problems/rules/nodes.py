@@ -11,11 +11,11 @@ from flota.manager.problems.model import (
     Subject,
     View,
     each_node,
-    node_name,
     utc,
     whole_swarm,
 )
 from flota.specs.node_identity import displaced_data, refused_clone, shared_hostname
+from flota.specs.node_names import node_name
 from flota.v1.node_addresses import node_address
 from flota.v1.node_reach import is_private
 from flota.v1.objects_pb2 import Node

@@ -13,11 +13,11 @@ from flota.manager.problems.model import (
     View,
     each,
     each_service,
-    node_name,
     whole_swarm,
 )
 from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service, host_of
+from flota.specs.node_names import node_name
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings

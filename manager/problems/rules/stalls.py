@@ -15,10 +15,10 @@ from flota.manager.problems.model import (
     each,
     each_node,
     each_service,
-    node_name,
     utc,
     whole_swarm,
 )
+from flota.specs.node_names import node_name
 from flota.specs.services.convergence import reason
 from flota.specs.services.service_tasks import is_job
 from flota.v1.objects_pb2 import Node, Service, Task
