@@ -240,7 +240,7 @@ class Node:
         except OSError as error:
             _log.warning("cannot store that this machine is a clone", reason=str(error))
         await self.manager.stop()
-        self.clone, self.problem = (self.identity, self.record), clone.problem(reason)
+        self.clone, self.trouble = (self.identity, self.record), clone.problem(reason)
         self.record = self.identity = self.session = self.move = None
         await self.run_outside_cluster()
 
