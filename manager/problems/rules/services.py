@@ -7,12 +7,13 @@ from flota.manager.orchestrator.restart import ended_by_itself, ran_for, stopped
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_service
+from flota.specs.node_names import node_name
 from flota.specs.services.convergence import reason
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.services.task_images import only_copy_warnings
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.task_states import is_presumed_lost, is_replica, is_wanted
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # A slot is in a crash loop after this many crashes, if the runs between them were shorter than _MAX_CRASH_INTERVAL.
@@ -71,7 +72,7 @@ def replicas(view: View, service: Service) -> Findings:
     if unready:
         text = f"service {name} has {ready} of {wanted} replicas ready: the health check fails in {unready}"
     else:
-        why = _why_short(service, tasks)
+        why = _why_short(view, service, tasks)
         text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
     yield REPLICAS.problem(service, text, f"flota service ps {name}", severity=WARNING if ready else CRITICAL)
 
@@ -81,9 +82,14 @@ def _is_running(view: View, task: Task) -> bool:
     return serves(task) and is_replica(task) and (node is None or node.status.state != NodeState.NODE_STATE_DOWN)
 
 
-def _why_short(service: Service, tasks: Sequence[Task]) -> str:
+def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> str:
     if service.waits_for:
         return f"waits for {service.waits_for}"
+    for task in tasks:
+        node = view.store.nodes.get(task.node_id)
+        is_held = is_wanted(task) or is_presumed_lost(task)
+        if is_held and node is not None and node.status.state == NodeState.NODE_STATE_DOWN:
+            return f"node {node_name(node)} is down"
     failed = (task for task in tasks if task.status.error and not serves(task))
     last = max(failed, key=lambda task: task.meta.version.index, default=None)
     return reason(last) if last is not None else ""

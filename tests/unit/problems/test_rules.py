@@ -73,6 +73,14 @@ async def test_unready_tasks_do_not_count_as_replicas(swarm):
     assert (await swarm.said("service-replicas"))[0].startswith("critical: service web has 0 of 2 replicas ready")
 
 
+async def test_a_replica_on_a_node_that_is_down_names_the_node(swarm):
+    await swarm.add(running=1)
+    await swarm.change(swarm.node("m1"), "status { state: NODE_STATE_DOWN }")
+    assert await swarm.said("service-replicas") == [
+        "critical: service web has 0 of 1 replicas: node m1 is down → flota service ps web"
+    ]
+
+
 @pytest.mark.parametrize(("running", "count"), [(1, 0), (0, 1)])
 async def test_an_update_may_take_replicas_away_but_not_all(swarm, running, count):
     await swarm.add(replicas=2, running=running)
