@@ -219,6 +219,9 @@ def _backend(name: str, target: Target, covered: bool, steps: Steps, files: File
         lines.append(f"http-request lua.wait {name} if {{ nbsrv({name}) lt 1 }}")
         # Requests that wait in a replaced process are redirected, and so reach the new one.
         lines.append("http-request redirect code 307 location %[var(txn.asked)] if { var(txn.replaced) -m found }")
+    if target.canaries:
+        files.scripts.add("latency")
+        lines += ["http-request lua.start_timer", "http-response lua.stop_timer"]
     # Requests that may have had an effect are not repeated; failed connections are retried with another server.
     lines.append("http-request disable-l7-retry unless { method GET HEAD OPTIONS }")
     if route.sticky_cookie:

@@ -4,6 +4,7 @@ The columns: management.txt, 9.1, version 2.6.
 """
 
 import csv
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from flota.v1.load_pb2 import ReportLoadRequest
 from flota.v1.tasks_pb2 import RouteStats, StatsResponse
 
 _ANSWERS = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other")
+_LATENCY = re.compile(r"^(\S+) (\S+) ([0-9]+) ([0-9]+)$", re.MULTILINE)
 
 
 class Counters(NamedTuple):
@@ -98,10 +100,12 @@ class Traffic:
             process = self._process()
             # Servers only.
             answer = await ask(self._admin, "show stat -1 4 -1") if self._targets else ""
+            has_canaries = any(target.canaries for target in self._targets.values())
+            latencies = await ask(self._admin, "take latencies") if has_canaries else ""
         except HAProxyError:
             return []
         # While one process takes over from another, the answer could be of either.
-        return self.count(process, answer) if process == self._process() else []
+        return self.count(process, answer, latencies) if process == self._process() else []
 
     async def of_routes(self) -> StatsResponse:
         """The counters of all routes that have had requests, measured or not; empty if HAProxy does not answer."""
@@ -115,8 +119,8 @@ class Traffic:
             return StatsResponse()
         return StatsResponse(door_process=process, routes=route_counters(answer, self._routed))
 
-    def count(self, process: int, statistics: str) -> list[ReportLoadRequest.Requests]:
-        """`read` without the reading."""
+    def count(self, process: int, statistics: str, latencies: str = "") -> list[ReportLoadRequest.Requests]:
+        """The requests since the last call, from the answers to `show stat` and `take latencies` (latency.lua)."""
         earlier_process, covered, earlier = self._last
         now = dict(counters(statistics, self._targets))
         found: dict[str, ReportLoadRequest.Requests] = {}
@@ -132,6 +136,10 @@ class Traffic:
                 counts.requests += new.requests - old.requests
                 counts.errors += min(new.errors - old.errors, new.requests - old.requests)
                 counts.seconds += (new.requests - old.requests) * new.latency
+        for backend, task_id, bucket, count in _LATENCY.findall(latencies):
+            if backend in self._targets and (of_backend := found.get(self._targets[backend].service_id)):
+                counts = of_backend.canary if task_id in self._canaries else of_backend.baseline
+                counts.latencies[int(bucket)] += int(count)
         self._last = process, set(self._targets), now
         self._canaries &= {task_id for _, task_id in now}.union(*(one.canaries for one in self._targets.values()))
         return list(found.values())

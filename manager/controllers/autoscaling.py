@@ -72,6 +72,9 @@ def recommendation(service: Service, tasks: Iterable[Task], load: Load, now: flo
         needs.append((need, need + max(0, replicas - len(used)), why))
     least, _, why = max(needs, default=(replicas, replicas, ""))
     most = max((one[1] for one in needs), default=replicas)
+    if service.gate.percent and target.target_cpu:
+        # The canaries do some of the replicas' work, which returns to the replicas when the canaries stop.
+        most = max(most, replicas)
     return Recommendation(now, _whole(least, replicas), _whole(most, replicas), why)
 
 

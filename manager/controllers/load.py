@@ -12,7 +12,7 @@ from typing import Any
 import structlog
 
 from flota.manager.availability import LEADER_FOUND_WITHIN
-from flota.manager.clock import Clock
+from flota.manager.clock import Clock, seconds
 from flota.manager.controllers import autoscaling
 from flota.manager.operations.load import add_requests, set_scale
 from flota.manager.store import Event, Store, StoreError
@@ -94,8 +94,9 @@ class LoadController(LoadServicer, WatchLoop):
             if _is_counting(service) and _is_sound(one.canary) and _is_sound(one.baseline):
                 if known.counts.counted_since != service.gate.counted_since:
                     known.counts = Gate(counted_since=service.gate.counted_since)
-                canaries.add(known.counts.canary, one.canary)
-                canaries.add(known.counts.baseline, one.baseline)
+                is_warm = _is_warm(service, now - report.seconds)
+                canaries.add(known.counts.canary, one.canary, with_latency=is_warm)
+                canaries.add(known.counts.baseline, one.baseline, with_latency=is_warm)
 
     @property
     def _interval(self) -> float:
@@ -174,8 +175,15 @@ def _is_counting(service: Service) -> bool:
     return service.gate.percent > 0 and service.gate.HasField("counted_since")
 
 
+def _is_warm(service: Service, at: float) -> bool:
+    """Whether the warm-up period of the canary's current step is over at `at`."""
+    steps = service.spec.canary.steps[service.gate.step :]
+    return bool(steps) and at >= seconds(service.gate.counted_since) + canaries.warm_up(steps[0])
+
+
 def _is_sound(counts: RequestCounts) -> bool:
-    return counts.errors <= counts.requests < 1 << 32 and 0 <= counts.seconds < math.inf
+    is_countable = counts.errors <= counts.requests < 1 << 32 and sum(counts.latencies.values()) < 1 << 32
+    return is_countable and 0 <= counts.seconds < math.inf
 
 
 def _matters_now(service: Service, counts: Gate, now: float) -> bool:

@@ -1,17 +1,29 @@
-"""Compares the requests that a canary answered with the old version's, over the same time. Pure."""
+"""Compares the requests that a canary answered with those that the old version answered in the same time. Pure.
+
+A canary is worse only if the difference is both larger than allowed and statistically significant.
+`python -m bench.canaries` measures how often that verdict is wrong.
+"""
 
 import math
+from collections.abc import Mapping
 
+from flota.specs.rollout.significance import mann_whitney, proportions
 from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
 
 MIN_REQUESTS, MAX_ERRORS, MAX_LATENCY = 100, 1.0, 2.0
-# Fewest errors, and standard deviations by which they must stand out. A step is looked at again and again while it
-# runs, so chance would pass the bar for its end sooner or later.
-_EVIDENCE_AT_END, _EVIDENCE_MEANWHILE = (3, 2.5), (5, 4.0)
-# A smaller difference in seconds is noise, whatever the factor: the front door counts whole milliseconds.
+# The histogram of RequestCounts.latencies: buckets for each doubling, and the highest bucket (over an hour).
+BUCKETS_PER_DOUBLING, MAX_BUCKET = 8, 180
+# The z-score that counts as significant. A running step is checked many times, so those checks need a higher one.
+_SIGNIFICANT_AT_END, _SIGNIFICANT_EARLY = 2.9, 4.0
+_MIN_ERRORS_AT_END, _MIN_ERRORS_EARLY = 3, 5
+# Latency differences below this many seconds are ignored, whatever the factor.
 _NOTICEABLE = 0.05
-# Before a step's end latency is judged only on this many times the least number of requests: caches are cold at first.
-_WARM = 10
+# Before the end of a step, latency is judged only with this many times the minimum number of requests.
+_EARLY_REQUESTS_FACTOR = 10
+# The quantile of the old version that defines the tail, and the extra share of requests that may be far beyond it.
+_TAIL, _MAX_EXTRA_IN_TAIL = 0.95, 0.05
+# Latency is not counted at the start of a step, while caches are cold: for this share of it, or these seconds at most.
+_WARM_UP_SHARE, _MAX_WARM_UP = 0.2, 30.0
 
 
 def min_requests(config: CanaryConfig) -> int:
@@ -19,56 +31,105 @@ def min_requests(config: CanaryConfig) -> int:
     return config.min_requests if config.HasField("min_requests") else MIN_REQUESTS
 
 
+def warm_up(step: CanaryConfig.Step) -> float:
+    """Seconds at the start of the step whose latencies are not counted."""
+    return min(step.duration.ToNanoseconds() / 1e9 * _WARM_UP_SHARE or math.inf, _MAX_WARM_UP)
+
+
 def fault_of(gate: Gate, config: CanaryConfig, *, at_end: bool) -> str:
-    """In what the canary is worse than allowed, for people; empty if in nothing."""
+    """How the canary is worse than allowed, for people; empty if it is not."""
     new, old = gate.canary, gate.baseline
+    significant = _SIGNIFICANT_AT_END if at_end else _SIGNIFICANT_EARLY
     allowed = (config.max_errors if config.HasField("max_errors") else MAX_ERRORS) / 100
-    errors, deviations = _EVIDENCE_AT_END if at_end else _EVIDENCE_MEANWHILE
-    if new.errors >= errors and _deviations(new, old, allowed) >= deviations:
+    if (
+        new.errors >= (_MIN_ERRORS_AT_END if at_end else _MIN_ERRORS_EARLY)
+        and _error_share(new) - _error_share(old) > allowed
+        and proportions(new.errors, new.requests, old.errors, old.requests or new.requests) >= significant
+    ):
         return f"{_errors(gate)} in {new.requests:,} requests"
     factor = config.max_latency if config.HasField("max_latency") else MAX_LATENCY
-    is_known = min(new.requests, old.requests) > 0 and new.requests >= min_requests(config) * (1 if at_end else _WARM)
-    if factor and is_known and _latency(new) > max(_latency(old) * factor, _latency(old) + _NOTICEABLE):
-        return f"{_latencies(gate)} in {new.requests:,} requests"
-    return ""
+    needed = min_requests(config) * (1 if at_end else _EARLY_REQUESTS_FACTOR)
+    if not factor or new.requests < needed or not (new.requests and old.requests):
+        return ""
+    return f"{slow} in {new.requests:,} requests" if (slow := _slowness(gate, factor, significant, at_end)) else ""
 
 
 def comparison(gate: Gate) -> str:
-    """The figures of the present step, for people."""
+    """The figures of the current step, for people."""
     if not gate.canary.requests:
         return "no requests"
     return f"{_errors(gate)}, {_latencies(gate)} in {gate.canary.requests:,} requests"
 
 
-def add(total: RequestCounts, more: RequestCounts) -> None:
-    """Add to `total`."""
+def add(total: RequestCounts, more: RequestCounts, *, with_latency: bool = True) -> None:
+    """Add `more` to `total`. Latencies without a histogram are always added: their mean divides by all requests."""
     total.requests += more.requests
     total.errors += more.errors
-    total.seconds += more.seconds
+    if with_latency or not more.latencies:
+        total.seconds += more.seconds
+        for bucket, count in more.latencies.items():
+            total.latencies[min(bucket, MAX_BUCKET)] += count
 
 
-def _deviations(new: RequestCounts, old: RequestCounts, allowed: float) -> float:
-    """How far the canary's errors stand out (two-proportion z-test); 0 if they are within what is allowed."""
-    excess = _error_share(new) - _error_share(old)
-    if excess <= allowed:
-        return 0.0
-    others = old.requests or new.requests
-    pooled = (new.errors + old.errors) / (new.requests + others)
-    return excess / math.sqrt(pooled * (1 - pooled) * (1 / new.requests + 1 / others))
+def _slowness(gate: Gate, factor: float, significant: float, at_end: bool) -> str:
+    new, old = dict(gate.canary.latencies), dict(gate.baseline.latencies)
+    if not (any(new.values()) and any(old.values())):
+        # Nodes of release 0.2.0 report no histograms.
+        mean, old_mean = _typical(gate.canary), _typical(gate.baseline)
+        return _latencies(gate) if not new and not old and mean > _limit(old_mean, factor) else ""
+    if _quantile(new, 0.5) > _limit(_quantile(old, 0.5), math.sqrt(factor)) and mann_whitney(new, old) >= significant:
+        # At the end, a canary that is clearly slower must have shown that it is within the factor. Earlier, it is
+        # rejected only once it has shown that it is not.
+        shift = round(BUCKETS_PER_DOUBLING * math.log2(factor))
+        at_limit = {bucket + shift: count for bucket, count in old.items()}
+        if mann_whitney(new, at_limit) >= (-significant if at_end else significant):
+            return _latencies(gate)
+    slow = _limit(_quantile(old, _TAIL), factor)
+    (hits, total), (old_hits, old_total) = (_beyond(one, slow) for one in (new, old))
+    extra = hits / total - old_hits / old_total
+    if extra > _MAX_EXTRA_IN_TAIL and proportions(hits, total, old_hits, old_total) >= significant:
+        return f"latency over {1000 * slow:,.0f} ms: {_percent(hits / total)} against {_percent(old_hits / old_total)}"
+    return ""
+
+
+def _limit(latency: float, factor: float) -> float:
+    return max(latency * factor, latency + _NOTICEABLE)
+
+
+def _seconds(bucket: int) -> float:
+    """The latency in the middle of a bucket."""
+    return math.pow(2, (bucket + 0.5) / BUCKETS_PER_DOUBLING) / 1000
+
+
+def _quantile(histogram: Mapping[int, int], share: float) -> float:
+    left = share * sum(histogram.values())
+    for bucket in sorted(histogram):
+        if (left := left - histogram[bucket]) <= 0:
+            return _seconds(bucket)
+    return 0.0
+
+
+def _beyond(histogram: Mapping[int, int], limit: float) -> tuple[int, int]:
+    """The number of requests that took longer than `limit`, and of all requests."""
+    return sum(count for bucket, count in histogram.items() if _seconds(bucket) > limit), sum(histogram.values())
 
 
 def _error_share(counts: RequestCounts) -> float:
     return counts.errors / counts.requests if counts.requests else 0.0
 
 
-def _latency(counts: RequestCounts) -> float:
-    return counts.seconds / counts.requests if counts.requests else 0.0
+def _typical(counts: RequestCounts) -> float:
+    """The median latency, or the mean if there is no histogram."""
+    return _quantile(counts.latencies, 0.5) or (counts.seconds / counts.requests if counts.requests else 0.0)
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.1f}".removesuffix(".0") + " %"
 
 
 def _errors(gate: Gate) -> str:
-    new, old = (f"{100 * _error_share(one):.1f}".removesuffix(".0") for one in (gate.canary, gate.baseline))
-    return f"5xx: {new} % against {old} %"
+    return f"5xx: {_percent(_error_share(gate.canary))} against {_percent(_error_share(gate.baseline))}"
 
 
 def _latencies(gate: Gate) -> str:
-    return f"latency: {1000 * _latency(gate.canary):,.0f} ms against {1000 * _latency(gate.baseline):,.0f} ms"
+    return f"latency: {1000 * _typical(gate.canary):,.0f} ms against {1000 * _typical(gate.baseline):,.0f} ms"

@@ -8,6 +8,7 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from flota.base.backoff import doubled
 from flota.manager.controllers.acme.facts import Facts
 from flota.rpc.auth.site_certificates import ByHost
 from flota.specs.syntax.traefik import takes_labels
@@ -36,12 +37,11 @@ class Failure:
     @property
     def again_at(self) -> float:
         """When to try again."""
-        growth = 2.0 ** min(self.count - 1, 20)
         longest = min(max(self.life / _ATTEMPTS, _SHORTEST_WAIT), _DAY) if self.life else _DAY
         if self.retry_after:
             # A server that keeps asking for a second is still asked less and less often.
-            return self.at + max(min(self.retry_after, _MAX_RETRY_AFTER), min(growth, longest))
-        return self.at + min(_FIRST_WAIT * growth, longest)
+            return self.at + max(min(self.retry_after, _MAX_RETRY_AFTER), doubled(1.0, longest, self.count - 1))
+        return self.at + doubled(_FIRST_WAIT, longest, self.count - 1)
 
 
 @dataclass(frozen=True)

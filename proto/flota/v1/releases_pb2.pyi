@@ -110,7 +110,7 @@ class CanaryConfig(_message.Message):
     max_errors: _builtins.float
     """Percentage points by which its share of errors may exceed the old version's; unset = 1."""
     max_latency: _builtins.float
-    """Factor by which its mean latency may exceed the old version's; unset = 2, 0 = any."""
+    """Factor by which its latency may exceed the old version's; unset = 2, 0 = any."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___CanaryConfig.Step]:
         """Empty = no canary."""
@@ -149,24 +149,52 @@ class RequestCounts(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LatenciesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REQUESTS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     SECONDS_FIELD_NUMBER: _builtins.int
+    LATENCIES_FIELD_NUMBER: _builtins.int
     requests: _builtins.int
     errors: _builtins.int
     """Answered with a status of 500 or above, or not at all."""
     seconds: _builtins.float
-    """Sum of the times until the answers began."""
+    """Sum of the times until the answers began, estimated from running averages. Used only without `latencies`."""
+    @_builtins.property
+    def latencies(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """A histogram of those times: bucket b counts the answers that took from 2^(b/8) to 2^((b+1)/8) milliseconds.
+        Bucket 0 also counts faster ones. Nodes of release 0.2.0 do not report it.
+        """
+
     def __init__(
         self,
         *,
         requests: _builtins.int = ...,
         errors: _builtins.int = ...,
         seconds: _builtins.float = ...,
+        latencies: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "requests", b"requests", "seconds", b"seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "latencies", b"latencies", "requests", b"requests", "seconds", b"seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

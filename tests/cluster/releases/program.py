@@ -1,4 +1,4 @@
-"""A web server that answers with its version, fails every nth request, and works for `/burn`."""
+"""A web server that answers with its version, may be slow or fail every nth request, and works for `/burn`."""
 
 import itertools
 import os
@@ -6,11 +6,13 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 VERSION, FAILS_EVERY = os.environ.get("VERSION", "1"), int(os.environ.get("FAILS_EVERY", "0"))
+DELAY = float(os.environ.get("DELAY", "0"))
 numbers = itertools.count(1)
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
+        time.sleep(0 if self.path == "/up" else DELAY)
         until = time.thread_time() + (0.01 if self.path == "/burn" else 0)
         while time.thread_time() < until:
             pass

@@ -25,7 +25,7 @@ services:
     image: busybox:latest
     command: /usr/bin/python3 -S /srv/program.py
     init: true
-    environment: {{VERSION: "{version}", FAILS_EVERY: "{fails_every}"}}
+    environment: {{VERSION: "{version}", FAILS_EVERY: "{fails_every}", DELAY: "{delay}"}}
     volumes: [/usr:/usr:ro, /lib:/lib:ro, /lib64:/lib64:ro, "{here}:/srv:ro", "{folder}:/out"]
     healthcheck: {{test: "busybox wget -qO- 127.0.0.1/up", start_period: 60s, start_interval: 200ms}}
     deploy:
@@ -35,6 +35,7 @@ services:
     x-flota:
       routes: [web.test]
       canary: "{canary}"
+      canary_min_requests: 20
       release_command: [busybox, sh, -c, "echo $$VERSION >>/out/released; echo no such table; {release}"]
 """
 
@@ -82,8 +83,8 @@ class Shop:
         assert self.deploy("1").returncode == 0
         wait_until(lambda: all(self.visitors.ask() == (200, "1") for _ in range(6)), "every front door answers")
 
-    def deploy(self, version: str, *flags: str, fails_every=0, canary="10%:1m", release="true"):
-        values = {"version": version, "fails_every": fails_every, "canary": canary, "release": release}
+    def deploy(self, version: str, *flags: str, fails_every=0, delay=0, canary="10%:1m", release="true"):
+        values = {"version": version, "fails_every": fails_every, "delay": delay, "canary": canary, "release": release}
         text = COMPOSE.format(here=Path(__file__).parent, folder=self.folder, **values)
         return self.node.exec(["flota", "stack", "deploy", *flags, "-c", "-", "shop"], input=text, check=False)
 
@@ -115,6 +116,16 @@ def test_a_version_that_fails_its_release_command_or_its_canary_replaces_no_task
     assert set(answers) == {(200, "1"), (200, "3"), (500, "3")}
     assert answers[500, "3"] < answers.total() / 50
     assert (shop.folder / "released").read_text().split() == ["1", "2", "3"]
+
+
+def test_a_slow_canary_is_rolled_back_by_the_latencies_that_the_proxy_measured(shop: Shop) -> None:
+    with shop.visitors.asking(), shop.visitors.asking(), shop.visitors.asking(), shop.visitors.asking():
+        slow = shop.deploy("2", delay=0.25, canary="50%:12s")
+    assert (slow.returncode, "the canary is worse: latency: " in slow.stderr) == (1, True), slow.stderr
+    gate = shop.service().gate
+    assert gate.baseline.latencies
+    # Bucket 63 starts at 235 ms.
+    assert min(gate.canary.latencies) >= 63
 
 
 def test_a_promoted_canary_replaces_the_tasks_and_a_rollback_runs_no_release_command(shop: Shop) -> None:

@@ -1,6 +1,7 @@
 """A world whose services are changed by the real operations, and whose front door reports made-up requests."""
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Callable
 
@@ -88,8 +89,8 @@ class Releases:
         image = self.service.spec.task.container.image
         new = one.canary.requests = total * self.service.gate.percent // 100 if self.canaries() else 0
         one.canary.errors = round(new * self.errors.get(image, 0.0))
-        one.canary.seconds = new * self.latency.get(image, 0.01)
-        one.baseline.requests, one.baseline.seconds = total - new, (total - new) * 0.01
+        one.canary.latencies[int(8 * math.log2(1000 * self.latency.get(image, 0.01)))] = new
+        one.baseline.requests = one.baseline.latencies[int(8 * math.log2(10))] = total - new
         return report
 
 

@@ -96,6 +96,18 @@ async def test_cpu_counts_by_slot_and_without_samples_nothing_changes(world: Wea
     assert web.replicas().total() == 2
 
 
+@story(3)
+async def test_a_service_does_not_shrink_while_its_canary_shares_the_load(world: Weather) -> None:
+    web = await running(world, replicas_min="2", replicas_max="30", target_cpu="50%", reserve_cpu="1", canary="50%")
+    web.cpus = 3.0
+    await asyncio.sleep(10)
+    await web.update(image="app:2")
+    await world.until(lambda: web.service.gate.percent == 50)
+    web.cpus = 1.5
+    await asyncio.sleep(700)
+    assert web.replicas() == {"app:1": 6}
+
+
 @pytest.mark.parametrize("days", [1, pytest.param(14, marks=pytest.mark.soak)])
 def test_days_of_load_need_few_changes_and_are_never_short_for_long(days) -> None:
     random, service, recommendations = Random(days), Service(), autoscaling.Recommendations()

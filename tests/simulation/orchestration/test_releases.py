@@ -118,7 +118,7 @@ async def test_a_good_canary_goes_through_its_steps_and_then_the_update_begins(w
     ("image", "within", "words"),
     [
         ("app:bad", 20, "5xx: 20 % against 0 % in"),
-        ("app:slow", 80, "latency: 300 ms against 10 ms in"),
+        ("app:slow", 80, "latency: 292 ms against 10 ms in"),
         ("app:crashes", 15, "task web.canary-1 failed"),
     ],
 )

@@ -1,10 +1,12 @@
 """When a canary counts as worse, and which requests the front door counts for it."""
 
+import math
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from bench.canaries import CANARIES, rejected_share
 from flota.door.configuration import backend_name
 from flota.door.model import Target
 from flota.door.traffic import Traffic, counters
@@ -72,3 +74,29 @@ def test_errors_are_5xx_failed_connections_and_retries_but_not_4xx():
     )
     ((_, found),) = counters(f"{header}\nweb,task,331,0,200,0,100,1,0,2,4,8,16,0", ["web"])
     assert (found.arrived, found.requests, found.errors) == (325, 331, 31)
+
+
+def timed(new, old) -> Gate:
+    """A gate from two histograms of milliseconds."""
+    histograms = ({int(8 * math.log2(ms)): count for ms, count in one.items()} for one in (new, old))
+    canary, baseline = (RequestCounts(requests=sum(one.values()), latencies=one) for one in histograms)
+    return Gate(canary=canary, baseline=baseline)
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "fault"),
+    [
+        ({3: 149, 30_000: 1}, {3: 150}, ""),
+        ({9: 200}, {1: 900}, ""),
+        ({170: 200}, {100: 900}, ""),
+        ({250: 200}, {100: 900}, "latency: 245 ms against 103 ms in 200 requests"),
+        ({100: 170, 5000: 30}, {100: 900}, "latency over 206 ms: 15 % against 0 % in 200 requests"),
+    ],
+)
+def test_latency_is_judged_by_its_distribution_and_not_by_one_slow_request(new, old, fault):
+    assert fault_of(timed(new, old), CanaryConfig(), at_end=True) == fault
+
+
+@pytest.mark.parametrize(("name", "share"), [("identical", 0), ("twice the latency", 1), ("5 % more errors", 1)])
+def test_simulated_canaries_with_heavy_tailed_latencies_get_the_right_verdict(name, share):
+    assert rejected_share(CANARIES[name], rate=100, runs=40) == pytest.approx(share, abs=0.03)

@@ -1,0 +1,87 @@
+"""How often the verdict on a canary is wrong, by simulation: python -m bench.canaries [RUNS]
+
+Requests arrive at random for a step of five minutes, and the canary gets a tenth of them. Latencies are heavy-tailed
+(log-logistic: median 100 ms, one in a hundred over 1 s), and 1 % of the requests fail. The verdict is flota's own
+function, called every ten seconds and at the end, as the leader does.
+"""
+
+import math
+import sys
+from dataclasses import dataclass
+from itertools import pairwise
+from random import Random
+
+from flota.specs.rollout import canaries
+from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
+
+_STEP, _REPORT, _SHARE = 300, 10, 0.1
+RATES = (1, 10, 100, 1000)
+
+
+@dataclass(frozen=True)
+class Version:
+    """A version's share of errors and its median latency in seconds."""
+
+    errors: float = 0.01
+    median: float = 0.1
+
+    def bucket_shares(self) -> list[float]:
+        edges = (2 ** (bucket / canaries.BUCKETS_PER_DOUBLING) / 1000 for bucket in range(1, canaries.MAX_BUCKET))
+        below = [0.0, *(1 / (1 + (self.median / edge) ** 2) for edge in edges), 1.0]
+        return [upper - lower for lower, upper in pairwise(below)]
+
+
+CANARIES = {
+    "identical": Version(),
+    "1.5 times the latency": Version(median=0.15),
+    "twice the latency": Version(median=0.2),
+    "5 % more errors": Version(errors=0.06),
+}
+
+
+def rejected_share(canary: Version, rate: float, runs: int) -> float:
+    """The share of `runs` seeded steps that reject the canary, at `rate` requests a second for the whole service."""
+    return sum(_is_rejected(canary, rate, Random(seed)) for seed in range(runs)) / runs
+
+
+def _is_rejected(canary: Version, rate: float, rng: Random) -> bool:
+    config, gate = CanaryConfig(), Gate()
+    step = config.steps.add()
+    step.duration.seconds = _STEP
+    sides = [(gate.canary, canary, _SHARE), (gate.baseline, Version(), 1 - _SHARE)]
+    shares = [version.bucket_shares() for _, version, _ in sides]
+    for elapsed in range(_REPORT, _STEP + 1, _REPORT):
+        for (total, version, share), buckets in zip(sides, shares, strict=True):
+            report = _report(rng, version, buckets, rate * share * _REPORT)
+            canaries.add(total, report, with_latency=elapsed > canaries.warm_up(step))
+        if canaries.fault_of(gate, config, at_end=elapsed == _STEP):
+            return True
+    return False
+
+
+def _report(rng: Random, version: Version, buckets: list[float], expected: float) -> RequestCounts:
+    counts = {bucket: count for bucket, share in enumerate(buckets) if (count := _poisson(rng, expected * share))}
+    requests = sum(counts.values())
+    errors = min(requests, _poisson(rng, requests * version.errors))
+    return RequestCounts(requests=requests, errors=errors, latencies=counts)
+
+
+def _poisson(rng: Random, mean: float) -> int:
+    if mean > 30:
+        return max(0, round(rng.gauss(mean, math.sqrt(mean))))
+    count, elapsed = 0, rng.expovariate(1)
+    while elapsed < mean:
+        count, elapsed = count + 1, elapsed + rng.expovariate(1)
+    return count
+
+
+def main() -> None:
+    runs = int(sys.argv[1]) if len(sys.argv) > 1 else 500
+    print(f"| canaries rejected, of {runs} | {' | '.join(f'{rate:,} requests/s' for rate in RATES)} |")
+    print(f"|{' --- |' * (len(RATES) + 1)}")
+    for name, version in CANARIES.items():
+        print(f"| {name} | {' | '.join(f'{100 * rejected_share(version, rate, runs):.1f} %' for rate in RATES)} |")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,32 @@
+-- Counts the response times of each server in a histogram, for backends with canaries. HAProxy's own statistics have
+-- only a running average. The buckets are those of RequestCounts.latencies (releases.proto).
+
+local counts = {}
+
+local function milliseconds()
+    local clock = core.now()
+    return clock.sec * 1000 + clock.usec / 1000
+end
+
+core.register_action("start_timer", { "http-req" }, function(txn)
+    txn:set_var("txn.sent_at", math.floor(milliseconds()))
+end)
+
+core.register_action("stop_timer", { "http-res" }, function(txn)
+    local sent_at = txn:get_var("txn.sent_at")
+    if sent_at then
+        local bucket = math.floor(8 * math.log(math.max(milliseconds() - sent_at, 1), 2))
+        local key = txn.sf:be_name() .. " " .. txn.sf:srv_name() .. " " .. bucket
+        counts[key] = (counts[key] or 0) + 1
+    end
+end)
+
+-- Answers with lines of BACKEND SERVER BUCKET COUNT, and starts again from zero.
+core.register_cli({ "take", "latencies" }, "take latencies : response times since the last call", function(applet)
+    local taken, lines = counts, {}
+    counts = {}
+    for key, count in pairs(taken) do
+        lines[#lines + 1] = key .. " " .. count .. "\n"
+    end
+    applet:send(table.concat(lines))
+end)
