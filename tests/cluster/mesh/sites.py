@@ -7,7 +7,7 @@ from flota.lab import Lab, LabNode, machine, wire
 from tests.released import disks
 
 
-def on_the_wire(lab: Lab, *command: str, input: str | None = None) -> str:
+def on_the_wire(lab: Lab, *command: str, input: str = "") -> str:
     return wire.inside(machine.find(lab.name)["switch"], ["nft", *command], input)
 
 

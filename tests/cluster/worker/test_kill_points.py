@@ -24,6 +24,7 @@ RUNNING, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 _ENDED = 9
 _RUNTIME = "flota.worker.runtime.runtime:Runtime"
 _MAKER = "flota.worker.runtime.create:Maker"
+_DIRECTORIES = "flota.worker.runtime.directories:Directories"
 _JOURNAL = "flota.worker.tasks.journal:Journal"
 # `make test` runs these points; `make test-slow` runs the others.
 _ALWAYS = [
@@ -68,9 +69,9 @@ _POINTS = [
     "flota.worker.volumes.store:Volumes.release:after",
     # Three are of the worker's start.
     *(f"flota.worker.runtime.mounts:delete:after:{number}" for number in range(4, 8)),
-    f"{_RUNTIME}._delete:before",
-    f"{_RUNTIME}._delete:after",
-    f"{_RUNTIME}._delete:after:2",
+    f"{_DIRECTORIES}.delete:before",
+    f"{_DIRECTORIES}.delete:after",
+    f"{_DIRECTORIES}.delete:after:2",
     f"{_JOURNAL}.forget:before",
     f"{_JOURNAL}.forget:after",
 ]
