@@ -172,7 +172,7 @@ def test_a_clone_that_boots_before_its_original_gives_way(make_lab, of: str) -> 
     wait_until(lambda: server(original) and not server(clone), "the task runs on the original alone", step=0.5)
     assert "is a clone" in clone.exec(["flota", "swarm", "join", m1.address], check=False).stderr
     if of == "w1":
-        assert f"{clone.address} was w1 for" in m1.exec(["flota", "node", "ls"]).stderr
+        assert f"{clone.address} was w1 from" in m1.exec(["flota", "node", "ls"]).stderr
         lab.kill("w1")
         clone.flota("swarm", "join", m1.address)
         lab.start("w1")
