@@ -26,6 +26,7 @@ _IMPORTS = (
     "_strptime",
     "cryptography.hazmat.backends.openssl.backend",
     "encodings.idna",
+    "prometheus_client.core",
     "tomllib",
     "flota.rpc.auth.authentication",
     "flota.base.child",
