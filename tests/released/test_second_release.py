@@ -80,7 +80,8 @@ def test_status_names_the_protection_that_is_off(rel2: Lab) -> None:
         return [one for one in problems if one["Code"].startswith("protection-")]
 
     (problem,) = wait_until(listed, "the protection is listed", step=1)
-    assert (problem["Code"], problem["What"].rpartition(": ")[2]) == ("protection-volumes", "keeper, shop_page")
+    # The mount of keeper has affinity=node, which protects it already.
+    assert (problem["Code"], problem["What"].rpartition(": ")[2]) == ("protection-volumes", "shop_page")
     # This swarm's feature level has not risen yet, and the fix says so.
     assert problem["Advice"].endswith("is upgraded: flota swarm update --volume-on-loss wait")
 

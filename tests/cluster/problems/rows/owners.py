@@ -1,6 +1,7 @@
 """Rows for notifiers, and for what runs with a user's rights."""
 
 from tests.cluster.problems.frame import row
+from tests.cluster.problems.rows.services import follow
 
 NIGHTLY = ("service", "create", "--mode", "replicated-job", "--schedule", "0 3 29 2 *")
 
@@ -23,7 +24,7 @@ def schedule_of_a_removed_user(scene):
 
 @row("owner-lost", "services", "of-ann", "the followed stack of-ann does not run: user ann is viewer")
 def followed_stack_of_a_demoted_user(scene):
-    new_user(scene, "ann", "operator")("stack", "follow", "-d", "--git", "https://127.0.0.1:1/shop.git", "of-ann")
+    follow(scene, "of-ann", 9431, flota=new_user(scene, "ann", "operator"))
     scene.flota("user", "update", "--role", "viewer", "ann")
     new_user(scene, "ben", "operator")
     assert scene.run_fix((yield), USER="ben") == "the followed stack of-ann now belongs to ben\n"

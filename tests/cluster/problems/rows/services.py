@@ -111,14 +111,14 @@ def unreadable_repository(scene):
     scene.run_fix(problem)
 
 
-def follow(scene, name, port):
+def follow(scene, name, port, flota=None):
     repository, server = Repository(scene.folder / f"git-{name}/{name}"), scene.nodes["m1"]
     repository.commit({"compose.yml": STACK.format(more="init: false")})
     place = (f"--listen={server.address}", f"--port={port}", f"--base-path={scene.folder}/git-{name}")
     server.exec(["git", "daemon", "--detach", "--export-all", *place])
     url = f"git://{server.address}:{port}/{name}"
     wait_until(lambda: not server.exec(["git", "ls-remote", url], check=False).returncode, "git serves", step=0.3)
-    scene.flota("stack", "follow", name, "--git", url, "--every", "5s")
+    (flota or scene.flota)("stack", "follow", name, "--git", url, "--every", "5s")
     return repository
 
 
