@@ -55,7 +55,7 @@ PROXY_DOWN = Code(
     "proxy-down",
     "route",
     CRITICAL,
-    meaning="A node that should answer routes does not, no node fulfils the front door's constraints, or nodes cannot "
+    meaning="A node that should answer routes does not, no node fulfils --front-door-constraint, or nodes cannot "
     "pass requests for the dashboard to a manager.",
     remedy="The problem names the cause. Usually HAProxy is not installed, or another program has port 80 or 443.",
 )
