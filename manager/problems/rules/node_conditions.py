@@ -59,6 +59,15 @@ BUILD_STALLED = Code(
     remedy="Read the build's last output to find the step that hangs, and interrupt the command. If the step is only "
     "slow, make it print its progress.",
 )
+IMAGE_TRANSFER_STALLED = Code(
+    conditions.Code.IMAGE_TRANSFER_STALLED.value,
+    "node",
+    WARNING,
+    meaning="A node is getting an image from a registry or from other nodes, and no data has arrived for over 30 "
+    "seconds. Tasks that need the image cannot start there.",
+    remedy="Check the registry and its mirrors. For an image that only nodes have, check that they reach each other on "
+    "TCP port 7946. The node keeps trying, and continues where it stopped.",
+)
 CLOCK_SKEW = Code(
     conditions.Code.CLOCK_SKEW.value,
     "node",
@@ -103,6 +112,11 @@ _WORDINGS = {
         _Wording(CERTIFICATE_NOT_RENEWED, "{subject}: {cause}", "on {node}: flota doctor; systemctl restart flota"),
         _Wording(TASK_STUCK, "task {subject} is stuck: {cause}", "repair its storage, or drain and reboot {node}"),
         _Wording(BUILD_STALLED, "the build of {subject} is stalled: {cause}", "interrupt the build, and run it again"),
+        _Wording(
+            IMAGE_TRANSFER_STALLED,
+            "the transfer of image {subject} is stalled: {cause}",
+            "check the image's registry, and TCP port 7946 between the nodes",
+        ),
         _Wording(CLOCK_SKEW, "its clock is {cause} the leader's", "on {node} and the leader: timedatectl set-ntp true"),
         _Wording(LOGS_NOT_SHIPPED, "cannot ship logs to {subject}: {cause}", "start the log collector"),
         _Wording(BALANCER_LOSS, "{subject} loses traffic: {cause}", "flota network doctor"),

@@ -34,7 +34,7 @@ async def swarm():
     return made
 
 
-@pytest.mark.parametrize("code", [code for code in Code if code != Code.IMAGE_TRANSFER_STALLED])
+@pytest.mark.parametrize("code", list(Code))
 async def test_every_condition_has_a_problem_with_its_code(swarm, code):
     await swarm.report("w1", (code, swarm.node("w2").id, "the {cause}"))
     [(listed, text)] = await swarm.said()
