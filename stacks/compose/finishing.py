@@ -56,6 +56,13 @@ def finish(
     return warnings
 
 
+def name_built_images(tree: Map, stack: str) -> None:
+    """Give each service with `build` and without `image` the image name that Compose gives it."""
+    for name, service in tree["services"].items():
+        if "build" in service and not service.get("image"):
+            service.put("image", f"{stack}-{name}".lower(), service.place_of("build"))
+
+
 def _select(services: Map, profiles: Sequence[str]) -> set[str]:
     """Remove services that no active profile enables; returns the profiles that would."""
     would: set[str] = set()

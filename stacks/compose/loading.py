@@ -16,7 +16,7 @@ from flota.stacks.compose.canonical.document import make_canonical
 from flota.stacks.compose.canonical.leaves import keeping_variables
 from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import is_to_be_read, read_text
-from flota.stacks.compose.finishing import finish
+from flota.stacks.compose.finishing import finish, name_built_images
 from flota.stacks.compose.interpolation import Variables, interpolate
 from flota.stacks.compose.merging import merge
 from flota.stacks.compose.notes import collecting
@@ -98,8 +98,9 @@ def load(
     profiles: Sequence[str] = (),
     env_files: Sequence[str] = (),
     with_variables: bool = True,
+    building: bool = False,
 ) -> Project:
-    """Load, merge and finish. Raises ComposeError.
+    """Load, merge and finish. With `building`, services that have only `build` get an image name. Raises ComposeError.
 
     Without `with_variables`, variables are not substituted, and the tree is not finished, as their values are unknown.
     """
@@ -114,6 +115,8 @@ def load(
             if with_variables:
                 enabled = [*profiles, *filter(None, values.get("COMPOSE_PROFILES", "").split(","))]
                 passed_over = finish(tree, values, [profile.strip() for profile in enabled], loader.unset)
+                if building and (stack := name or str(tree.get("name", ""))):
+                    name_built_images(tree, stack)
         except ComposeError as error:
             raise explained(error, loader.unset) from None
     return Project(tree, values, loader.unset, [*notes, *passed_over])

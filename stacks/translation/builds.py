@@ -9,6 +9,7 @@ from typing import Any
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
 from flota.specs.errors import did_you_mean
 from flota.stacks.compose.canonical.builds import SERVICE_CONTEXT, is_remote
+from flota.stacks.compose.finishing import name_built_images
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, Spot, copy
 from flota.stacks.translation.objects import data_of
@@ -81,14 +82,11 @@ def take_builds(project: Project, stack: str, *, building: bool, preview: bool) 
     services = project.tree["services"]
     spot = Spot(project.tree.place, ()).of(project.tree, "services")
     used = [name for name, one in services.items() if "build" in one and (building or not one.get("image"))]
-    for name in used:
-        service = services[name]
-        if not building and not preview:
-            spot.of(services, name).of(service, "build").fail(
-                "its image is built with flota stack deploy --build; or name one that there is: image:"
-            )
-        # Compose gives the image the same name.
-        service.put("image", service.get("image") or f"{stack}-{name}".lower(), service.place_of("image"))
+    if used and not building and not preview:
+        spot.of(services, used[0]).of(services[used[0]], "build").fail(
+            "its image is built with flota stack deploy --build; or name one that there is: image:"
+        )
+    name_built_images(project.tree, stack)
     groups = _groups(services, used)
     built = {name for group in groups for name in group}
     builds = [

@@ -106,3 +106,8 @@ def test_without_building_it_is_told_of() -> None:
     stack = translate(project("services: {web: {image: x, build: .}}"), "s")
     assert stack.builds == []
     assert stack.warnings == ["build (web) is ignored: image: is run as it is; flota stack deploy --build builds it"]
+
+
+def test_load_names_built_images_on_request() -> None:
+    loaded = project("services: {Web: {build: .}}", name="shop", building=True)
+    assert loaded.tree["services"]["Web"]["image"] == "shop-web"
