@@ -92,6 +92,9 @@ async def _chain(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
 
 
 async def _fail(context: Any, method: Method, error: Exception) -> None:
+    if isinstance(error, grpc.aio.InternalError):
+        # gRPC could not send to the caller, which has gone or reached its deadline. That is no defect of the handler.
+        raise error
     if isinstance(error, FlotaError):
         await context.abort(error.code, str(error), trailers_of(error))
     _log.exception("call failed", method=method.path)

@@ -12,6 +12,7 @@ reported later. Only managers who say that the node is no longer one of the clus
 """
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -61,6 +62,8 @@ _LONG_WAIT = 3.0
 _REMOVED_AFTER = 3
 # Seconds between checks of this node's certificate, and between tries to connect with a new one.
 _POLL_INTERVAL = 1.0
+# Seconds after the end of a link at which its cancelled calls have finished.
+_COLLECT_AFTER = 1.0
 # Seconds in which a worker that stops tries to tell a manager, and between two tries.
 _ANNOUNCE_LIMIT, _ANNOUNCE_PAUSE = 3.0, 0.05
 
@@ -343,6 +346,9 @@ class Membership:
 
     def _ended(self, serving: asyncio.Task[None]) -> None:
         self._retired.discard(serving)
+        # gRPC closes a connection only when its call objects are freed. Those of failed calls are in reference cycles
+        # with their exceptions, and an idle worker allocates too little to start the collector.
+        serving.get_loop().call_later(_COLLECT_AFTER, gc.collect)
         if not serving.cancelled() and (defect := serving.exception()) is not None:
             _log.error("calls on a former connection failed with an internal error", defect=repr(defect))
 
