@@ -60,7 +60,7 @@ _MANAGERS = 3
 _PRIORITY = -15
 # Agents that join, or open their sessions, at the same time.
 _AT_ONCE = 50
-# Seconds for a connection, a session, between two attempts at one, and between checks of the tasks.
+# Seconds: connect timeout, session timeout, pause between session attempts, and interval between task checks.
 _CONNECTING, _OPENING, _PAUSE, _POLL_INTERVAL = 0.5, 5.0, 0.3, 1.0
 _LIMIT = 600.0
 _LOST = (grpc.RpcError, FlotaError, TimeoutError, asyncio.InvalidStateError)

@@ -19,7 +19,8 @@ Availability: TypeAlias = "NodeAvailability.ValueType"
 
 # Seconds after a node's return in which another loss is one in a row.
 _LOST_AGAIN_WITHIN = 600.0
-# Seconds for which it is flapping after the second loss in a row, and longer after each further one; and at most.
+# Seconds for which a node counts as flapping after its second consecutive outage, and the maximum to which further
+# outages extend that.
 _FLAPPING, _MAX_FLAPPING = 300.0, 1800.0
 
 

@@ -34,7 +34,7 @@ def prerequisites(builds: Sequence[Build], images: Mapping[str, Iterable[str]]) 
         raise ComposeError(f"the images of services are built on each other: {' → '.join(cycle.names)}") from None
     for one in builds:
         for service in one.depends_on:
-            # The order of starting may be the opposite of the order of building. Then the images decide.
+            # Ignore a `depends_on` that contradicts the order in which the images are built on each other.
             if one.service not in in_order([by_service[service]], needs):
                 needs[one.service].append(by_service[service])
     return {service: list(dict.fromkeys(needs[service])) for service in in_order(needs, needs)}

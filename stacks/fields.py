@@ -85,7 +85,7 @@ def extension_schema(settings: Iterable[Setting]) -> Tree:
 
 
 def readers(settings: Iterable[Setting], others: Tree) -> Tree:
-    """The reader of each key, nested like the keys, and merged with `others`. `leaves.fields` takes the result."""
+    """Build the tree of readers for `leaves.fields`: one for each setting's Compose key, merged with `others`."""
     keyed = (each for each in settings if each.key)
     return merged(others, _nested((each, _form(each).read or leaves.in_syntax(syntax_of(each))) for each in keyed))
 

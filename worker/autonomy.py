@@ -87,8 +87,7 @@ class Autonomy:
         self._readiness.set_down(task_id, False)
 
     async def managers_take_over(self, task_id: str, status: TaskStatus, timeout_seconds: float) -> bool:
-        """A task has crashed: True as soon as a manager answers, False if there is no session after `timeout_seconds`
-        seconds.
+        """Whether a manager answers within `timeout_seconds` after a task has crashed, and so takes care of it.
 
         Asks by repeating the `status` from before the crash. Had the end itself been sent without an answer, the
         managers might be starting a successor elsewhere while this node restarts the task.

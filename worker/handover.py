@@ -1,7 +1,7 @@
 """Before a machine shuts down, its node drains itself and stops the remaining containers, so that none is killed later.
 
     told to managers ──► they treat the node as drained ──► no program runs: done
-                              └─ timeout is over, or no manager answers ──► stopped here, each with its own grace
+                              └─ the timeout expires, or no manager answers ──► stopped here, each with its grace period
 
 A file in RUN, which a boot empties, records that it is in progress: a worker that restarts meanwhile keeps reporting
 it, and after a boot the machine accepts tasks again without intervention.

@@ -58,7 +58,7 @@ _ERRORS: dict[str, type[ClientError]] = {
 }
 # Seconds between two searches for a manager that has a leader.
 _SEARCH_PAUSE = 2.0
-# Seconds between two checks of the certificate of a command that runs on, such as the dashboard.
+# Seconds between certificate checks in a long-running command, such as the dashboard.
 _RENEWAL_PAUSE = 300.0
 
 

@@ -88,7 +88,7 @@ class Ended(NamedTuple):
 
 
 async def unreachable_waits(request: web.Request, cells: Iterable[Cell]) -> dict[str, str]:
-    """What each task on an unreachable node waits for, by its id. Only the managers know; empty if they do not say."""
+    """Why each task on an unreachable node is waiting, by task id. Empty if the managers do not answer."""
     if ids := [cell.id for cell in cells if cell.style == "silent"][:_MAX_VERDICTS]:
         with suppress(grpc.aio.AioRpcError):
             call = ListTasksRequest(filters=ListFilters(id_prefixes=ids))

@@ -55,7 +55,7 @@ class Cell:
     service: str
     node: str
     note: str
-    # Time of its last change of state, or of its unreachable node's last word, in seconds since 1970.
+    # Unix time of the task's last state change. If its node is unreachable, of the node's last heartbeat.
     since: float
     wanted: bool
 
@@ -86,7 +86,7 @@ class ServiceView:
     running: int = 0
     # Hosts and paths of its routes.
     routes: tuple[str, ...] = ()
-    # Whether the problem is that of a task that failed, and not of one that waits.
+    # True if the problem describes a failed task, False if it describes a waiting one.
     has_crashed: bool = False
     is_scheduled: bool = False
 
@@ -116,7 +116,7 @@ class NodeView:
 
     @property
     def counts(self) -> dict[str, int]:
-        """The number of tasks for each poll."""
+        """The number of tasks in each display style."""
         counts: dict[str, int] = {}
         for cell in self.cells:
             counts[cell.style] = counts.get(cell.style, 0) + 1
@@ -250,7 +250,7 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
 
 
 def _schedule_state(service: Service, problem: str) -> tuple[str, str, str]:
-    """Tone, words and problem of a scheduled job."""
+    """The colour, status text and problem text of a scheduled job."""
     status = service.schedule_status
     last = last_result(status)
     if last is not None and last.state in FAILURES:

@@ -82,7 +82,7 @@ async def backups(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/resources/backups/{id}")
 async def snapshots(request: web.Request) -> web.StreamResponse:
-    """What the target has of one volume, the newest first. Not live: each poll opens the repository."""
+    """The backups of one volume at the target, newest first. Not live, because each call opens the repository."""
     status = _find(request)
 
     async def make() -> Mapping[str, Any]:

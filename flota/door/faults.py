@@ -28,7 +28,7 @@ class Faults:
         self.found: dict[str, str] = {}
 
     def without(self, state: State) -> State:
-        """The state with replacement tasks for faulty routes, and without faulty certificates."""
+        """The state with placeholders for faulty routes, and without faulty certificates."""
         if not self._routes and not self._certificates:
             self.found = {}
             return state
@@ -38,11 +38,11 @@ class Faults:
         self.found = {f"certificate {id}": why for id, why in self._certificates.items()}
         kept = []
         for key, target in targets:
-            why, replacement_task = self._routes.get(key, ("", target.route))
+            why, placeholder = self._routes.get(key, ("", target.route))
             if why:
                 self.found[f"{target.service_id} {title_of(target.route)}"] = why
-            if replacement_task is not None:
-                kept.append(_standing_in(target, replacement_task) if why else target)
+            if placeholder is not None:
+                kept.append(_with_placeholder(target, placeholder) if why else target)
         certificates = {id: pem for id, pem in state.certificates.items() if id not in self._certificates}
         return replace(state, targets=tuple(kept), certificates=certificates)
 
@@ -57,9 +57,9 @@ class Faults:
         targets = await _refused(state.targets, lambda some: check(State(targets=tuple(some))))
         for target, why in targets:
             self._routes[_key(target)] = why, None
-            for replacement_task in _replacement_tasks(target.route):
-                if not await check(State(targets=(_standing_in(target, replacement_task),))):
-                    self._routes[_key(target)] = why, replacement_task
+            for placeholder in _placeholders(target.route):
+                if not await check(State(targets=(_with_placeholder(target, placeholder),))):
+                    self._routes[_key(target)] = why, placeholder
                     break
         return bool(certificates or targets)
 
@@ -77,7 +77,7 @@ def _key(target: Target) -> bytes:
     return target.service_id.encode() + target.route.SerializeToString(deterministic=True) + target.page
 
 
-def _replacement_tasks(route: HttpRoute) -> list[HttpRoute]:
+def _placeholders(route: HttpRoute) -> list[HttpRoute]:
     """Routes without options: one for the same requests, and one for the whole host if its rule is at fault."""
     same = HttpRoute(host=route.host, path=route.path, protocol=route.protocol, maintenance=True)
     if not route.HasField("router"):
@@ -89,5 +89,5 @@ def _replacement_tasks(route: HttpRoute) -> list[HttpRoute]:
     return [same, wider] if route.host else [same]
 
 
-def _standing_in(target: Target, route: HttpRoute) -> Target:
+def _with_placeholder(target: Target, route: HttpRoute) -> Target:
     return Target(target.service, route, {}, target.service_id)

@@ -28,8 +28,8 @@ _log = structlog.get_logger("node")
 _GROUPS, _DELETED, _HEADER = 0x10 | 0x100, 21, struct.Struct("=IH")
 # Seconds in which a DHCP client has replaced an address, or put the same one back.
 _SETTLE = 0.2
-# Seconds between polls without news from the kernel: while an address is missing, after a move, and at DNS records and
-# routes.
+# Seconds between polls when the kernel reports no change: while an address is missing, after an address change, and
+# otherwise (for DNS records and routes).
 _WHILE_MISSING, _AFTER_MOVE, _OTHERWISE = 2.0, 5.0, 30.0
 
 

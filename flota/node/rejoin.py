@@ -24,7 +24,7 @@ from flota.v1.local_pb2_grpc import AgentStub
 from flota.v1.process_pb2 import NodeRecord
 from flota.v1.types_pb2 import Peer
 
-# Seconds for a connection to a manager, for a session afterwards, and between two checks of that.
+# Seconds: timeout for connecting to a manager, timeout for the session, and interval between checks of the session.
 _CONNECT, _SESSION, _POLL_INTERVAL = 5.0, 12.0, 0.1
 # For the session of a clone: the leader needs up to three heartbeats to know whether the original is there.
 _VERDICT = 40.0

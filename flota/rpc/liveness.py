@@ -15,8 +15,9 @@ _PAUSE = 1.0
 
 
 def until_gone(connection: socket.socket, timeout_seconds: float) -> None:
-    """Returns when the server stops. Raises TimeoutError after `timeout_seconds` seconds of silence. Closes
-    the socket.
+    """Wait until the server stops, and close the socket.
+
+    Raises TimeoutError if the server sends nothing for `timeout_seconds`.
     """
     question = frame(SETTINGS, 0, 0, b"")
     with connection:

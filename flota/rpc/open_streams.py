@@ -157,7 +157,7 @@ class OpenStreams:
         end = began + _SLICE
         try:
             while self._pending and time.thread_time() < end:
-                # That clock is a system call, which costs as much as a poll.
+                # Reading the thread's clock costs as much as checking a stream, so check several for each reading.
                 for _ in range(min(_AT_ONCE, len(self._pending))):
                     self._check(*self._pending.pop())
         finally:

@@ -1,4 +1,4 @@
-"""The kinds of things that run with a stored user's rights, in the words that managers and clients print."""
+"""Display names for the kinds of background work that run with a user's rights, shared by managers and clients."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ def urgency(problem: Problem) -> tuple[bool, bool, int, bool, str, str]:
 
 
 def no_leader() -> Problem:
-    """The problem that no leader can report."""
+    """The problem that clients report themselves when the swarm has no leader."""
     return Problem(
         id=f"swarm/swarm {NO_LEADER_CODE}",
         code=NO_LEADER_CODE,

@@ -1,8 +1,8 @@
 """How many replicas a service needs for its load (docs/reference/autoscaling.md). Pure; load.py collects the samples.
 
-Each look gives a `Recommendation`. The number rises to the lowest recommendation of the last seconds, so that one
-sample changes nothing, and falls to the highest of the last minutes. These are kept in memory only: a new leader has
-fewer, and so shrinks nothing before it has a whole window of its own.
+Each poll produces a `Recommendation`. The replica count rises to the lowest recommendation of the last seconds, so that
+a single sample changes nothing, and falls to the highest of the last minutes. Recommendations are kept only in memory,
+so a new leader does not scale down until it has observed a whole window.
 """
 
 import math
@@ -22,7 +22,7 @@ from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import UpdateStatus
 
 DOWN_AFTER = 300.0
-# Seconds for which a recommendation for more must last: longer than one report.
+# Seconds for which a higher recommendation must last before scaling up. Longer than the interval of load reports.
 UP_AFTER = 2.5
 # Load within this share of the target changes nothing.
 _TOLERANCE = 0.1
@@ -30,7 +30,7 @@ _TOLERANCE = 0.1
 _WARM_UP = 10.0
 # A step down removes at most half, and the next follows after this many seconds at the earliest.
 _BETWEEN_STEPS_DOWN = 30.0
-# Seconds without a poll, because the leader stalled or its clock was set, after which a window begins anew.
+# The window restarts after a gap of this many seconds between polls, caused by a stall or a clock change.
 _MAX_GAP = 10.0
 
 
@@ -99,7 +99,7 @@ class Recommendations:
         self._all: deque[Recommendation] = deque()
 
     def add(self, new: Recommendation, window: float) -> None:
-        """Keep it for `window` seconds; and one older recommendation, which shows that the window is whole."""
+        """Record a recommendation for `window` seconds. One older entry is kept to show that the window is full."""
         if self._all and not 0 <= new.at - self._all[-1].at <= _MAX_GAP:
             self._all.clear()
         # Of a run of equal recommendations only the first and the last matter.

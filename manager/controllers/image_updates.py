@@ -25,7 +25,7 @@ from flota.v1.types_pb2 import UpdateStatus
 
 _log = structlog.get_logger("following")
 _BY = "follow-image"
-# Seconds between polls unless the spec says otherwise, and at most after errors.
+# The default interval between polls, and the maximum backoff after errors, in seconds.
 EVERY, _MAX_BACKOFF = 300.0, 3600.0
 # The media type of an answer with the id of a node's image in place of a digest.
 _IMAGE_ID = "application/vnd.oci.image.config.v1+json"

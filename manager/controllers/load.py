@@ -30,7 +30,7 @@ from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("load")
-# Seconds between polls; between a node's reports, which is longer where the leader would get over 50 a second.
+# Seconds between polls, and between a node's reports. Reports slow down so that the leader gets at most 50 a second.
 _POLL_INTERVAL, _INTERVAL, _INTERVAL_PER_NODE = 1.0, 2.0, 0.02
 # Intervals after which a report says nothing about now.
 _FRESH_FOR = 2.5

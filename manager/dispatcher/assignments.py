@@ -305,9 +305,9 @@ class Assignments:
                 self._touch_peer(peer.network_id, task.id, Urgency.WITHDRAWN if withdrawn else Urgency.SPREAD)
 
     def _gets_traffic(self, task: Task) -> bool:
-        """Not while its node is unreachable.
+        """Whether the task is a backend of its service. A task on an unreachable node is not.
 
-        If it is set aside: from its node's return, unless a replacement task serves.
+        A task that is presumed lost gets traffic again when its node returns, unless a replacement task is serving.
         """
         if task.node_id in self._unreachable or not is_ready(as_sent(task)):
             return False
@@ -335,7 +335,7 @@ class Assignments:
             self._touch(holders, (("peer", network_id, task_id),), urgency)
 
     def _set_node(self, node: Node, removed: bool) -> None:
-        """Other nodes are told only if its address changed, and when it becomes unreachable or returns."""
+        """Other nodes are notified only when the node changes its address, becomes unreachable or returns."""
         self._wan.set_node(node, removed)
         if self._apart.set_node(node.id, None if removed else standing_of(node, self._wan.policy)):
             self._tell_again(node.id)

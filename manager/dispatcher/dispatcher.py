@@ -152,7 +152,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return ReportCloneResponse()
 
     def silent(self, node_id: str, seconds: float) -> None:
-        """The connection of a node to a manager is unreachable. No news for a manager that does not lead."""
+        """A manager reports nodes whose connections are idle. Ignored unless this manager is the leader."""
         if self._term is not None:
             self._term.silent(node_id, seconds)
 

@@ -32,7 +32,7 @@ _MAX_TOGETHER = 16 << 20
 MAX_MESSAGE = 256 << 10
 # Seconds of silence after which a node has nothing more to say of what has ended.
 _LAST_LINES = 3.0
-# Seconds for which a following subscriber waits for the earlier lines of an unreachable node.
+# Seconds for which `logs --follow` waits for the earlier lines of an unreachable node.
 _ORDER = 1.0
 # So that a moment that is waited for has passed.
 _MOMENT = 0.001
@@ -247,7 +247,7 @@ class Subscription:
         return message
 
     async def _wait(self) -> None:
-        """Until there is news; nodes that are unreachable for too long are warned of, or not waited for any longer."""
+        """Wait for new lines. Warn about nodes that stay unreachable, or stop waiting for them."""
         self._news.clear()
         deadlines = [deadline for asked in self._nodes.values() if (deadline := self._deadline(asked)) is not None]
         if self._until is not None and self._follows:

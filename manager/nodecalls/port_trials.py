@@ -57,7 +57,7 @@ def _obstacle(port: PortConfig) -> str:
 
 
 def _door_ports(tables: ReadTables, node: Node) -> tuple[int, ...]:
-    """None of a door that has told of its own problem."""
+    """The ports on which the node's reverse proxy should answer; none if it has already reported a problem."""
     cluster = next(iter(tables.clusters), Cluster())
     has_routes = any(one.spec.routes for one in (*tables.services, as_service(cluster)))
     answers = node_fits(cluster.spec.front_door_constraints, node) and not node.description.door_trouble

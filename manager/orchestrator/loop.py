@@ -321,7 +321,7 @@ class Orchestrator(WatchLoop):
             or old.room_after != task.room_after
         )
         awaited = told and (task.moves or task.standby or task.on_trial or self._is_updating(task.service_id))
-        # Whether it or its replacement task runs on depends on both.
+        # Both tasks are needed to decide whether the original or its replacement keeps running.
         contested = old.HasField("set_aside") or (moved and bool(task.replaces) and self._is_contested(task))
         decided = (
             old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial

@@ -86,7 +86,7 @@ def _still_needed(service: Service, slot: Sequence[Task]) -> set[str]:
     needed = {slot[-1].id, service.update_status.failed_task_id}
     resumed = [task for task in slot if task.HasField("resumed_at")]
     if resumed:
-        # It came after its replacement task.
+        # A resumed task ranks after its replacement, although it was created earlier.
         needed.add(max(resumed, key=slot_order).id)
     if (first := witness(service, slot)) is not None:
         needed.add(first.id)

@@ -202,9 +202,9 @@ def _awaited_until(service: Service, task: Task, world: World) -> float:
 
 
 def give_up(service: Service, tasks: Iterable[Task], world: World, decision: Decision, why: str) -> None:
-    """Make tasks unwanted that belong to their node.
+    """Shut down tasks that are tied to their node.
 
-    Those of an unreachable node are set aside, when their time has come.
+    Tasks on an unreachable node are marked as presumed lost instead, once their `lost-after` time has passed.
     """
     for task in tasks:
         if task.desired_state > TaskState.TASK_STATE_COMPLETE:

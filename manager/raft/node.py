@@ -296,7 +296,7 @@ class RaftNode:
         return self._follow(lambda: self.peers)
 
     def problems(self) -> AsyncIterator[str]:
-        """`disk_problem`, now and whenever it changes. Ends when the node stops."""
+        """Yield the current `disk_problem`, and then each change of it, until the node stops."""
         return self._follow(lambda: self._disk.trouble)
 
     async def _follow(self, poll: Callable[[], _T]) -> AsyncIterator[_T]:
@@ -322,7 +322,7 @@ class RaftNode:
         return await self._until(address)
 
     async def _until(self, poll: Callable[[], _T | None]) -> _T:
-        """What `poll` returns, once that is not None. Raises NoQuorum, Stopping."""
+        """Wait until `poll` returns a value other than None, and return that. Raises NoQuorum, Stopping."""
         limit = time.monotonic() + self.config.patience
         while not self._stopping:
             pause = self.quorum.next_check_in(limit)

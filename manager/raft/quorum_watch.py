@@ -2,7 +2,7 @@
 
 Theory of operation. Members hear from each other several times a second (heartbeats, or the transport's keepalives).
 While a quorum, or the leader, was heard within `silence`, callers wait: for an election, for a slow disk, at most
-`timeout_seconds`. Once neither was, nothing can be committed, and callers are told at once which members are missing.
+`patience`. After that nothing can be committed, and callers are told at once which members are missing.
 So an election causes no errors, and the loss of a quorum delays no caller by more than `silence`. A process that was
 suspended first reads what arrived meanwhile, and one that has just started gives the others time to start, too.
 """

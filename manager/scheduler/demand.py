@@ -69,7 +69,7 @@ class Demand:
     despite_pressure: bool = False
     # Its volume has yet to leave the drained node that is asked about.
     despite_drain: bool = False
-    # Flapping nodes, if the task is to take the place of one that still runs.
+    # The flapping nodes to avoid, if this task replaces one that is still running.
     avoided: frozenset[str] = frozenset()
 
     @classmethod

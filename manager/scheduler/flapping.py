@@ -12,7 +12,7 @@ _NONE: frozenset[str] = frozenset()
 
 
 def avoided_by(task: Task, nodes: NodeSet, tables: ReadTables, now: float) -> frozenset[str]:
-    """A healthy task does not give way to one on a flapping node, unless it runs there itself."""
+    """A healthy task is not replaced by one on a flapping node, unless it runs on that node itself."""
     if task.node_id or not has_time(task):
         return _NONE
     flapping = nodes.flapping(now)

@@ -22,7 +22,7 @@ from flota.v1.task_states import slot_name
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState, UpdateStatus
 
 T = TypeVar("T")
-# The action, and the attributes.
+# An event's action and its attributes.
 Summary = tuple[str, dict[str, str]] | None
 # Configs with this label are a client's own records: revisions and locks.
 _RECORD = "flota.stack.record"

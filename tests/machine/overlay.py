@@ -26,7 +26,7 @@ HIDDEN = Path("/etc/modprobe.d/hidden.conf")
 
 
 def wait_until(check: Callable[[], Any], what: str = "", limit: float = 10) -> Any:
-    """As waiting.wait_until, with timeout."""
+    """Like waiting.wait_until, with the limit scaled for slow machines."""
     deadline = time.monotonic() + limit * SLOWER
     while not (found := check()):
         if time.monotonic() > deadline:

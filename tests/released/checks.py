@@ -16,7 +16,8 @@ from tests.needs import TOOLS
 DOCKER = (str(TOOLS["docker"]), "-H", "unix:///run/flota/docker.sock")
 _numbers = itertools.count(1)
 EVERYWHERE = {"m1", "m2", "m3", "w1"}
-# Prints the page of a host name from the reverse proxy at an address; with a root certificate by HTTPS.
+# A script that fetches a host name's page from the reverse proxy at an address. It uses HTTPS if given a root
+# certificate.
 FETCH = """
 import http.client, socket, ssl, sys
 address, host, *root = sys.argv[1:]

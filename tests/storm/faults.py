@@ -14,7 +14,7 @@ from tests.storm import workloads
 from tests.storm.record import Deploy, now
 from tests.storm.workloads import WEB, WORKLOADS
 
-# Below, between and above the times after which replacement tasks start.
+# Outages shorter than, between and longer than the delays after which replacement tasks start.
 _SECONDS = (2, 5, 8, 10, 22)
 
 

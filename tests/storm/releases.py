@@ -184,7 +184,7 @@ def canaries_misjudged(record):
 
 
 def load_not_followed(record):
-    """Nothing shrinks while a node is unreachable, so the time counts from the end of the last fault before."""
+    """Nothing scales down while a node is unreachable, so the time counts from the end of the preceding fault."""
     if record.released.max_replicas > MAX_REPLICAS:
         yield record.began, f"elastic had {record.released.max_replicas} replicas"
     for step in record.released.steps:

@@ -80,7 +80,7 @@ def _outdated(record, reading):
 
 
 def has_cleared(record):
-    """Whether the list has cleared since all was well, or has had its time for that."""
+    """Whether to stop waiting after the last fault: the problem list is empty, or its time to clear is over."""
     last = max(record.readings, key=lambda reading: reading.at, default=None)
     if last is None or last.at <= record.well_at:
         return False

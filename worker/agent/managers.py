@@ -18,7 +18,7 @@ _GROWTH = 1.5
 # Seconds for a connection at first, and when all managers took too long again and again. A machine that is gone refuses
 # nothing.
 _SHORTEST_CONNECTING, _MAX_CONNECTING = 0.5, 8.0
-# Seconds for the answer to a heartbeat: a leader that is unreachable for as long is replaced by then, or about to be.
+# Heartbeat timeout in seconds. A leader that is unreachable for this long has been replaced, or is about to be.
 _MIN_TIMEOUT = 1.0
 _MAX_TIMEOUT = 8.0
 

@@ -25,7 +25,7 @@ _BUSY_FIELDS, _IDLE = 8, (3, 4)
 
 
 class Gauge:
-    """`poll` at each heartbeat; `pressures` are those of the last poll."""
+    """Call `poll` at each heartbeat. `pressures` holds the result of the last poll."""
 
     def __init__(self, directory: Path, containers: Callable[[], int] = lambda: 0, proc: Path = Path("/proc")) -> None:
         """`directory`: on the file system that matters."""

@@ -90,7 +90,7 @@ class Session:
         description: Description,
         timeout_seconds: float = 2.0,
     ) -> None:
-        """`timeout_seconds`: seconds for the answer to a heartbeat; no less than the heartbeats' period."""
+        """`timeout_seconds` limits the wait for the answer to a heartbeat. A longer heartbeat period replaces it."""
         self.id = ""
         self._stub = DispatcherStub(channel)
         self._channel = channel

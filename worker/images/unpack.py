@@ -373,7 +373,10 @@ class _Layer:
         return made
 
     def _clear(self, path: str) -> None:
-        """Remove an entry that a later one replaces. A whiteout stays recorded, so that `_mkdir` hides what it hid."""
+        """Remove an entry that a later one replaces.
+
+        A whiteout of the path itself stays recorded, so that a directory created there still hides the lower layers.
+        """
         self._aside.move(path, self._recipe.references if self._recipe is not None else 0)
         if path not in self._known:
             return

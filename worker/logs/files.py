@@ -65,7 +65,7 @@ class LogFile:
                 continue
             if not self._was_replaced(self._file):
                 break
-            # Between our last poll and the change more may have been written.
+            # More may have been written between the last read and the change.
             chunk = self._file.read(CHUNK)
             if chunk:
                 return self._entries(chunk)

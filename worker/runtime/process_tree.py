@@ -26,7 +26,7 @@ _STOPS_WITHIN = 0.2
 # Seconds for a parent to collect its dead children before it gets a signal that it may handle; some never do.
 _COLLECTS_WITHIN = 1.0
 _PAUSE = 0.000_2
-# Seconds between checks of a process that takes its time to end.
+# Seconds between checks of a process that is slow to exit.
 _POLL = 0.01
 _libc = ctypes.CDLL(None, use_errno=True)
 

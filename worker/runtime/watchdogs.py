@@ -77,7 +77,7 @@ class Watchdogs:
                 await asyncio.sleep(_END_PAUSE)
 
     async def _ensure(self, container_id: str) -> None:
-        """Start its watchdog unless it has one, which holds a lock for as long as it lives."""
+        """Start the container's watchdog unless one is running. A running watchdog holds a lock file."""
         bundle = self._bundles / container_id
         try:
             with ExitStack() as stack:

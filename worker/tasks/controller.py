@@ -244,7 +244,7 @@ class Controller:
             await self._teardown.leave_networks()
             if await self._parts.managers_take_over(self.id, self.status, 0.0):
                 break
-            # Managers that return must not prefer it to a replacement task that works.
+            # When the managers return, they must not prefer this task to a working replacement.
             self._observe(RUNNING, "ended while no manager answers: waiting to restart", outcome.error, unready=True)
             if await self._parts.managers_take_over(self.id, self.status, due - now()):
                 break

@@ -96,7 +96,7 @@ async def _from_the_store(session: Session) -> list[Finding]:
 
 
 async def local_networks(session: Session) -> list[Finding]:
-    """What is wrong with the networks of this node alone, in a swarm or not; a failure if its worker is unreachable."""
+    """Check this node's local networks, also outside a swarm. An unreachable worker is reported as a failure."""
     try:
         status = await session.agent.Status(AgentStatusRequest(with_address_ranges=True), timeout=_LIST_LIMIT)
         bridges = await session.containers.ListBridges(ListBridgesRequest(), timeout=_LIST_LIMIT)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from flota.v1.control_pb2 import SubnetChange
     from flota.v1.objects_pb2 import Cluster, Network, Task
 
-# Seconds for the allocator, and between two polls.
+# Seconds to wait for the allocator, and between polls.
 _LIMIT = 30.0
 _PAUSE = 0.1
 

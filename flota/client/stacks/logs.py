@@ -16,7 +16,7 @@ from flota.v1.logs_pb2 import LogOptions, LogSelector
 if TYPE_CHECKING:
     from flota.client.session import Session
 
-# Seconds between polls for new services. None of their lines is lost: they are read from the start.
+# Seconds between polls for new services. No lines are lost, because a new service's log is read from its start.
 _POLL_SECONDS = 1.0
 
 

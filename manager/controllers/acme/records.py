@@ -150,7 +150,7 @@ def show_root(tx: Transaction, root: bytes) -> None:
 
 
 def misinformed(service: Service, problems: Mapping[str, str]) -> bool:
-    """Whether the service shows other problems than those of its hosts."""
+    """Whether the certificate problems stored in the service differ from those of its hosts."""
     return dict(service.certificate_troubles) != _problems_of(service, problems)
 
 

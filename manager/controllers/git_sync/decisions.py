@@ -17,7 +17,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackRun, StoredRevision
 
 EVERY = 60.0
-# After errors the time between polls doubles up to this many seconds, unless it is longer anyway.
+# Upper limit, in seconds, of the backoff after failed polls. A longer configured interval takes precedence.
 _MAX_BACKOFF = 600.0
 _MAX_DRIFT, _MAX_TEXT = 20, 1000
 
@@ -26,7 +26,7 @@ class Step(Enum):
     """What to do for a stack."""
 
     WAIT = auto()
-    CHECK = auto()
+    POLL = auto()
     # Its rollback was decided, and has no run yet.
     ROLL_BACK = auto()
     # Its run is over, or was never accepted.
@@ -36,14 +36,14 @@ class Step(Enum):
 def decide(status: FollowStatus, run: StackRun | None, is_due: bool) -> Step:
     """`run` is that of the status, if it exists."""
     if not status.run.id:
-        return Step.CHECK if is_due or status.asked != status.answered else Step.WAIT
+        return Step.POLL if is_due or status.asked != status.answered else Step.WAIT
     if run is None:
         return Step.ROLL_BACK if status.run.goes_back else Step.CONCLUDE
     return Step.CONCLUDE if run.finished else Step.WAIT
 
 
 def pause(spec: FollowSpec, errors: int) -> float:
-    """Seconds until the next poll, after so many in a row that failed."""
+    """Seconds until the next poll, given the number of consecutive failed polls."""
     every = spec.every.ToNanoseconds() / 1e9 or EVERY
     return max(every, doubled(every, _MAX_BACKOFF, errors))
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from flota.base import git, programs
 from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest, ReadCommitResponse
 
-# Seconds for a poll, and for fetching and building a commit; and how many of each go on at once.
+# Timeouts in seconds and concurrency limits, for polls and for fetching and building a commit.
 _POLL_TIMEOUT, _READ_LIMIT = 30.0, 3000.0
 _MAX_POLLS, _READS = 16, 2
 

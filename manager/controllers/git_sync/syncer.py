@@ -89,7 +89,7 @@ class StackSyncer:
     async def _step(self, stack: FollowedStack) -> float | None:
         run = self._store.stack_runs.get(stack.status.run.id)
         match decisions.decide(stack.status, run, self._due <= self._clock.now()):
-            case Step.CHECK:
+            case Step.POLL:
                 await self._poll(stack)
             case Step.ROLL_BACK:
                 await self._roll_back(stack)

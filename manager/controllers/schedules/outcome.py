@@ -19,7 +19,7 @@ from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.task_states import is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import TaskState
 
-# Seconds for which a run waits for a task on an unreachable node that got no replacement task: it may well be working.
+# Seconds for which a run waits for an unreplaced task on an unreachable node, because the task may still be working.
 UNREACHABLE_TIMEOUT = 300.0
 
 

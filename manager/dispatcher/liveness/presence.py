@@ -72,7 +72,7 @@ class Loss(NamedTuple):
     """Of a node that is DOWN because it is silent."""
 
     silent_since: float
-    # Its tasks get no replacement tasks before; -inf = their services decide alone.
+    # Earliest time for replacing the node's tasks; -inf leaves the decision to each service's settings.
     replace_after: float
     # Whether the fault is the node's own, as far as this leader can tell.
     counts: bool
@@ -95,8 +95,8 @@ class _Node:
     quiet: float = -math.inf
     restarts: bool = False
     loss: Loss | None = None
-    # Its turn to be given up, if it became unreachable together with most others; and whether it had a second chance
-    # since.
+    # When to give the node up, if it became unreachable together with most others; and whether it has had its second
+    # chance since.
     turn: float | None = None
     second_chance: bool = False
 
@@ -167,9 +167,7 @@ class Presence:
         self._put(session.node_id, node, now + RESTART_WITHIN)
 
     def wait_for_unheard(self, until: float) -> None:
-        """Nodes that this leader has not heard of cannot know where it is: they get no replacement tasks before
-        `until`.
-        """
+        """Start no replacement tasks before `until` for nodes that may not have found this leader yet."""
         self._told_by = until
         for node_id, node in self._nodes.items():
             if node.loss is not None and node.expected > -math.inf and node.loss.replace_after < until:
@@ -272,8 +270,10 @@ class Presence:
             self._move(session.node_id, node, NodeState.NODE_STATE_DISCONNECTED, "its connection broke")
 
     def silent(self, node_id: str, seconds: float, now: float) -> None:
-        """A manager's connection to the node has been unreachable for so long: DOWN as after three heartbeats of a
-        small cluster, unless it has come another way."""
+        """Mark the node DOWN because a manager has received nothing from it for `seconds`.
+
+        The report is ignored if the node has been heard through another connection since.
+        """
         node = self._nodes.get(node_id)
         if node is None or node.session is None or node.heard > now - seconds + _ON_ITS_WAY:
             return
@@ -372,9 +372,10 @@ class Presence:
         return self._most_are_unreachable
 
     def _expect_doubted(self, now: float) -> None:
-        """A worker that has run all the time is back: so may be those that became unreachable with it, in a moment.
+        """A worker has reconnected without a restart, so nodes that became unreachable with it may follow shortly.
 
-        They are UNKNOWN, as to a new leader, before the first one is told to avoid their tasks. Once for each.
+        Mark those nodes UNKNOWN, as a new leader does, before the returned worker is told to avoid their tasks. Each
+        node gets this second chance once.
         """
         for node_id, node in self._doubted.items():
             if node.state == NodeState.NODE_STATE_DOWN and not node.second_chance:

@@ -1,19 +1,20 @@
-"""When most nodes become unreachable at once, the leader is more likely cut off than all of them are dead. Pure.
+"""Slows down task replacement when most nodes become unreachable at once. Pure.
 
-It then waits a minute before the first replacement task, and gives up one node after the other. Kubernetes' node
-controller slows down for the same reason.
+In that case it is more likely that the leader is cut off than that all those nodes have failed. The leader waits a
+minute before the first replacement task, and then gives up one node at a time. Kubernetes' node controller slows down
+for the same reason.
 """
 
 # Seconds before the first node is given up; between two nodes; and for all nodes together, at most.
 FIRST_WAIT = 60.0
 PACE = 10.0
 _LONGEST = 600.0
-# Nodes that are DOWN within so many seconds became unreachable at once.
+# Nodes that go DOWN within this many seconds of each other count as one event.
 AT_ONCE = 15.0
 
 
 def is_most(unreachable: int, answering: int) -> bool:
-    """Whether so many unreachable nodes speak against the leader. Its own node is not counted."""
+    """Whether so many nodes are unreachable that the leader may be cut off itself. Its own node is not counted."""
     return unreachable >= 2 and unreachable > answering
 
 
@@ -24,7 +25,7 @@ class Suspicion:
         self._next = 0.0
 
     def next_turn(self, now: float, nodes: int) -> float:
-        """When the tasks of one more unreachable node, of so many in all, may get replacement tasks."""
+        """The earliest time for replacing the tasks of the next unreachable node. The rate depends on swarm size."""
         turn = max(self._next, now + FIRST_WAIT)
         self._next = turn + min(PACE, _LONGEST / nodes)
         return turn

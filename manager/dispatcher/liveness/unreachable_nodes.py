@@ -20,13 +20,13 @@ from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 _log = structlog.get_logger("manager")
 # Both ends of a connection say something every 1.5 s.
 WORTH_TELLING = 2.0
-# Seconds without a poll after which this process, or its machine, stood still: what it missed is in its sockets.
+# A gap of this many seconds between polls means that this process was stalled, and has unread data in its sockets.
 _STOOD_STILL = 2.0
 _LIMIT = 2.0
 
 
 class UnreachableNodes:
-    """`poll` is what the server calls (OpenStreams); `run` it."""
+    """Reports idle worker connections. The server (OpenStreams) calls `poll`, and `run` sends the reports."""
 
     def __init__(
         self, leader: Callable[[], Awaitable[grpc.aio.Channel | None]], here: Callable[[str, float], None]

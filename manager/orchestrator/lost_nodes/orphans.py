@@ -20,7 +20,7 @@ from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import NodeState, TaskState
 
 ORPHAN_AFTER = 24 * 3600.0
-# Seconds between checks of the tasks that were kept then.
+# Seconds between checks of the tasks that are kept beyond that time.
 _RECHECK_INTERVAL = 3600.0
 
 

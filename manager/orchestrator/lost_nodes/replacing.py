@@ -41,7 +41,7 @@ def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
 
 
 def lost_after(service: Service, cluster: Cluster | None) -> float:
-    """Seconds of silence after which the service's tasks get replacement tasks; infinite for never."""
+    """Seconds for which a node must be unreachable before the service's tasks are replaced; infinite for never."""
     if _awaited_volume(service, cluster):
         return math.inf
     for asked in (service.spec.lost_after, *((cluster.spec.lost_after,) if cluster is not None else ())):
@@ -72,7 +72,7 @@ def may_run(task: Task) -> bool:
 
 
 def lost_at(service: Service, node: Node, cluster: Cluster | None) -> float:
-    """When the service's tasks on a node that is away get replacement tasks (wall seconds; may be infinite)."""
+    """The Unix time at which the service's tasks on an unreachable node are replaced; may be infinite."""
     status = node.status
     if status.state != NodeState.NODE_STATE_DOWN:
         # It is DOWN first.
@@ -87,7 +87,7 @@ def set_aside(stopped: Task, before: Task) -> None:
 
 
 def waiting_in_words(task: Task, service: Service | None, node: Node | None, cluster: Cluster | None) -> str:
-    """For people: what a task of an unreachable node waits for; empty for all others."""
+    """The message that tells users what a task on an unreachable node waits for; empty for other tasks."""
     if node is None or service is None or not may_run(task):
         return ""
     name = node_name(node)
@@ -108,7 +108,7 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
         )
     if at == math.inf:
         how = "removed, or made active and drained again" if node.status.drained_before else "drained or removed"
-        return f"{name} is silent: no stand-in until the node is {how} (lost-after is never)"
+        return f"{name} is silent: no replacement task until the node is {how} (lost-after is never)"
     if task.desired_state > TaskState.TASK_STATE_COMPLETE:
         return f"{name} is silent: the task counts as stopped from {_time(at)}"
     return f"{name} is silent: the task counts as lost from {_time(at)}"

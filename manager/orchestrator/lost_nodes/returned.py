@@ -27,7 +27,7 @@ from flota.v1.types_pb2 import Mount, NodeState, TaskState
 _REPORTED_WITHIN, _CHANGES_WITHIN = 30.0, 5.0
 # Seconds between checks of a replacement task's node that is about to be READY or DOWN.
 _RECHECK_INTERVAL = 0.25
-# Seconds after the return of a flapping node for which a replacement task that is starting is waited for.
+# Seconds to wait for a starting replacement task after a flapping node has returned.
 _STARTED_WITHIN = 30.0
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 
@@ -98,7 +98,7 @@ def _choose(
 ) -> list[Task]:
     """Keep the task, which has not ended, or the others that are wanted in its slot."""
     if any(other.status.state == TaskState.TASK_STATE_COMPLETE for other in others) and is_job(service):
-        return [_release(task, world, "its node is back, and a stand-in has done its work")]
+        return [_release(task, world, "its node is back, and a replacement task has done its work")]
     serving = next((other for other in others if _serves(other, world)), None)
     if serving is not None:
         if why := _why_replacement_task_stays(service, task, node, serving, world):

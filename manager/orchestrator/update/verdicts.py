@@ -158,7 +158,7 @@ def has_proven_itself(service: Service, task: Task, plan: Plan, world: World) ->
 
 
 def reported_by(task: Task, world: World) -> float:
-    """From when on the task's stored status can be relied on (wall seconds); infinite while its node is unreachable."""
+    """The Unix time from which the task's stored status is reliable; infinite while its node is unreachable."""
     node = world.node(task.node_id)
     if node is None or not is_heard(node):
         return math.inf

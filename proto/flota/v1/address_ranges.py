@@ -39,7 +39,7 @@ def collapsed(ranges: Iterable[Range]) -> list[Range]:
 
 
 def reported(texts: Iterable[str]) -> list[str]:
-    """What a node tells managers of these: at most MAX_RANGES, which cover them all."""
+    """Summarize the ranges for the managers as at most MAX_RANGES that cover all of them."""
     ranges = collapsed(parsed(texts))
     while len(ranges) > MAX_RANGES:
         most = {one.version: 0 for one in ranges}

@@ -322,7 +322,7 @@ def test_what_shepherd_runs_is_understood(client: Any, swarm: Lab, tmp_path: Pat
 
 
 @together
-def test_nobody_who_only_reads_gets_an_error(client: Any, swarm: Lab) -> None:
+def test_readers_get_no_errors(client: Any, swarm: Lab) -> None:
     client.services.create("busybox", ["sleep", "1000"], name="seen", init=True)
     wait_until(client.api.containers, "a container")
     path = swarm.nodes["m1"].run_directory / "flota/docker.sock"

@@ -166,7 +166,7 @@ async def test_what_is_not_there(store: ImageStore, registry: Registry) -> None:
             await store.pull(reference)
 
 
-async def test_a_registry_that_becomes_unreachable_is_given_up(tmp_path: Path) -> None:
+async def test_a_pull_fails_when_the_registry_stops_answering(tmp_path: Path) -> None:
     async def swallow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
         writer.close()

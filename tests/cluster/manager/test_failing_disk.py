@@ -62,7 +62,7 @@ async def names(manager: ManagerProcess) -> set[str]:
 
 
 async def problem(manager: ManagerProcess, there: bool) -> str:
-    """What the manager tells its daemon, once there is problem, or none."""
+    """Wait until the manager reports a disk problem to its daemon, or no longer does; return the report."""
     async with asyncio.timeout(TIMEOUT), local_channel(f"unix://{manager.socket}") as channel:
         async for report in ManagerHereStub(channel).WatchManager(WatchManagerRequest()):
             if bool(report.trouble) == there:

@@ -1,4 +1,4 @@
-"""Silence is not death, with real daemons and containers (docs/reference/failures.md)."""
+"""Tasks on unreachable nodes, with real daemons and containers (docs/reference/failures.md)."""
 
 import sys
 from pathlib import Path
@@ -31,7 +31,7 @@ def test_tasks_outlast_a_cut_and_a_restart_of_their_daemon(make_lab) -> None:
         lab.partition(["w1"], ["m1"])
         wait_until(lambda: swarm.nodes()["w1"].status.state == NODE_STATE_DOWN, "w1 is down", 60)
         wait_until(lambda: "the task may still run" in errors("agent"), "the global task is set aside", 60)
-        assert "w1 is silent: no stand-in until the node is drained or removed" in errors("db")
+        assert "w1 is silent: no replacement task until the node is drained or removed" in errors("db")
         assert m1.flota("service", "ls", "--filter", "name=db", "--format", "{{.Replicas}}").strip() == "0/1"
         lab.heal()
         wait_until(lambda: "w1" in swarm.ready() and running() == before, "the same tasks run", 60)

@@ -70,7 +70,7 @@ def some_spec(rng: Random, number: int, network_id: str) -> ServiceSpec:
 
 
 class Chaos:
-    """What users and misfortune do to a world."""
+    """Applies random user actions and faults to a simulated world."""
 
     def __init__(self, world: World) -> None:
         self.world = world

@@ -107,7 +107,7 @@ class Promises:
         ):
             return
         elif old.machine.longest_idle_time(old.started) < lost_after(service) - 0.5:
-            self._break("a stand-in starts before lost-after", new.task)
+            self._break("a replacement task starts before lost-after", new.task)
         elif _is_announced(old.machine) and old.machine.longest_idle_time(old.started) <= old.machine.silence:
             self._break("a task is replaced while its daemon restarts", new.task)
 

@@ -68,7 +68,7 @@ async def weather(seed: int) -> None:
         drain = storm.drain
 
         async def drain_on_odd_seeds(machine) -> None:
-            # A drain of an unreachable node says that it is dead: these seeds have no share.
+            # Draining an unreachable node declares it dead. Only odd seeds drain, and they have no shared volume.
             if seed % 2:
                 await drain(machine)
 

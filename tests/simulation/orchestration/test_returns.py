@@ -220,7 +220,7 @@ async def test_a_flapping_node_takes_a_task_that_runs_nowhere_else_any_longer(wo
 
 
 @story(1)
-async def test_another_loss_does_not_make_a_flapping_node_steady(world: Weather) -> None:
+async def test_a_flapping_node_stays_flapping_after_another_outage(world: Weather) -> None:
     machine = await flap(world, 4)
     await asyncio.sleep(610)
     await flap(world, 1)
@@ -254,7 +254,7 @@ async def test_an_update_waits_for_the_unreachable_node_of_a_task_that_may_not_r
 
 
 @story(2)
-async def test_a_task_that_its_unreachable_node_starts_after_its_replacement_task_is_one_of_two_until_the_return(
+async def test_a_task_started_late_by_an_unreachable_node_runs_beside_its_replacement_until_the_node_returns(
     world: Weather,
 ) -> None:
     for machine in world.machines:

@@ -120,7 +120,7 @@ async def test_a_new_schedule_holds_at_once_and_owes_nothing_of_the_past():
 
 
 @on_virtual_time
-async def test_a_deploy_at_the_planned_scheduled_time_neither_loses_the_run_nor_is_out_of_sequence():
+async def test_a_deploy_at_the_scheduled_time_neither_loses_the_run_nor_is_out_of_sequence():
     async with jobs() as world:
         await world.add()
         await asyncio.sleep(1)
@@ -286,7 +286,7 @@ async def test_a_global_job_runs_on_each_node_and_fails_without_one():
 
 
 async def cut_off(world):
-    """The node of the running task becomes unreachable; gives back its agent and the task's id."""
+    """Make the running task's node unreachable. Returns its agent and the task's id."""
     await world.until_time("01:00:05")
     (task,) = world.running()
 

@@ -1,4 +1,4 @@
-"""Second copies of images on virtual time: the real store and watchdog, with nodes that only report what they have."""
+"""Image replication on virtual time: the real store and replicator, with nodes that only report their images."""
 
 import asyncio
 

@@ -138,9 +138,7 @@ async def test_when_both_run_the_service_keeps_its_spread(world: Weather) -> Non
 
 @pytest.mark.parametrize("volume", [False, True])
 @story(2)
-async def test_of_a_single_replica_the_one_with_the_data_stays_else_the_replacement_task(
-    world: Weather, volume
-) -> None:
+async def test_a_returned_single_replica_is_kept_only_if_it_has_the_data(world: Weather, volume) -> None:
     service_id = await world.deploy(world.spec("single", volume=volume))
     await away(30, world.programs(service_id)[0].machine)
     original, replacement_task = world.runs(service_id)

@@ -1,6 +1,7 @@
-"""A world with weather: the real dispatcher decides which nodes are unreachable, and machines (machines.py) are cut
-off, stall, restart and lose power while their containers run on. What users are promised is checked throughout
-(promises.py).
+"""A simulated swarm with network and machine faults, in which the real dispatcher detects unreachable nodes.
+
+Machines (machines.py) are cut off, stall and restart while their containers keep running, or lose power. The guarantees
+to users (promises.py) are checked throughout.
 """
 
 import asyncio

@@ -43,7 +43,7 @@ from tests.simulation.orchestration.weather import Weather
 from tests.simulation.volumes.promises import Promises
 from tests.simulation.volumes.transfers import Sessions, Snapshots
 
-# Seconds by which a watchdog on a busy machine is late at most.
+# The maximum delay of a watchdog on a busy machine, in seconds.
 _LATE = 1.8
 # Seconds until a call over a dead link fails.
 _BROKEN_AFTER = 5.0

@@ -13,7 +13,7 @@ def names(view):
     return sorted(service.spec.annotations.name for service in view.services.values())
 
 
-def test_a_reopened_stream_lacks_what_was_removed_in_between(swarm, flota) -> None:
+def test_objects_removed_during_a_reconnect_leave_the_view(swarm, flota) -> None:
     for name in ("db", "web"):
         assert flota("service", "create", "-d", "--name", name, "busybox").status == 0
     checks = []

@@ -104,7 +104,7 @@ async def lose_leadership(daemon: Daemon) -> None:
     await asyncio.gather(leading, return_exceptions=True)
 
 
-async def test_events_during_the_outage_before_the_first_are_asked_for() -> None:
+async def test_a_reconnect_before_the_first_event_asks_for_the_missed_ones() -> None:
     asked, opened = [], []
 
     async def stream(request):

@@ -131,7 +131,7 @@ def test_a_session_leaves_a_manager_that_gets_cut_off(managers, monkeypatch) -> 
     asyncio.run(work())
 
 
-def test_an_unreachable_connection_is_left_though_ssh_keeps_it(managers, tmp_path: Path, monkeypatch) -> None:
+def test_a_stalled_connection_is_abandoned_although_ssh_keeps_it_open(managers, tmp_path: Path, monkeypatch) -> None:
     """A master connection that was opened without ServerAliveInterval does."""
 
     async def work() -> None:
@@ -171,7 +171,7 @@ def test_a_machine_is_left_when_its_manager_stops(managers, tmp_path: Path, monk
     asyncio.run(work())
 
 
-async def test_a_process_hangs_only_when_it_is_unreachable(tmp_path: Path) -> None:
+async def test_a_process_counts_as_hung_only_when_it_does_not_answer(tmp_path: Path) -> None:
     def watch(name: str) -> None:
         connection = socket.socket(socket.AF_UNIX)
         connection.connect(str(tmp_path / name))

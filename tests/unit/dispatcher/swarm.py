@@ -279,7 +279,7 @@ class Swarm:
     def __init__(
         self, directory: Path, period: float = 30.0, answer_limit: float = TIMEOUT, host: str = "127.0.0.1"
     ) -> None:
-        """Heartbeats are rare, and unreachable nodes are waited for, unless a test is about that."""
+        """By default heartbeats are rare and the timeout for unreachable nodes is long."""
         self._directory = directory
         self._host = host
         self.root_pem, root_key = create_root()

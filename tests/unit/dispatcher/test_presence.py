@@ -238,7 +238,7 @@ def test_of_many_lost_nodes_some_are_down_at_once_and_the_others_soon(watched: W
     assert lost == [20, 20, 20]
 
 
-def test_an_unreachable_connection_is_a_lost_node_at_every_size(watched: Watched) -> None:
+def test_an_idle_connection_marks_its_node_down_at_every_swarm_size(watched: Watched) -> None:
     presence = watched.presence
     sessions = [presence.open(f"n{number}", "", 0.0)[0] for number in range(5000)]
     for one in sessions:

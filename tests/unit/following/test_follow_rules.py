@@ -37,7 +37,7 @@ def test_what_could_lead_elsewhere_is_refused(field, value):
 def test_a_leader_that_fails_before_a_run_is_accepted_loses_nothing():
     deploy = FollowStatus(commit="a", revision=1, run=FollowStatus.Run(id="r", commit="b", revision=1))
     again = decisions.concluded(deploy, None, 0, "back", 1)
-    assert (decisions.decide(again, None, False), decisions.is_to_deploy(again, "b")) == (Step.CHECK, True)
+    assert (decisions.decide(again, None, False), decisions.is_to_deploy(again, "b")) == (Step.POLL, True)
     failed = decisions.concluded(deploy, StackRun(failure="it crashed"), 2, "back", 1)
     assert (decisions.decide(failed, None, True), failed.run.revision) == (Step.ROLL_BACK, 1)
     back = decisions.concluded(failed, StackRun(), 3, "again", 2)

@@ -82,6 +82,6 @@ def test_the_last_lines() -> None:
     ]
 
 
-def test_a_cache_from_elsewhere_is_not_passed_over_without_a_warning() -> None:
+def test_ignoring_an_external_cache_causes_a_warning() -> None:
     assert unused(USUAL) == ""
     assert "--cache-from is not used" in unused(USUAL | {"cachefrom": '["app:latest"]'})

@@ -289,7 +289,7 @@ def test_go_clients_and_their_nulls_and_letters_are_understood() -> None:
     assert not spec.replicated.HasField("replicas")
 
 
-def test_an_authority_that_cannot_be_changed_is_not_left_alone_without_a_warning() -> None:
+def test_an_ignored_change_of_the_authority_is_reported() -> None:
     with pytest.raises(Unsupported, match="CAConfig"):
         requests.cluster_spec(Fields({"CAConfig": {"ExternalCAs": [{"URL": "x"}]}}))
     given = requests.cluster_spec(Fields({"CAConfig": {"ForceRotate": 1, "SigningCACert": "x", "SigningCAKey": "y"}}))

@@ -58,7 +58,7 @@ def test_full_files_are_kept_and_the_oldest_go(conmon: Conmon) -> None:
     assert len(names(conmon.path)) == 4
 
 
-def test_nobody_polls_while_two_files_fill(conmon: Conmon) -> None:
+def test_two_rotations_happen_between_two_reads(conmon: Conmon) -> None:
     chain.arrange(conmon.path, 5)
     conmon.write("a")
     conmon.rotate()

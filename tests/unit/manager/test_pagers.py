@@ -139,7 +139,7 @@ def test_a_refused_event_is_an_error(server, url, kind):
     assert "429" in send(url, kind)
 
 
-def test_the_test_of_a_pager_opens_an_alert_and_closes_it(server):
+def test_notify_test_opens_and_resolves_an_alert_at_a_pager(server):
     for message in messages_for_test(Notifier(id="n1", name="pager", scheme="opsgenie")):
         assert not sender.answer({"url": f"opsgenie://{TOKEN}", **asdict(message)})
     opened, closed = server.received

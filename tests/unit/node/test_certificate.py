@@ -31,7 +31,7 @@ MINE = certificate()
     ("now", "theirs", "said"),
     [
         (NOW, None, ""),
-        # What was wrong while the clock was is no problem any longer, whatever was heard meanwhile.
+        # Once the local clock is correct, a wrong time that was heard earlier is not reported.
         (NOW, NOW + YEAR, ""),
         (
             NOW + YEAR,

@@ -1,6 +1,6 @@
 """Rounds that bring the kernel after what is wanted: when they run, what waits for them, what is tried again.
 
-On virtual time, with replacement tasks for the kernel's parts that only write down what they were asked.
+On virtual time, with fakes for the kernel's parts that only record their calls.
 """
 
 import asyncio

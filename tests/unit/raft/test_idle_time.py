@@ -16,20 +16,20 @@ def elected(*lines: str) -> int:
 LED_BY_1 = ("quietly campaign 1", "quietly settle", "quietly tick 1", "quietly settle")
 
 
-def test_it_is_the_outage_of_whoever_heard_last() -> None:
+def test_the_leaderless_time_counts_from_the_last_contact_of_any_voter() -> None:
     lost = ("crash 1", "quietly tick 3 10", "quietly tick 2 12", "quietly settle")
     assert elected(*LED_BY_1, *lost) == 10
 
 
-def test_who_led_itself_has_been_unreachable_since_it_stepped_down() -> None:
+def test_a_former_leader_counts_from_when_it_stepped_down() -> None:
     steps_down = ("crash 3", "quietly tick 1 22", "quietly write 1", "quietly lose")
     assert elected(*LED_BY_1, *steps_down, "quietly tick 2 30", "quietly campaign 2", "quietly settle 1 2") <= 3
 
 
-def test_who_is_asked_to_lead_knows_of_no_lost_contact() -> None:
+def test_the_leaderless_time_is_zero_after_a_transfer() -> None:
     assert elected(*LED_BY_1, "quietly transfer 1 2", "quietly settle") == 0
 
 
-def test_who_has_begun_anew_may_have_helped_a_leader_just_before() -> None:
+def test_a_restarted_voter_counts_from_its_restart() -> None:
     begun = ("crash 1 3", "quietly tick 2 40", "quietly restart 3", "quietly tick 3 10", "quietly tick 2 12")
     assert elected(*LED_BY_1, *begun, "quietly settle") <= 10

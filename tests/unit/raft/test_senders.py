@@ -40,7 +40,7 @@ async def test_no_manager_speaks_for_another_one(tmp_path: Path) -> None:
 
 
 async def test_a_former_manager_is_told_so_and_not_listened_to(tmp_path: Path) -> None:
-    """It has to become unreachable: with others like it, it would go on as a second swarm."""
+    """A removed manager must stop sending: together with other removed ones it could form a second swarm."""
     machines = Machines(tmp_path)
     (first,) = await machines.up(1)
     former = machines.make("m2")

@@ -39,7 +39,8 @@ from tests.unit.stacks.help import stack
 MOUNTS = "task.container.mounts"
 ROUTE = "--route a.example.com"
 SCHEDULED = "--mode replicated-job --schedule @daily"
-# By a row's flag, or else its syntax, or else what its flag takes. Rows with a fixed set of words try all of them.
+# Example values. A setting is looked up by its flag, then its syntax, then its flag's type. A setting with a fixed set
+# of words is tested with all of them.
 EXAMPLES = {
     "ADDRESS": ["10.0.0.9"], "COMMAND": ["a 'b c'"], "COPIES": ["3"], "COUNT": ["3"], "CPUS": ["1.5"],
     "DURATION": ["7s"], "DURATION|never": ["7s", "never"], "FILE": ["file.json"], "FILENAME": ["file.json"],

@@ -10,7 +10,7 @@ def test_only_rows_between_a_copy_and_its_promotion_may_be_missing():
     assert [moment for moment, _ in rows_lost(record)] == [9.0, 31.0]
 
 
-def test_no_lost_contact_excuses_two_writers():
+def test_two_writers_are_reported_even_during_an_outage():
     times = [("w1", 0, 100), ("w2", 99, 200), ("w1", 200, 300)]
     runs = {str(start): Run(str(start), "db", "1", node, "v0", start, ended=end) for node, start, end in times}
     assert [moment for moment, _ in two_writers(VolumeRecord(runs=runs))] == [99]

@@ -131,7 +131,7 @@ async def test_it_is_told_again_over_the_next_session() -> None:
 
 
 @virtual
-async def test_what_managers_will_never_take_does_not_block_others() -> None:
+async def test_a_status_that_managers_always_reject_does_not_block_others() -> None:
     reporter, managing = Reporter(), Managing()
     managing.errors = [InvalidArgument("no")]
     running = asyncio.create_task(reporter.run(managing.send))

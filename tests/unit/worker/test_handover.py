@@ -74,7 +74,7 @@ async def test_without_managers_tasks_are_soon_stopped_here_each_with_its_own_gr
 
 
 @virtual
-async def test_timeout_with_managers_that_find_no_room_has_an_end(tmp_path: Path) -> None:
+async def test_a_handover_times_out_when_the_managers_find_no_room(tmp_path: Path) -> None:
     worker, loop = await running(tmp_path, "a"), asyncio.get_running_loop()
     began = loop.time()
     assert await handing_over(tmp_path, worker, Managers()).begin(20) == (1, 1)

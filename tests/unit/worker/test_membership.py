@@ -376,7 +376,7 @@ async def test_after_a_gap_it_asks_for_everything_within_the_same_session(tmp_pa
         assert one.membership.connected
 
 
-async def test_an_unreachable_manager_is_left_and_a_slow_one_is_given_longer(tmp_path: Path) -> None:
+async def test_a_worker_leaves_an_unreachable_manager_and_waits_longer_for_a_slow_one(tmp_path: Path) -> None:
     manager = Slow()  # type: ignore[abstract]
     async with facing(manager, tmp_path) as one:
         before = one.membership._timeout.seconds
@@ -395,7 +395,7 @@ async def test_behind_a_manager_of_an_older_release_it_reports_by_calls(tmp_path
         assert one.membership.connected
 
 
-def test_timeout_grows_with_false_alarms_and_ends_with_the_leader() -> None:
+def test_the_timeout_grows_after_false_alarms_and_resets_with_a_new_leader() -> None:
     timeout_seconds = Timeouts()
     timeout_seconds.opened("a")
     first = timeout_seconds.seconds

@@ -115,7 +115,7 @@ async def test_the_crash_is_reported_if_it_is_not_restarted(what):
 
 
 @virtual
-async def test_a_task_that_may_have_a_replacement_task_is_not_restarted():
+async def test_a_task_that_may_have_been_replaced_is_not_restarted():
     node, made = Alone(), task()
     made.set_aside.SetInParent()
     one = await crashed(node, made)

@@ -215,11 +215,11 @@ class Connections:
             manager.clear()
 
     async def ask(
-        self, method: str, url: SplitResult, headers: Mapping[str, str], body: Body, timeout_seconds: float = 1
+        self, method: str, url: SplitResult, headers: Mapping[str, str], body: Body, timeout_factor: float = 1
     ) -> Exchange:
         """Send a request; returns when the headers have come. Call `done` after reading the content.
 
-        The first byte of the content may take `timeout_seconds` times the limit.
+        The first byte of the content may take `timeout_factor` times the limit.
         Raises ConnectionFailed, OSError, http.client.HTTPException.
         """
         proxy = proxy_for(url)
@@ -242,7 +242,7 @@ class Connections:
                     headers=headers,
                     body=body() if callable(body) else body,
                     redirect=False,
-                    timeout=urllib3.Timeout(connect=self._limit, read=self._limit * timeout_seconds),
+                    timeout=urllib3.Timeout(connect=self._limit, read=self._limit * timeout_factor),
                     preload_content=False,
                 )
 

@@ -11,7 +11,7 @@ from flota.worker.images.errors import ImageNotFound, PullRefused, RateLimited, 
 from flota.worker.images.json_documents import from_json
 
 _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}
-# Temporary: problem at a gateway in front of the registry.
+# Transient errors of a gateway in front of the registry.
 _PASSING = {408, 500, 502, 503, 504}
 _LONGEST = 300
 # distribution's message for every failure of its own storage, and the one such failure that is not temporary.
@@ -78,13 +78,13 @@ class Failures:
         return self.other(said)
 
     def trouble(
-        self, error: OSError | http.client.HTTPException | ConnectionFailed, timeout_seconds: float = 1
+        self, error: OSError | http.client.HTTPException | ConnectionFailed, timeout_factor: float = 1
     ) -> FlotaError:
-        """The error for a missing or incomplete answer, which was awaited for `timeout_seconds` times the limit."""
+        """The error for a missing or incomplete answer, which was awaited for `timeout_factor` times the limit."""
         if isinstance(error, ConnectionFailed):
             return RegistryUnreachable(f"registry {self._host} cannot be reached: {error}")
         if isinstance(error, TimeoutError):
-            waited = self._limit * timeout_seconds
+            waited = self._limit * timeout_factor
             return TemporaryFailure(f"registry {self._host} sends nothing (for {waited:g} s)", unreachable=True)
         if isinstance(error, ssl.SSLCertVerificationError):
             return self.other(self._certificate(error.verify_message))

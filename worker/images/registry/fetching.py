@@ -89,7 +89,7 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
 async def _read(transport: Transport, digest: str, size: int, part: Part, note: Note) -> None:
     """One request, from the end of the file on. Raises TemporaryFailure and what `fetch` does."""
     headers = {"Range": f"bytes={part.size}-"} if part.size else {}
-    async with transport.get(f"blobs/{digest}", headers, also=(416,), timeout_seconds=_TIMEOUT_FACTOR) as answer:
+    async with transport.get(f"blobs/{digest}", headers, also=(416,), timeout_factor=_TIMEOUT_FACTOR) as answer:
         if part.size and (answer.status != 206 or not _begins_at(answer, part.size)):
             again = answer.status == 416 or answer.status == 206
             await part.empty()

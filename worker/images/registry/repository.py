@@ -161,8 +161,8 @@ class Repository:
         Raises RegistryUnavailable if there is no answer.
         """
         try:
-            headers, timeout_seconds = {"Accept": _MANIFESTS}, self._timeout(transport)
-            async with transport.request("HEAD", path, headers, timeout_seconds=timeout_seconds) as answer:
+            headers, timeout_factor = {"Accept": _MANIFESTS}, self._timeout(transport)
+            async with transport.request("HEAD", path, headers, timeout_factor=timeout_factor) as answer:
                 digest = answer.header("Docker-Content-Digest").strip()
                 return digest if answer.status == 200 and _DIGEST.fullmatch(digest) else ""
         except FlotaError as error:
@@ -176,7 +176,7 @@ class Repository:
         waited = 0.0
         for wait in (*WAITS, None):
             try:
-                async with transport.get(path, headers, timeout_seconds=self._timeout(transport)) as answer:
+                async with transport.get(path, headers, timeout_factor=self._timeout(transport)) as answer:
                     return await answer.document(largest)
             except TemporaryFailure as error:
                 # A limit that outlasts a short wait is reported, not waited for.

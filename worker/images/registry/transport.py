@@ -131,10 +131,10 @@ class Transport:
         self._connections.close()
 
     def get(
-        self, path: str, headers: Mapping[str, str], *, also: Collection[int] = (), timeout_seconds: float = 1
+        self, path: str, headers: Mapping[str, str], *, also: Collection[int] = (), timeout_factor: float = 1
     ) -> AbstractAsyncContextManager[Answer]:
         """GET a path below v2/NAME/; see `request`."""
-        return self.request("GET", path, headers, also=also, timeout_seconds=timeout_seconds)
+        return self.request("GET", path, headers, also=also, timeout_factor=timeout_factor)
 
     @asynccontextmanager
     async def request(
@@ -145,10 +145,10 @@ class Transport:
         body: Body = None,
         *,
         also: Collection[int] = (),
-        timeout_seconds: float = 1,
+        timeout_factor: float = 1,
     ) -> AsyncIterator[Answer]:
         """Send a request to a path below v2/NAME/, or to a URL from an earlier response. Statuses from 400 on are
-        errors, except those in `also`. The first byte of the content may take `timeout_seconds` times the limit.
+        errors, except those in `also`. The first byte of the content may take `timeout_factor` times the limit.
 
         Raises ImageNotFound (a manifest), PullRefused, RegistryUnavailable.
         """
@@ -157,7 +157,7 @@ class Transport:
         said = b""
         for _ in range(_MAX_ANSWERS):
             used = {origin: await one.value() for origin, one in list(self._authorizations.items())}
-            async with self._following(method, url, headers, body, used, timeout_seconds) as answer:
+            async with self._following(method, url, headers, body, used, timeout_factor) as answer:
                 if answer.status == 401:
                     said, origin = await self._refusal(answer), _origin(urlsplit(answer.url))
                     asked = challenges.parse(answer.headers("WWW-Authenticate"))
@@ -244,7 +244,7 @@ class Transport:
         headers: Mapping[str, str],
         body: Body,
         authorizations: Mapping[_Origin, str],
-        timeout_seconds: float = 1,
+        timeout_factor: float = 1,
         *,
         secret_body: bool = False,
     ) -> AsyncIterator[Answer]:
@@ -259,7 +259,7 @@ class Transport:
                 raise self.failures.other(f"its server of tokens redirects the identity token to {where.hostname}")
             authorization = authorizations.get(_origin(where), "") if where is not None else ""
             shown = {"Authorization": authorization} if authorization else {}
-            async with self._request(method, url, {**headers, **shown}, body, timeout_seconds) as answer:
+            async with self._request(method, url, {**headers, **shown}, body, timeout_factor) as answer:
                 location = answer.header("Location")
                 if answer.status not in redirects or not location:
                     yield answer
@@ -275,16 +275,16 @@ class Transport:
 
     @asynccontextmanager
     async def _request(
-        self, method: str, url: str, headers: Mapping[str, str], body: Body = None, timeout_seconds: float = 1
+        self, method: str, url: str, headers: Mapping[str, str], body: Body = None, timeout_factor: float = 1
     ) -> AsyncIterator[Answer]:
         """Raises RegistryUnavailable."""
         where = _split(url)
         if where is None:
             raise self.failures.other(f"it leads to {url[:200]!r}, which is no address of http or https")
         try:
-            exchange = await self._connections.ask(method, where, {**_HEADERS, **headers}, body, timeout_seconds)
+            exchange = await self._connections.ask(method, where, {**_HEADERS, **headers}, body, timeout_factor)
         except _ERRORS as error:
-            raise self.failures.trouble(error, timeout_seconds) from None
+            raise self.failures.trouble(error, timeout_factor) from None
         try:
             yield Answer(exchange, url, self.failures)
         finally:
