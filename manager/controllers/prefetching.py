@@ -48,7 +48,7 @@ class _Fetches:
 
 
 class _Key(NamedTuple):
-    """With a node, the call that makes it fetch. Without one, the bookkeeping for the service."""
+    """A key with a node id makes that node fetch. A key without one updates the service's prefetch status."""
 
     service_id: str
     node_id: str = ""

@@ -38,7 +38,7 @@ class Directories:
             found[name] = Record.lost() if self.paths(name).log.exists() else None
         for name in found.keys() - again:
             if found[name] is None and self.anonymous_volumes(name).exists():
-                # Only its task's controller knows whether these may go.
+                # Only the task's controller knows whether these can be deleted.
                 found[name] = Record.lost()
         return found
 

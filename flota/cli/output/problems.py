@@ -28,7 +28,7 @@ def acknowledgement_line(problem: Problem) -> str:
 
 
 def problem_data(problem: Problem) -> dict[str, Any]:
-    """For `--format`."""
+    """The fields of a problem that `--format` templates can use."""
     given = problem.acknowledgement
     acknowledged = {"By": given.by, "Until": given.until.ToJsonString(), "Reason": given.reason}
     return {

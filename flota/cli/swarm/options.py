@@ -52,7 +52,7 @@ def options_only_of(command: str) -> Callable[[F], F]:
 
 
 def unlock_words(key: str) -> str:
-    """The message for the user with a new unlock key."""
+    """The message that shows the user a new unlock key."""
     return (
         "To unlock a swarm manager after it restarts, run the `flota swarm unlock`\n"
         "command and provide the following key:\n\n"

@@ -67,7 +67,7 @@ class FollowedStacks(KeyedController[str], Collector):
         return max(seconds(stack.status.looked_at), syncer.looked_at if syncer else 0.0)
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing: names cannot clash here."""
+        """No metrics are declared, so that the registry does not call `collect` to check their names."""
         return ()
 
     def collect(self) -> Iterator[Metric]:

@@ -4,7 +4,7 @@ from flota.lab import LabNode
 
 
 def renumber(node: LabNode) -> str:
-    """A new DHCP lease."""
+    """Change a machine's address, as a new DHCP lease would."""
     old = node.address
     network, _, number = old.rpartition(".")
     new = f"{network}.{int(number) + 40}"
@@ -13,7 +13,7 @@ def renumber(node: LabNode) -> str:
 
 
 def serve(manager: LabNode, on: LabNode) -> str:
-    """A web server; gives its process."""
+    """Start a web server, and return its process."""
     manager.flota(
         "service", "create", "-q", "--name", "web", "--constraint", f"node.hostname=={on.name}", "-p", "8080:80",
         "busybox", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin",

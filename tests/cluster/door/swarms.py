@@ -42,7 +42,7 @@ def swarm(make_lab: Callable[..., Lab], monkeypatch: pytest.MonkeyPatch) -> Iter
 
 
 class Visitor:
-    """Asks the front door, over HTTPS if there is a certificate to trust."""
+    """A client of the reverse proxy. It uses HTTPS if it has a certificate to trust."""
 
     def __init__(self, trusted: bytes | None = None) -> None:
         self.tls = ssl.create_default_context(cadata=trusted.decode()) if trusted else None
@@ -73,7 +73,7 @@ async def request(
 
 
 def asked(visitor: Visitor, address: str, path: str = "/", host: str = HOST) -> tuple[int, dict[str, str], Any]:
-    """The same for tests that wait; status 0 while nobody answers."""
+    """Send one request for a polling test. The status is 0 if the connection fails."""
     try:
         return asyncio.run(visitor.ask(address, path, host))
     except (OSError, EOFError, TimeoutError) as error:

@@ -13,7 +13,7 @@ from tests.cluster.waiting import wait_until
 
 
 class Shop:
-    """The stack `shop`, whose operator has it follow a repository that w1 serves."""
+    """The stack `shop`, which follows a git repository on w1 with an operator's rights."""
 
     def __init__(self, swarm: Swarm, folder: Path, *flags: str) -> None:
         self.swarm, self.folder, self.via = swarm, folder, "m1"

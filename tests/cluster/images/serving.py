@@ -6,7 +6,7 @@ from tests.cluster.images.proxy import Proxy
 
 
 def served(way: Proxy) -> Counter[str]:
-    """Bytes by blob."""
+    """The number of bytes served, for each blob."""
     found: Counter[str] = Counter()
     for one in way.sent:
         found[one.path.rpartition("/")[2]] += one.bytes

@@ -26,7 +26,7 @@ def faults(node: LabNode, *command: str) -> str:
 
 
 SERVER = ("busybox:latest", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin")
-# Not doctor's probes of the port, which have one byte.
+# Exclude doctor's probes of the port, which are one byte long.
 WATCH = """table bridge watch {
     counter clear {}
     chain forward {

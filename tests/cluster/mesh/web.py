@@ -5,7 +5,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-# Says who it is, which version, and whom it sees.
+# Answers with its name, its version and the client's address.
 SERVER = (
     "mkdir -p /www/cgi-bin; cd /www/cgi-bin;"
     r' printf "#!/bin/sh\necho\necho \$HOSTNAME \$REMOTE_ADDR\n" > who; chmod +x who;'
@@ -19,7 +19,7 @@ HEALTH = (
 
 
 def ask(address: str, port: int = 8080) -> tuple[str, str]:
-    """(who answered, whom it saw)."""
+    """Send a request. Returns the server's name, and the client address that it saw."""
     host = f"[{address}]" if ":" in address else address
     with urllib.request.urlopen(f"http://{host}:{port}/cgi-bin/who", timeout=5) as answer:
         who, seen = answer.read().decode().split()
@@ -34,12 +34,12 @@ def answers(address: str, port: int = 8080) -> bool:
 
 
 def own_address(node: str) -> str:
-    """How this machine, a client outside of the swarm, is known to the node with that address."""
+    """The source address that this machine uses to reach the node at that address."""
     route = subprocess.run(["ip", "-o", "route", "get", node], capture_output=True, text=True, check=True)
     return route.stdout.split(" src ")[1].split()[0]
 
 
-# This machine's Python and the server beside this file: told to stop it listens no longer.
+# Runs the server beside this file with the host's Python. The server stops listening when it is told to stop.
 HERE = Path(__file__).parent
 STRICT = ("busybox:latest", "/usr/bin/python3", "/srv/server.py", "80")
 MOUNTS = tuple(

@@ -7,5 +7,5 @@ INGRESS, APP = network(0, "ingress", ingress=True), network(1, "app")
 
 
 def takes_part(node: Node) -> NetworkPeer:
-    """A node of the mesh, whether it has a task or not."""
+    """Add a node to the routing mesh, with or without a task."""
     return NetworkPeer(network_id=INGRESS.id, task_id=node.node_id, node_id=node.node_id, vtep=node.address)

@@ -13,7 +13,7 @@ from tests.unit.dispatcher.swarm import MANAGER
 
 
 class Person:
-    """Somebody who asks for logs."""
+    """A client that reads logs."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._swarm = cluster.swarm

@@ -27,7 +27,7 @@ def service(rng: Random, name: str, start_first: bool) -> ServiceSpec:
 
 
 class Budget:
-    """Looks at two services after every transaction."""
+    """Checks two services after every transaction."""
 
     def __init__(self, world: World, start_first: str, stop_first: str) -> None:
         self.world, self.start_first, self.stop_first = world, start_first, stop_first

@@ -78,7 +78,7 @@ class Chaos:
         self.created = 0
 
     async def act(self) -> None:
-        """One random thing."""
+        """Apply one random action or fault."""
         actions = [
             self.create, self.create, self.scale, self.new_image, self.roll_back, self.remove, self.kill, self.kill,
             self.revive, self.revive, self.availability, self.label, self.new_leader, self.stop_or_start,
@@ -151,7 +151,7 @@ class Chaos:
         self.world.start_leader()
 
     async def peace(self) -> None:
-        """The faults stop: all nodes are there and take tasks, paused updates are begun again."""
+        """End the faults: make all nodes ready and active, and resume paused updates."""
         world = self.world
         world.faults = Faults(step=world.faults.step, stop=world.faults.stop)
         world.ledger.fails = 0.0
@@ -169,7 +169,7 @@ class Chaos:
 
 
 def converged(world: World, service: Service) -> bool:
-    """Whether a service is what it asks for, as far as nodes allow."""
+    """Whether a service's tasks match its spec, as far as the nodes allow."""
     up = world.up(service.id)
     if service.waits_for:
         return True
@@ -183,7 +183,7 @@ def converged(world: World, service: Service) -> bool:
         for t in world.tasks(service.id)
         if t.status.state <= TaskState.TASK_STATE_PENDING and t.desired_state <= TaskState.TASK_STATE_RUNNING
     ]
-    # New tasks that no node can take hold an update up, as parallelism says: then old ones may go on running.
+    # New tasks that cannot be scheduled block an update at its parallelism limit, so old tasks may keep running.
     if not waiting and any(t.spec_version != service.spec_version for t in up):
         return False
     if any("no suitable node" not in t.status.message and "in use" not in t.status.message for t in waiting):

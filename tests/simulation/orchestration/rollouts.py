@@ -25,6 +25,6 @@ async def running(world: Weather, replicas=3, **flags) -> Releases:
 
 
 def untouched(web: Releases, count: int = 3) -> bool:
-    """Whether the first replicas still run, and there never were others."""
+    """Whether the original replicas still run, and no others were ever created."""
     runs = [one for one in web.world.runs(web.id) if is_replica(one.task)]
     return len(runs) == count and all(one.ended is None for one in runs)

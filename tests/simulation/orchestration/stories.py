@@ -22,7 +22,7 @@ def story(nodes: int) -> Callable:
 
 
 async def away(seconds: float, *machines: Machine) -> None:
-    """They are cut off for so long; returns when they have had time to come back."""
+    """Cut the machines off for the given time, and wait until they can have reconnected."""
     for machine in machines:
         machine.cut()
     await asyncio.sleep(seconds)

@@ -15,7 +15,7 @@ _ACTIVE, _DRAIN = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NO
 
 
 class Storm:
-    """Each fault ends by itself; a machine has one at a time."""
+    """Injects random temporary faults, at most one at a time for each machine."""
 
     def __init__(self, world: Weather) -> None:
         self.world = world
@@ -51,7 +51,7 @@ class Storm:
         await asyncio.gather(*self._under_way)
 
     async def resume_updates(self) -> None:
-        """A crash by chance within the monitor time pauses an update, as it should."""
+        """Resume updates that were paused because a random crash fell into their monitor period."""
         for service in list(self.world.store.services):
             if update_status.is_paused(service):
                 await self.world.change(
@@ -101,7 +101,7 @@ class Storm:
         machine.boot()
 
     async def new_leader(self, _: Machine) -> None:
-        """After an election, or when a lost quorum is back."""
+        """Start a new leader, as after an election or the return of the quorum."""
         self.world.stop_leader()
         await asyncio.sleep(self.rng.choice([0.5, 1, 2, 30]))
         self.world.start_leader()

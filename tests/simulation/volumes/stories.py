@@ -45,7 +45,7 @@ async def deploy(world, name, mounts):
 
 
 async def begin_move(world, name, node_id):
-    """Gives the error if it is refused."""
+    """Begin a move. Returns the error if the move is refused."""
 
     async def begin():
         for home in world.store.volume_homes.by("name", name):

@@ -5,7 +5,7 @@ from pathlib import Path
 from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon
 
-# What makes a wait short: nothing has to be watched, nothing is slow to stop.
+# Settings that keep waits short: no monitor period, and no slow shutdown.
 QUICK = """
 x-quick: &quick
   stop_grace_period: 0s

@@ -10,7 +10,7 @@ ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
 
 
 class Registry:
-    """What tags mean, and who has signed what."""
+    """A fake registry with tags and signatures."""
 
     def __init__(self) -> None:
         self.tags = {"example.com/app": ONE}

@@ -41,7 +41,7 @@ async def create(session: Session, name: str, stack: str = "", host: str = "") -
 
 @pytest.fixture
 async def routed(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    """A manager's dashboard, whose requests all come from a front door."""
+    """A manager's dashboard that gets all its requests through the reverse proxy."""
     monkeypatch.setattr(People, "is_relayed", lambda *_: True)
     session = Session(daemon.host)
     await configure(session, secret="hush")

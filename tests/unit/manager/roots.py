@@ -37,7 +37,7 @@ class Echo(grpc.GenericRpcHandler):
 
 
 async def meet(server: tuple[bytes, bytes], server_trusts: bytes, client: tuple[bytes, bytes], trusts: bytes) -> bool:
-    """Whether a client and a server believe each other, over a real connection."""
+    """Whether a client and a server accept each other's certificates in a real TLS handshake."""
     listening = grpc.aio.server()
     listening.add_generic_rpc_handlers((Echo(CertificateAuthenticator(lambda: Trust(server_trusts))),))
     credentials = grpc.ssl_server_credentials([(server[1], server[0])], server_trusts, True)

@@ -53,7 +53,7 @@ class Update:
         return [task.spec.container.image for task in self.tables.wanted()]
 
     def go(self, bad: str = "", seconds: float = 0.0, rounds: int = 8) -> None:
-        """Tasks reach what is wanted of them, those of the image `bad` fail; time passes after each round."""
+        """Move the tasks to their desired states, and advance time after each round. Tasks of the image `bad` fail."""
         for _ in range(rounds):
             for task in list(self.tables.tasks):
                 if task.desired_state == SHUTDOWN and task.status.state <= RUNNING:

@@ -34,7 +34,7 @@ def a_peer(network_id: str, id: str, node: int, *addresses: str, ready: bool = T
 
 
 class Here:
-    """Node n1 and what it was told."""
+    """Node n1 and its network assignments."""
 
     def __init__(self, *things: Network | NetworkPeer | NetworkService, ipv6: bool = True) -> None:
         self.model, self.tasks = Model(), dict[str, Task]()

@@ -21,14 +21,14 @@ MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
 
 
 class Cluster:
-    """A root, tokens, and identities made from it."""
+    """A root certificate, with tokens and identities derived from it."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.root_pem, root_key = create_root()
         self.signer = Signer(self.root_pem, root_key)
         self.worker_token, self.manager_token = JoinToken.make(self.root_pem), JoinToken.make(self.root_pem)
-        # What the cluster says of nodes, whatever their certificates say.
+        # The cluster's records of nodes, which override their certificates.
         self.roles: dict[str, NodeRole.ValueType] = {}
         self.trust = self.make_trust()
 

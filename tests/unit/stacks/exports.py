@@ -8,7 +8,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 
 def stored(wanted: Stack) -> tuple[list[ServiceSpec], dict[str, Network], dict[str, Config]]:
-    """What the cluster would have of a stack: defaults written out, networks known by their ids."""
+    """The stack as the cluster would store it: with explicit defaults, and with network ids in place of names."""
     networks = {
         f"id-{spec.annotations.name}": Network(id=f"id-{spec.annotations.name}", spec=spec) for spec in wanted.networks
     }

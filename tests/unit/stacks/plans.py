@@ -10,7 +10,7 @@ from tests.unit.stacks.help import stack
 
 
 def there(deployed: Stack) -> StackState:
-    """What the cluster has after a stack was deployed: ids for names, defaults written out, secrets without data."""
+    """The cluster's state after deploying a stack: ids in place of names, explicit defaults, secrets without data."""
     networks = {
         spec.annotations.name: Network(id=f"id-{spec.annotations.name}", spec=spec) for spec in deployed.networks
     }

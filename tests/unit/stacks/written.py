@@ -9,7 +9,7 @@ ENVIRONMENT = {"X": "x"}
 
 
 def written(tree: Any) -> str:
-    """Any tree as YAML, by another writer than ours."""
+    """Serialize a tree with a YAML writer other than flota's."""
     yaml = YAML(typ="safe", pure=True)
     out = io.StringIO()
     yaml.dump(tree, out)

@@ -11,20 +11,20 @@ from flota.v1.types_pb2 import NetworkAttachment
 
 
 class Overlay:
-    """Has what it is told to have; `events` are names that come and go, and networks of tasks as they change."""
+    """A fake overlay. `events` records added and removed names, and changes to the networks of tasks."""
 
     def __init__(self) -> None:
         self.tasks: dict[str, Task] = {}
         self.events: list[str] = []
         self.model = Model()
         self.refuses = False
-        # Somebody waits until it may go on with a change.
+        # Lets a test hold up a change.
         self.gate = asyncio.Event()
         self.gate.set()
         self.changing = asyncio.Event()
 
     def set_local(self, networks: list[Network]) -> None:
-        """They are looked at in no test."""
+        """Ignored: no test checks local networks."""
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
         changes = list(changes)

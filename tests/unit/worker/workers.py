@@ -25,7 +25,7 @@ def update(*tasks: Task) -> list[AssignmentChange]:
 
 
 class Worker:
-    """Tasks on a node without a kernel; may be ended and begun anew."""
+    """A worker's tasks on a fake runtime. It can be stopped and started again."""
 
     def __init__(self, path: Path, node: Node, containers: dict[str, ContainerState] | None = None) -> None:
         self.node = node
@@ -38,7 +38,7 @@ class Worker:
         self.reports[task_id] = short_name(status.state)
 
     async def crash(self) -> None:
-        """As far as what is remembered goes."""
+        """Simulate a crash: the worker loses its state in memory."""
         await self.tasks.stop()
         self.journal.close()
 
@@ -47,5 +47,5 @@ class Worker:
 
 
 async def settle() -> None:
-    """Long enough for everything that has no reason to wait."""
+    """Wait until all work that is not blocked has finished."""
     await asyncio.sleep(5)
