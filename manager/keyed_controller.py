@@ -160,6 +160,12 @@ class KeyedController(ABC, Generic[K]):
             if str(error) != state.last_error:
                 _log.info("retrying", loop=self.name, subject=self._describe(key), reason=str(error))
             self._retry(state, error)
+        except asyncio.CancelledError as error:
+            if state.task is None or state.task.cancelling():
+                raise
+            # Only something that the key awaited was cancelled. Without a retry, a key that polls would stop for good.
+            _log.info("retrying", loop=self.name, subject=self._describe(key), reason="a call was cancelled")
+            self._retry(state, error)
         except Exception as error:
             if self.health is None:
                 raise
@@ -171,7 +177,7 @@ class KeyedController(ABC, Generic[K]):
             if delay is not None:
                 self.enqueue(key, max(delay, _MIN_DELAY) if delay else 0.0)
 
-    def _retry(self, state: _State, error: Exception) -> None:
+    def _retry(self, state: _State, error: BaseException) -> None:
         state.due = state.not_before = asyncio.get_running_loop().time() + doubled(*self.retry_delays, state.failures)
         state.failures, state.last_error = state.failures + 1, str(error)
 

@@ -85,6 +85,17 @@ def test_an_expected_error_is_retried_and_is_no_defect():
     run(main())
 
 
+def test_a_key_is_retried_when_something_that_it_awaits_is_cancelled():
+    """Awaiting a cancelled task or future raises CancelledError in a key that nobody has cancelled."""
+
+    async def main():
+        async with running(Scripted(key=raising(asyncio.CancelledError()))) as controller:
+            await asyncio.sleep(4)
+            assert controller.started["key"] == [0, 1, 3]
+
+    run(main())
+
+
 def test_without_a_supervisor_a_defect_ends_the_controller():
     async def main():
         with pytest.raises(ExceptionGroup):
