@@ -15,7 +15,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import StatsRequest, StatsResponse
 from flota.v1.types_pb2 import NodeState
 
-# Seconds between polls for nodes that can be asked (again).
+# Seconds between polls for nodes that are ready for a first call or a retry.
 _PAUSE = 1.0
 
 

@@ -38,7 +38,7 @@ class Setting(NamedTuple):
     command: str = ""
     # Hand-written code applies the flag, because its value has parts or depends on other flags.
     custom_flag: bool = False
-    # Instead of `key`: a Compose key that hand-written code translates (stacks/translation/).
+    # Set in place of `key` if hand-written code translates the Compose key (stacks/translation/).
     custom_key: str = ""
 
     @property

@@ -5,7 +5,7 @@ minute before the first replacement task, and then gives up one node at a time. 
 for the same reason.
 """
 
-# Seconds before the first node is given up; between two nodes; and for all nodes together, at most.
+# Seconds: the delay before the first node is given up, the interval between nodes, and the limit for all together.
 FIRST_WAIT = 60.0
 PACE = 10.0
 _LONGEST = 600.0

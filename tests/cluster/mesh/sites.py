@@ -12,7 +12,7 @@ def on_the_wire(lab: Lab, *command: str, input: str = "") -> str:
 
 
 def go_back(lab: Lab, node: str, directory: Path) -> Path:
-    """Have a node run the second release, with the lab's image; gives its environment."""
+    """Downgrade a node to the second release, with the lab's image. Returns that release's environment."""
     earlier, image = disks.release(directory, disks.SECOND), str(directory / "busybox.tar")
     lab.nodes["m1"].flota("image", "save", "-o", image, "busybox:latest")
     lab.upgrade(node, earlier)

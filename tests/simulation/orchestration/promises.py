@@ -213,7 +213,7 @@ def lost_after(service: Service) -> float:
 
 
 def _is_late_original(service: Service, new: Program, old: Program) -> bool:
-    """Whether `old` is the replacement task of `new`, which its unreachable node was still preparing."""
+    """Whether `new` is an original that its unreachable node started late, after its replacement `old`."""
     made = new.task.meta.created_at.ToNanoseconds()
     is_older = made < old.task.meta.created_at.ToNanoseconds()
     return is_older and new.machine.longest_idle_time(made / 1e9) >= lost_after(service) - 0.5

@@ -117,7 +117,7 @@ async def test_a_task_that_hears_late_that_it_is_to_stop_has_its_grace_before_it
 
 @pytest.mark.parametrize("in_order", [False, True])
 @story(2)
-async def test_only_a_drain_after_the_outage_says_that_a_node_is_dead(world: Weather, in_order) -> None:
+async def test_only_a_drain_that_begins_during_an_outage_declares_the_node_dead(world: Weather, in_order) -> None:
     spec = world.spec("db")
     spec.lost_after.never = True
     service_id = await world.deploy(spec)

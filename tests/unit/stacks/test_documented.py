@@ -1,4 +1,4 @@
-"""No key is dropped in silence: each key that the schema knows does something, is warned of, or is refused.
+"""No key is ignored silently: each key of the schema has an effect, causes a warning, or is refused.
 
 The tests remove each key from a file that has it, and expect a different result. They also check that
 docs/reference/compose.md names each key of a service, a deploy section and the top-level sections.
