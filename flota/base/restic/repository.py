@@ -1,16 +1,18 @@
 """One restic repository. A snapshot's host is the swarm's id; its tags have the other fields of BackupSnapshot."""
 
 import asyncio
+import copy
 import json
+import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from flota.base.restic import program
 from flota.base.restic.access import ResticError, parse_url, restic_settings
-from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
+from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
 from flota.v1.specs_pb2 import BackupPlan
 
 # Seconds. restic itself retries for minutes where a bucket's name is wrong.
@@ -21,6 +23,8 @@ _LONG_TIMEOUT = 24 * 3600.0
 _PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
 _SWARM_FILE = "swarm.backup"
+# Part of the error of a backup whose repository failed a check. Workers of 0.2.0 use the same words.
+CHECK_FAILED = "the check of its repository failed"
 
 
 class Repository:
@@ -30,8 +34,8 @@ class Repository:
         self._access = access
         self._cache = ["--cache-dir", str(cache), "--cleanup-cache"] if cache is not None else ["--no-cache"]
 
-    async def exists(self) -> bool:
-        """False if the target answers, and has no such repository."""
+    async def id(self) -> str:
+        """The id that restic gave the repository. Empty if the target answers, and has no such repository."""
         address = parse_url(self._access.url)
         if address.kind == "directory":
             # Never created: with a share that is not mounted, backups would go to the node's own disk.
@@ -39,17 +43,41 @@ class Repository:
                 await program.run(["test", "-d", address.path or "/"], {}, timeout=_OPEN_TIMEOUT)
             except ResticError:
                 raise ResticError(f"the directory {self._access.url} is missing or does not answer") from None
-        try:
-            await self._run(["--no-lock", "cat", "config"], _OPEN_TIMEOUT)
-        except ResticError as error:
-            if _MISSING.search(str(error)):
-                return False
-            raise
-        return True
+        with os.fdopen(os.memfd_create("config", os.MFD_CLOEXEC), "rb") as config:
+            try:
+                await self._run(["--no-lock", "--quiet", "cat", "config"], _OPEN_TIMEOUT, stdout=config.fileno())
+            except ResticError as error:
+                if _MISSING.search(str(error)):
+                    return ""
+                raise
+            config.seek(0)
+            return str(_parsed(config.read())["id"])
 
-    async def prepare(self) -> None:
-        """Create the repository, or remove the locks of restics that are gone."""
-        await self._run(["unlock" if await self.exists() else "init"], _OPEN_TIMEOUT)
+    async def prepare(self, expected: Mapping[str, str]) -> str:
+        """Create the repository, or remove its stale locks. Returns its id.
+
+        Writes nothing unless the target has the `expected` repositories (ExpectedRepositories in backups.proto).
+        """
+        found, volume, url = await self.id(), self._access.volume, self._access.url
+        if volume in expected and not found:
+            raise _unexpected(f"the repository with the earlier backups is missing from {url}")
+        if expected.get(volume, "") not in ("", found):
+            raise _unexpected(f"{url} has another repository than the one with the earlier backups")
+        if found:
+            await self._run(["unlock"], _OPEN_TIMEOUT)
+            return found
+        if expected and not await self._target_has_any(expected):
+            raise _unexpected(f"the repositories of other backups are missing from {url}")
+        await self._run(["init"], _OPEN_TIMEOUT)
+        return await self.id()
+
+    async def _target_has_any(self, expected: Mapping[str, str]) -> bool:
+        for volume, id in expected.items():
+            access = copy.deepcopy(self._access)
+            access.volume = volume
+            if (found := await Repository(access).id()) and id in ("", found):
+                return True
+        return False
 
     async def save(self, source: Path | int, snapshot: BackupSnapshot, scheduled_by: str, live: bool = False) -> str:
         """Back up a directory, or the swarm's file from a descriptor. Sets the id of `snapshot`; returns a warning.
@@ -58,6 +86,7 @@ class Repository:
         """
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
         tags += [f"plan={scheduled_by}"] if scheduled_by else []
+        tags += [f"set={snapshot.set_id}", f"with={'+'.join(snapshot.other_volumes)}"] if snapshot.set_id else []
         command = ["backup", "--json", "--host", snapshot.cluster_id, "--tag", ",".join(tags)]
         if isinstance(source, Path):
             # By name: with "." the directory's own owner and mode would be lost.
@@ -76,27 +105,30 @@ class Repository:
             raise ResticError(warning)
         return warning
 
-    async def tend(self, plan: BackupPlan, newest: BackupSnapshot, scheduled_by: str, check: bool) -> str:
-        """After a scheduled backup: verify a tenth of the data if `check`, and apply the retention.
+    async def tend(
+        self, plan: BackupPlan, made: BackUpResponse, scheduled_by: str, check: bool, full_check: bool = False
+    ) -> None:
+        """After a backup: if `check`, verify a tenth of the data, or all with `full_check`. Then apply the retention.
 
-        Returns what failed. Retention stays among the backups of the same swarm, service and origin as `newest`.
+        Records the outcome in `made`. Retention applies only to backups of the same swarm, service and origin.
         """
         keep = [f"--keep-{period}={count}" for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))]
-        among = ["--host", newest.cluster_id, "--tag", f"plan={scheduled_by},origin={newest.origin}"]
-        step = "the check of its repository"
+        among = ["--host", made.snapshot.cluster_id, "--tag", f"plan={scheduled_by},origin={made.snapshot.origin}"]
+        failure = CHECK_FAILED
         try:
             if check:
-                await self._run(["check", "--quiet", "--read-data-subset=10%"], _LONG_TIMEOUT)
-            step = "the removal of old ones"
+                amount = "--read-data" if full_check else "--read-data-subset=10%"
+                await self._run(["check", "--quiet", amount], _LONG_TIMEOUT)
+                made.fully_checked = full_check
+            failure = "the removal of old ones failed"
             if keep and scheduled_by:
                 await self._run(["forget", "--quiet", "--prune", "--group-by", "host", *among, *keep], _LONG_TIMEOUT)
         except ResticError as error:
-            return f"the backup is written, but {step} failed: {error}"
-        return ""
+            made.error = "; ".join(filter(None, [f"the backup is written, but {failure}: {error}", made.error]))
 
     async def snapshots(self) -> list[BackupSnapshot]:
         """The oldest first."""
-        if not await self.exists():
+        if not await self.id():
             return []
         listed = await self._run(["--no-lock", "snapshots", "--json"], _STALL_TIMEOUT)
         found = await asyncio.to_thread(lambda: [_snapshot(one) for one in _parsed(listed) or ()])
@@ -144,6 +176,10 @@ def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
     return found[0]
 
 
+def _unexpected(finding: str) -> ResticError:
+    return ResticError(f"{finding}: mount its storage, or start over with --new-repository")
+
+
 def _parsed(line: bytes) -> Any:
     try:
         return json.loads(line)
@@ -160,6 +196,8 @@ def _snapshot(listed: Any) -> BackupSnapshot:
         origin=tags.get("origin", ""),
         size_bytes=int(tags["size"]) if tags.get("size", "").isdecimal() else 0,
         scheduled="plan" in tags,
+        set_id=tags.get("set", ""),
+        other_volumes=filter(None, tags.get("with", "").split("+")),
     )
     snapshot.time.FromDatetime(datetime.fromisoformat(listed["time"]))
     return snapshot

@@ -17,6 +17,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.session import Session, talks
 from flota.cli.swarm.options import checked_address
+from flota.cli.volumes import backups
 
 if TYPE_CHECKING:
     from flota.rpc.backups import Backup
@@ -42,23 +43,26 @@ def backup() -> None:
     examples=["flota backup create /mnt/backups/swarm-$(date +%F)", "flota backup create --to offsite"],
 )
 @click.option("--to", "target", metavar="TARGET", help="Write to this backup target instead of a file.")
+@backups.new_repository_option
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
 @talks
-async def create(session: Session, file: Path | None, target: str | None) -> None:
+async def create(session: Session, file: Path | None, target: str | None, new_repository: bool) -> None:
     """Write services, secrets, nodes, the root key and all other state of the swarm to FILE. Nothing is interrupted.
 
     FILE is created or replaced only once the backup is complete and checked. With autolock it is encrypted with the
     unlock key.
     """
-    from flota.cli.volumes import backups
     from flota.v1.backups_pb2 import BackupLocation, BackUpRequest
 
     if (file is None) == (target is None):
         raise BadFlag("either FILE or --to TARGET is needed")
+    if file is not None and new_repository:
+        raise BadFlag("--new-repository needs --to TARGET")
     if file is not None:
         await save(session, file)
     else:
-        await backups.create(session, BackUpRequest(location=BackupLocation(target=target or "")), None)
+        request = BackUpRequest(location=BackupLocation(target=target or ""), new_repository=new_repository)
+        await backups.create(session, request, None)
 
 
 async def save(session: Session, file: Path) -> None:

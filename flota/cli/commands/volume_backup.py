@@ -41,6 +41,7 @@ def backup() -> None:
 @click.option("--after", default="", metavar="COMMAND", help="Run this in the task once the files are read.")
 @click.option("--pause", metavar="DURATION", help="Longest freeze of the volume's writers (default: 5s).")
 @click.option("--live", is_flag=True, help="Read the files while they change: no freeze, and no consistent state.")
+@backups.new_repository_option
 @result_format_option
 @_volume
 @talks
@@ -53,11 +54,13 @@ async def create(
     after: str,
     pause: str | None,
     live: bool,
+    new_repository: bool,
     form: str | None,
 ) -> None:
     """Make a crash-consistent backup of VOLUME now. Its tasks keep running.
 
-    Options default to those of the volume's plan. No retention removes this backup.
+    Options default to those of the volume's plan. No retention removes this backup. Volumes of the same task with the
+    same target and schedule are backed up with it, under one freeze.
     """
     from flota.cli.service.scalars import read_flag
     from flota.specs.syntax.units import duration_message, parse_duration
@@ -68,7 +71,9 @@ async def create(
     if pause is not None:
         options.pause.CopyFrom(duration_message(read_flag("pause", parse_duration, pause)))
     location = await _location(session, target, volume, node)
-    await backups.create(session, BackUpRequest(location=location, options=options), form)
+    await backups.create(
+        session, BackUpRequest(location=location, options=options, new_repository=new_repository), form
+    )
 
 
 @backup.command("ls", examples=["flota volume backup ls", "flota volume backup ls --from offsite shop_db"])
@@ -98,10 +103,13 @@ async def ls(session: Session, volume: str, target: str, node: str, form: str | 
 @backups.from_option
 @click.option("--backup", "id", default="", metavar="ID", help="Backup to restore (default: the newest).")
 @click.option("--node", default="", metavar="NODE", help="Node of the new volume (default: VOLUME's, else any).")
+@click.option(
+    "--set", "whole_set", is_flag=True, help="Also restore the volumes that were backed up together with VOLUME."
+)
 @_volume
 @click.argument("name", required=False, default="", metavar="[NEW_VOLUME]")
 @talks
-async def restore(session: Session, volume: str, name: str, target: str, id: str, node: str) -> None:
+async def restore(session: Session, volume: str, name: str, target: str, id: str, node: str, whole_set: bool) -> None:
     """Restore a backup of VOLUME into a new volume. No existing volume is changed.
 
     Without NEW_VOLUME it gets its old name, which must be free: in another swarm, or once its lost node is removed.
@@ -109,9 +117,16 @@ async def restore(session: Session, volume: str, name: str, target: str, id: str
     from flota.v1.backups_pb2 import RestoreVolumeRequest
 
     location = await _location(session, target, volume, node)
-    request = RestoreVolumeRequest(location=location, snapshot_id=id, name=name or volume)
+    request = RestoreVolumeRequest(location=location, snapshot_id=id, name=name or volume, whole_set=whole_set)
     answer = await session.backups.RestoreVolume(request)
-    click.echo(f"Volume {request.name} restored on {answer.hostname} from backup {backups.described(answer.snapshot)}.")
+    for restored, snapshot in ((request.name, answer.snapshot), *sorted(answer.others.items())):
+        click.echo(f"Volume {restored} restored on {answer.hostname} from backup {backups.described(snapshot)}.")
+    if left := [other for other in answer.snapshot.other_volumes if other not in answer.others]:
+        click.echo(
+            f"flota: warning: this backup was taken with {', '.join(left)}, and is consistent only with the backups "
+            f"of set {answer.snapshot.set_id}, which `--set` restores and `volume backup ls --format json` shows",
+            err=True,
+        )
 
 
 @backup.command("rm", examples=["flota volume backup rm shop_db 4f1c09aa"])

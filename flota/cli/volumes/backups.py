@@ -16,6 +16,11 @@ if TYPE_CHECKING:
 
 TARGET_HELP = "Backup target (default: the planned one, or the only one)."
 from_option = click.option("--from", "target", default="", metavar="TARGET", help=TARGET_HELP)
+new_repository_option = click.option(
+    "--new-repository",
+    is_flag=True,
+    help="Continue although the repository with the earlier backups is gone or replaced.",
+)
 _SHORT_ID = 8
 _SNAPSHOT = ("ID", "Created", "Size", "Node", "Kind", "Origin")
 _STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State")
@@ -32,6 +37,7 @@ def _row(snapshot: BackupSnapshot) -> dict[str, str]:
         "Kind": "scheduled" if snapshot.scheduled else "manual",
         "Origin": snapshot.origin.partition(".")[0],
         "Swarm": snapshot.cluster_id,
+        "Set": snapshot.set_id,
     }
 
 
@@ -50,10 +56,14 @@ async def create(session: Session, request: BackUpRequest, form: str | None) -> 
     else:
         what = f"volume {volume}" if volume else "the swarm"
         click.echo(f"Backup {described(made.snapshot)} of {what} written to {made.target}.")
-    if made.warning:
-        click.echo(f"flota: warning: {made.warning}", err=True)
-    if made.error:
-        raise CommandFailed(made.error)
+        for name, other in sorted(made.others.items()):
+            click.echo(f"Backup {described(other.snapshot)} of volume {name} written to {made.target}.")
+    outcomes = [("", made), *((f"volume {name}: ", other) for name, other in sorted(made.others.items()))]
+    for prefix, one in outcomes:
+        if one.warning:
+            click.echo(f"flota: warning: {prefix}{one.warning}", err=True)
+    if errors := [prefix + one.error for prefix, one in outcomes if one.error]:
+        raise CommandFailed("; ".join(errors))
 
 
 async def remove(session: Session, location: BackupLocation, ids: Sequence[str]) -> None:
@@ -67,7 +77,7 @@ async def remove(session: Session, location: BackupLocation, ids: Sequence[str])
 def print_snapshots(snapshots: Iterable[BackupSnapshot], form: str | None, quiet: bool) -> None:
     """One row for each backup."""
     columns = [Column(field, field.upper()) for field in _SNAPSHOT]
-    print_rows(columns, map(_row, snapshots), form, quiet, {"Swarm": "SWARM"})
+    print_rows(columns, map(_row, snapshots), form, quiet, {"Swarm": "SWARM", "Set": "SET"})
 
 
 async def print_statuses(session: Session, target: str, node_id: str, form: str | None, quiet: bool) -> None:

@@ -23,6 +23,12 @@ def mount_of(plan: BackupPlan, spec: ServiceSpec) -> Mount | None:
     return mounts[0] if len(mounts) == 1 else None
 
 
+def are_one_set(plan: BackupPlan, other: BackupPlan) -> bool:
+    """Whether two plans of a service back up their volumes under one freeze."""
+    is_same = (plan.to, plan.schedule, plan.time_zone) == (other.to, other.schedule, other.time_zone)
+    return is_same and not plan.live and not other.live
+
+
 def check_backups(spec: ServiceSpec) -> None:
     """Each plan names a volume of the service and a target, and no pair of them twice. Raises SpecError."""
     if len(spec.backups) > _MAX_PLANS:

@@ -14,8 +14,9 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.specs.volumes import backup_status
+from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.copies import is_copied
-from flota.specs.volumes.writers import may_be_local, written_alone
+from flota.specs.volumes.writers import lasting_volumes, may_be_local, written_alone
 from flota.v1.objects_pb2 import Service, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount
 
@@ -41,9 +42,37 @@ BACKUP_FAILED = Code(
     "backup-failed",
     "backup",
     CRITICAL,
-    meaning="The last backup of a volume or of the swarm has failed, or its check found the repository damaged.",
+    meaning="The last backup of a volume or of the swarm has failed, or its repository is not at the target.",
     remedy="Remove the cause that the problem names, and make a backup with the command that it prints.",
     short_id=True,
+)
+BACKUP_DAMAGED = Code(
+    "backup-damaged",
+    "backup",
+    CRITICAL,
+    meaning="A repository has failed its check. Later backups share its data, so they may not restore either. No "
+    "retention is applied until a check of all data passes.",
+    remedy="Repair the repository with restic, or move it away and add `--new-repository`. The command that the "
+    "problem prints makes a backup and checks all data.",
+    short_id=True,
+)
+BACKUP_SHRUNK = Code(
+    "backup-shrunk",
+    "backup",
+    WARNING,
+    meaning="Scheduled backups have become empty, or ten times smaller. The volume may have lost its data, and the "
+    "retention will remove the earlier backups.",
+    remedy="Check the volume's data, and restore an earlier backup if it is lost. If the size is right, make a backup "
+    "with the command that the problem prints.",
+)
+BACKUP_APART = Code(
+    "backup-volumes-apart",
+    "backup",
+    ADVICE,
+    meaning="The volumes of a task are backed up at different times. A database that spans them cannot be restored "
+    "from such backups.",
+    remedy="Give the plans the same target, schedule and time zone. If the volumes are independent, acknowledge this "
+    "advice.",
 )
 BACKUP_OVERDUE = Code(
     "backup-overdue",
@@ -57,7 +86,7 @@ BACKUP_WARNING = Code(
     "backup-warning",
     "backup",
     ADVICE,
-    meaning="The last backup is complete, but was made with a reservation, such as files that changed meanwhile.",
+    meaning="The last backup has a warning, for example because it is empty or files changed while they were read.",
     remedy="`flota volume backup ls` shows all backups. The problem clears with the next backup that has no warning.",
 )
 UNPROTECTED = Code(
@@ -98,13 +127,27 @@ async def backups(view: View) -> AsyncFindings:
         owner = Subject.of(view.store.services.by_name(status.service) or Service())
         kind = "volume" if status.volume else "swarm"
         subject = Subject(kind, status.volume or kind, status.id, owner.stack, owner.muted)
+        command = "flota volume backup create" if status.volume else "flota backup create"
+        fix = f"{command} --to {status.target} {status.volume}"
+        warning = f"the backup of {backup_status.subject(status)}: {status.warning}"
         if text := backup_status.problem(status):
-            command = "flota volume backup create" if status.volume else "flota backup create"
-            code = BACKUP_FAILED if status.error else BACKUP_OVERDUE
-            yield code.problem(subject, text, f"{command} --to {status.target} {status.volume}")
+            code = BACKUP_DAMAGED if status.damage else BACKUP_FAILED if status.error else BACKUP_OVERDUE
+            yield code.problem(subject, text, fix)
+        elif status.HasField("before_shrinking"):
+            yield BACKUP_SHRUNK.problem(subject, warning, fix)
         else:
-            text = f"the backup of {backup_status.subject(status)}: {status.warning}"
-            yield BACKUP_WARNING.problem(subject, text, "flota volume backup ls")
+            yield BACKUP_WARNING.problem(subject, warning, "flota volume backup ls")
+
+
+@each_service
+def volumes_backed_up_apart(view: View, service: Service) -> Findings:
+    plans = [plan for plan in service.spec.backups if not plan.live]
+    sets = [{one.path for one in plans if are_one_set(one, plan)} for plan in plans]
+    paths = {plan.path for plan in plans}
+    if plans and len(lasting_volumes(service.spec.task.container.mounts)) > 1 and paths not in sets:
+        name = service.spec.annotations.name
+        text = f"the volumes at {' and '.join(sorted(paths))} of service {name} are not backed up at one point in time"
+        yield BACKUP_APART.problem(service, text, f"flota service inspect --pretty {name}")
 
 
 @each_service

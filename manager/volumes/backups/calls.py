@@ -2,9 +2,10 @@
 
 import asyncio
 import copy
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
@@ -93,7 +94,8 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
                 raise needs_role(caller, "a command in a task")
             if running_task(series, self._store) is None:
                 raise FailedPrecondition(f"no task runs with volume {location.volume}, so no command can be run")
-        made = await self._jobs.back_up(replace(series, plan=_with_options(series.plan, options)), scheduled=False)
+        series = replace(series, plan=_with_options(series.plan, options))
+        made = await self._jobs.back_up(series, scheduled=False, new_repository=request.new_repository)
         made.target = target.name
         return made
 
@@ -112,7 +114,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
         async with self._jobs.turn(target.name, location.volume):
             snapshots = (await self._list(node, repository)).snapshots
-            with _not_found(location, target):
+            with _not_found(location.volume, target):
                 ids = [choose(snapshots, id).id for id in request.ids]
             forget = ForgetSnapshotsRequest(repository=repository, ids=ids)
             return await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ForgetSnapshots", forget, Empty)
@@ -123,17 +125,40 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         _check_name(location.volume)
         _check_name(name)
         target = await self._target(location)
-        node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
-        async with self._jobs.turn(target.name, location.volume):
-            _check_free(self._store, name)
-            _check_no_copy(self._store, name)
-            with _not_found(location, target):
-                snapshot: BackupSnapshot = choose((await self._list(node, repository)).snapshots, request.snapshot_id)
-            restore = RestoreSnapshotRequest(repository=repository, snapshot=snapshot, name=name)
-            await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
-        await self._until_reported(name, node)
-        await self._store.update(lambda tx: _take_homes(tx, name, node))
-        return RestoreVolumeResponse(snapshot=snapshot, hostname=node.description.hostname)
+        node = self._node(location, target)
+        if request.whole_set and name != location.volume:
+            raise InvalidArgument("a set is restored under its volumes' own names: leave out the new name")
+        _check_restorable(self._store, name)
+        snapshot = await self._find(node, target, location.volume, lambda found: choose(found, request.snapshot_id))
+        answer = RestoreVolumeResponse(snapshot=snapshot, hostname=node.description.hostname)
+        for other in snapshot.other_volumes if request.whole_set else ():
+            _check_name(other)
+            answer.others[other].CopyFrom(await self._find(node, target, other, partial(_of_set, snapshot)))
+        restores = [(location.volume, name, snapshot), *((other, other, one) for other, one in answer.others.items())]
+        async with self._jobs.turns(target.name, (volume for volume, _, _ in restores)):
+            for _, new_name, _ in restores:
+                _check_restorable(self._store, new_name)
+            for volume, new_name, one in restores:
+                repository = repository_of(self._store, target, volume)
+                restore = RestoreSnapshotRequest(repository=repository, snapshot=one, name=new_name)
+                await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
+        names = [new_name for _, new_name, _ in restores]
+        for new_name in names:
+            await self._until_reported(new_name, node)
+        await self._store.update(lambda tx: _take_homes(tx, names, node))
+        return answer
+
+    async def _find(
+        self,
+        node: Node,
+        target: BackupTarget,
+        volume: str,
+        select: Callable[[Sequence[BackupSnapshot]], BackupSnapshot],
+    ) -> BackupSnapshot:
+        async with self._jobs.turn(target.name, volume):
+            listed = await self._list(node, repository_of(self._store, target, volume))
+        with _not_found(volume, target):
+            return select(listed.snapshots)
 
     async def _until_reported(self, name: str, node: Node) -> None:
         """A task that is placed before then would get an empty volume on another node."""
@@ -220,11 +245,22 @@ def _with_options(plan: BackupPlan, options: BackupPlan) -> BackupPlan:
 
 
 @contextmanager
-def _not_found(location: BackupLocation, target: BackupTarget) -> Iterator[None]:
+def _not_found(volume: str, target: BackupTarget) -> Iterator[None]:
     try:
         yield
     except ResticError as error:
-        raise NotFound(f"{location.volume or 'the swarm'} at {target.name}: {error}") from None
+        raise NotFound(f"{volume or 'the swarm'} at {target.name}: {error}") from None
+
+
+def _of_set(member: BackupSnapshot, snapshots: Sequence[BackupSnapshot]) -> BackupSnapshot:
+    if (found := next((one for one in snapshots if one.set_id == member.set_id), None)) is None:
+        raise ResticError(f"no backup was taken together with {member.id[:8]}: choose another one with --backup ID")
+    return found
+
+
+def _check_restorable(tables: ReadTables, name: str) -> None:
+    _check_free(tables, name)
+    _check_no_copy(tables, name)
 
 
 def _check_free(tables: ReadTables, name: str, but: str = "") -> None:
@@ -247,7 +283,13 @@ def _check_no_copy(tables: ReadTables, name: str) -> None:
         )
 
 
-def _take_homes(tx: Transaction, name: str, node: Node) -> None:
+def _take_homes(tx: Transaction, names: Sequence[str], node: Node) -> None:
+    """In one transaction, so that a waiting task gets all volumes of a set at once."""
+    for name in names:
+        _take_home(tx, name, node)
+
+
+def _take_home(tx: Transaction, name: str, node: Node) -> None:
     """Tasks that wait for a lost volume of this name go on with the restored one, under a new epoch."""
     try:
         _check_free(tx, name, but=node.id)
@@ -256,7 +298,11 @@ def _take_homes(tx: Transaction, name: str, node: Node) -> None:
             f"volume {name} is restored on {node.description.hostname}, but meanwhile another node has got one of "
             "that name, which tasks may use instead: see `flota volume ls`"
         ) from None
-    for home in tx.volume_homes.by("name", name):
+    stored = tx.volume_homes.by("name", name)
+    if not stored and homes.is_stored(tx):
+        # Only a volume with a home moves to a node on which its service may run.
+        tx.create(homes.first_home(name, node, tx))
+    for home in stored:
         changed = copy.deepcopy(home)
         # Also on the same node: copies of the former data must be older.
         changed.epoch += 1

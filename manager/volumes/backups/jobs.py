@@ -4,10 +4,11 @@ Only the leader has jobs, and one at a time for each repository. They end with i
 """
 
 import asyncio
+import copy
 import os
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from weakref import WeakValueDictionary
 
@@ -20,9 +21,9 @@ from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.backup_targets import find_target, repository_of
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.manager.volumes.backups import statuses
-from flota.manager.volumes.backups.series import Series, planned, running_task
+from flota.manager.volumes.backups.series import Series, planned, running_task, same_set
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot, BackupStatus, SaveVolumeRequest
+from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, SaveVolumeRequest
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.objects_pb2 import VolumeMove
 
@@ -55,27 +56,41 @@ class BackupJobs:
         """The lock of a repository."""
         return self._turns.setdefault((target, volume), asyncio.Lock())
 
-    async def back_up(self, series: Series, scheduled: bool) -> BackUpResponse:
-        """Raises FlotaError, after storing it."""
-        check = scheduled and statuses.needs_check(self.store.backup_statuses.get(series.id), self.clock.now())
+    @asynccontextmanager
+    async def turns(self, target: str, volumes: Iterable[str]) -> AsyncIterator[None]:
+        """Hold the locks of several repositories. They are taken in the order of their names, to avoid deadlocks."""
+        async with AsyncExitStack() as stack:
+            for volume in sorted(set(volumes)):
+                await stack.enter_async_context(self.turn(target, volume))
+            yield
+
+    async def back_up(self, series: Series, scheduled: bool, new_repository: bool = False) -> BackUpResponse:
+        """Back up the series together with the others of its set. Raises FlotaError, after storing it."""
+        members = [series, *same_set(series, self.store)]
         homes = () if series.per_node else self.store.volume_homes.by("name", series.volume)
         home_id = next((home.id for home in homes if home.node_id == series.node_id), "")
-        self._running[series.id] += 1
+        running = Counter(one.id for one in members)
+        self._running += running
         try:
-            async with self.turn(series.plan.to, series.volume):
-                series = await self._after_handover(series, home_id)
-                made = await self._save(series, scheduled, check)
+            async with self.turns(series.plan.to, (one.volume for one in members)):
+                node_id = (await self._after_handover(series, home_id)).node_id
+                members = [replace(one, node_id=node_id) for one in members]
+                requests = [self._request(one, scheduled, new_repository) for one in members]
+                made = await self._save(node_id, requests)
+                if missing := [one.volume for one in members[1:] if one.volume not in made.others]:
+                    raise FailedPrecondition(f"the node cannot back up {missing[0]} under the same freeze: upgrade it")
+                for one, request in zip(members, requests, strict=True):
+                    await self._note_backup(one, request, made if one is members[0] else made.others[one.volume])
+                return made
         except FlotaError as error:
             why = str(error)
             _log.warning("a backup failed", volume=series.volume, target=series.plan.to, reason=why)
             with suppress(StoreError, FlotaError):
-                await self._note(series, lambda status, now: statuses.note_failure(status, why, now))
+                for one in members:
+                    await self._note(one, lambda status, now: statuses.note_failure(status, why, now))
             raise
         finally:
-            self._running -= Counter([series.id])
-        node_id = series.node_id or self.own_node_id
-        await self._note(series, lambda status, now: statuses.note_backup(status, made, node_id, check, now))
-        return made
+            self._running -= running
 
     async def _after_handover(self, series: Series, home_id: str) -> Series:
         """The series on its volume's present home, once a move that has stopped the tasks is over.
@@ -97,39 +112,63 @@ class BackupJobs:
 
         await self.store.update(write)
 
-    async def _save(self, series: Series, scheduled: bool, check: bool) -> BackUpResponse:
-        repository = repository_of(self.store, find_target(self.store, series.plan.to), series.volume)
-        assert self.store.cluster is not None
-        cluster_id = self.store.cluster.id
-        if not series.volume:
-            try:
-                return await self._save_swarm(series, repository, cluster_id, "swarm" if scheduled else "", check)
-            except (ResticError, OSError) as error:
-                raise FailedPrecondition(str(error)) from None
-        task = running_task(series, self.store)
-        request = SaveVolumeRequest(
-            repository=repository,
-            plan=series.plan,
-            cluster_id=cluster_id,
-            scheduled_by=series.service.spec.annotations.name if scheduled and series.service is not None else "",
-            task_id=task.id if task is not None else "",
-            check=check,
-        )
-        return await self.nodes.ask(series.node_id, f"{NODE_SERVICE}SaveVolume", request, BackUpResponse)
+    async def _note_backup(self, series: Series, request: SaveVolumeRequest, made: BackUpResponse) -> None:
+        node_id, reported = series.node_id or self.own_node_id, copy.deepcopy(made)
 
-    async def _save_swarm(
-        self, series: Series, access: BackupRepository, cluster_id: str, scheduled_by: str, check: bool
-    ) -> BackUpResponse:
-        repository, own = Repository(access), self.store.nodes.get(self.own_node_id)
-        await repository.prepare()
-        snapshot = BackupSnapshot(time=timestamp(self.clock.now()), cluster_id=cluster_id, origin=cluster_id)
+        def change(status: BackupStatus, now: float) -> None:
+            # A transaction may run more than once.
+            made.CopyFrom(reported)
+            statuses.note_backup(status, made, node_id, request.repository.url, request.check, now)
+
+        await self._note(series, change)
+
+    def _request(self, series: Series, scheduled: bool, new_repository: bool) -> SaveVolumeRequest:
+        assert self.store.cluster is not None
+        target, now = find_target(self.store, series.plan.to), self.clock.now()
+        status = statuses.current(self.store.backup_statuses.get(series.id), series, now)
+        task, full_check = running_task(series, self.store), statuses.needs_full_check(status, scheduled, now)
+        owner = series.service.spec.annotations.name if series.service is not None else "" if series.volume else "swarm"
+        request = SaveVolumeRequest(
+            repository=repository_of(self.store, target, series.volume),
+            plan=series.plan,
+            cluster_id=self.store.cluster.id,
+            scheduled_by=owner if scheduled else "",
+            task_id=task.id if task is not None else "",
+            check=full_check or (scheduled and statuses.needs_check(status, now)),
+            full_check=full_check,
+        )
+        if status.damage:
+            # The older backups may be the only ones that can still be restored.
+            for field, _ in series.plan.ListFields():
+                if field.name.startswith("keep_"):
+                    request.plan.ClearField(field.name)  # type: ignore[arg-type]
+        if not new_repository:
+            node_id, known = series.node_id or self.own_node_id, self.store.backup_statuses
+            request.expected.ids.update(statuses.expected_repositories(series, target, node_id, known))
+        return request
+
+    async def _save(self, node_id: str, requests: list[SaveVolumeRequest]) -> BackUpResponse:
+        request, *others = requests
+        if request.repository.volume:
+            request.others.extend(others)
+            return await self.nodes.ask(node_id, f"{NODE_SERVICE}SaveVolume", request, BackUpResponse)
+        try:
+            return await self._save_swarm(request)
+        except (ResticError, OSError) as error:
+            raise FailedPrecondition(str(error)) from None
+
+    async def _save_swarm(self, request: SaveVolumeRequest) -> BackUpResponse:
+        repository, own = Repository(request.repository), self.store.nodes.get(self.own_node_id)
+        made = BackUpResponse(repository_id=await repository.prepare(request.expected.ids))
+        snapshot = made.snapshot
+        snapshot.time.CopyFrom(timestamp(self.clock.now()))
+        snapshot.cluster_id = snapshot.origin = request.cluster_id
         snapshot.node = own.description.hostname if own is not None else ""
-        # Whole before restic starts: it would store a pipe that breaks as a complete file.
+        # Complete before restic starts: it would store a pipe that breaks as a complete file.
         with os.fdopen(os.memfd_create("swarm", os.MFD_CLOEXEC), "wb") as file:
             async for message in self._swarm_file():
                 snapshot.size_bytes += file.write(message.data)
             file.seek(0)
-            await repository.save(file.fileno(), snapshot, scheduled_by)
-        return BackUpResponse(
-            snapshot=snapshot, error=await repository.tend(series.plan, snapshot, scheduled_by, check)
-        )
+            await repository.save(file.fileno(), snapshot, request.scheduled_by)
+        await repository.tend(request.plan, made, request.scheduled_by, request.check, request.full_check)
+        return made

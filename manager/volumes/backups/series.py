@@ -9,8 +9,9 @@ from flota.manager.volumes.homes import last_run, mounting, own_home
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_templates import expand
-from flota.specs.volumes.backup_rules import mount_of
+from flota.specs.volumes.backup_rules import are_one_set, mount_of
 from flota.specs.volumes.writers import is_only_writer
+from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.task_states import is_replica
@@ -29,6 +30,8 @@ class Series:
     # Other nodes have other data under the same name.
     per_node: bool = False
     service: Service | None = None
+    # The value of {{.Task.Slot}} in the volume's name, if it has one.
+    slot: str = ""
 
     @property
     def id(self) -> str:
@@ -59,16 +62,18 @@ def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTabl
     tasks = list(filter(is_replica, tables.tasks.by("service", service.id)))
     wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
     blank = Task(service_id=service.id, service_annotations=service.spec.annotations)
-    for name in sorted({expand(mount.source, blank, None, slot) for slot in _slots(service, tasks, tables)}):
+    slots = _slots(service, tasks, tables) if ".Task.Slot" in mount.source else {""}
+    for name, slot in sorted({expand(mount.source, blank, None, slot or "1"): slot for slot in slots}.items()):
         holders, homes = tables.nodes.by("volume", name), tables.volume_homes.by("name", name)
         if is_only_writer(service.spec, mount) or is_share(name, holders) or (mount.read_only and homes):
             home = own_home(name, service.spec.annotations.name, tables) or next(iter(homes), None)
             task = last_run(name, service, tables)
             if node_id := home.node_id if home else task.node_id if task else _any_ready(holders):
-                yield Series(plan, name, node_id, service=service)
+                yield Series(plan, name, node_id, False, service, slot)
         else:
             used = {task.node_id for task in wanted}
-            yield from (Series(plan, name, node.id, True, service) for node in holders if not used or node.id in used)
+            nodes = (node for node in holders if not used or node.id in used)
+            yield from (Series(plan, name, node.id, True, service, slot) for node in nodes)
 
 
 def _slots(service: Service, tasks: list[Task], tables: ReadTables) -> set[str]:
@@ -123,6 +128,28 @@ def on_request(tables: ReadTables, target: str, volume: str, node_id: str) -> Se
     writer = min(users, key=lambda task: (not _runs(task), _only_reads(task, volume), task.id), default=None)
     is_single = places == {node_id} or is_share(volume, holders)
     return Series(plan, volume, node_id, not is_single, tables.services.get(writer.service_id) if writer else None)
+
+
+def same_set(series: Series, tables: ReadTables) -> list[Series]:
+    """The other series that are backed up under the same freeze: those of one task, target and schedule."""
+    node = tables.nodes.get(series.node_id)
+    if (
+        series.service is None
+        or len(series.service.spec.backups) < 2
+        or not features.supports(node, features.BACKUP_SETS)
+    ):
+        return []
+    found = [
+        other
+        for other in planned(tables).values()
+        if other.service is not None
+        and (other.service.id, other.node_id) == (series.service.id, series.node_id)
+        and other.volume != series.volume
+        and are_one_set(other.plan, series.plan)
+    ]
+    # A volume that several slots share belongs to the set of none of them.
+    is_single = len({one.slot for one in (series, *found)} - {""}) <= 1
+    return [other for other in found if is_single or other.slot == series.slot]
 
 
 def running_task(series: Series, tables: ReadTables) -> Task | None:

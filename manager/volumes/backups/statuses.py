@@ -1,17 +1,25 @@
 """When a backup is due or overdue, and what a job's outcome makes of its BackupStatus. Pure."""
 
 import copy
+from collections.abc import Iterable
 
 from flota.base.backoff import doubled
+from flota.base.restic.repository import CHECK_FAILED
 from flota.manager.clock import seconds, timestamp
 from flota.manager.volumes.backups.series import Series
 from flota.specs.cron import parse_cron
-from flota.v1.backups_pb2 import BackUpResponse, BackupStatus
+from flota.specs.syntax.units import format_size
+from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, BackupStatus, BackupTarget
 
 # Seconds. A backup is late after one period of its schedule, within these bounds.
 _MIN_GRACE, _MAX_GRACE = 60.0, 3600.0
 _FIRST_RETRY, _MAX_RETRY = 60.0, 3600.0
 _CHECK_INTERVAL = 7 * 86400.0
+# A full check downloads the whole repository, so schedules repeat it only this often.
+_FULL_CHECK_INTERVAL = 86400.0
+# A backup has shrunk if it is empty, or this many times smaller than one of at least _MIN_COMPARED_SIZE bytes.
+_SHRINK_FACTOR, _MIN_COMPARED_SIZE = 10, 1 << 20
+_MAX_EXPECTED_REPOSITORIES = 3
 
 
 def current(stored: BackupStatus | None, series: Series, now: float) -> BackupStatus:
@@ -28,6 +36,9 @@ def current(stored: BackupStatus | None, series: Series, now: float) -> BackupSt
         # Another schedule does not make up for a backup that is owed.
         if not schedule or not _is_owed(status, now):
             _plan_next(status, now)
+    if CHECK_FAILED in status.error and not status.damage:
+        # Release 0.2.0 recorded a failed check only as an error.
+        status.damage = status.error
     status.overdue = status.HasField("overdue_at") and now >= seconds(status.overdue_at)
     return status
 
@@ -36,7 +47,7 @@ def unplanned(stored: BackupStatus) -> BackupStatus:
     """The status after its plan has gone."""
     status = copy.deepcopy(stored)
     if status.schedule:
-        status.schedule, status.error, status.failures = "", "", 0
+        status.schedule, status.error, status.failures = "", status.damage, 0
         _plan_next(status, 0.0)
     return status
 
@@ -71,9 +82,31 @@ def next_attempt(status: BackupStatus) -> float | None:
     return min(retry, _next(status, failed) or retry)
 
 
-def needs_check(status: BackupStatus | None, now: float) -> bool:
-    """Whether a scheduled job also reads back a part of the repository."""
-    return status is None or now - seconds(status.checked_at) >= _CHECK_INTERVAL
+def needs_check(status: BackupStatus, now: float) -> bool:
+    """Whether a scheduled job also reads back a part of an intact repository."""
+    return not status.damage and now - seconds(status.checked_at) >= _CHECK_INTERVAL
+
+
+def needs_full_check(status: BackupStatus, scheduled: bool, now: float) -> bool:
+    """Whether a job reads back all of a repository that has failed a check."""
+    return bool(status.damage) and (not scheduled or now - seconds(status.damaged_at) >= _FULL_CHECK_INTERVAL)
+
+
+def expected_repositories(
+    series: Series, target: BackupTarget, node_id: str, known: Iterable[BackupStatus]
+) -> dict[str, str]:
+    """What the node must find at the target before it writes there (ExpectedRepositories in backups.proto)."""
+    written = [
+        one
+        for one in known
+        if one.target == target.name and one.HasField("last") and one.repository_url in ("", target.url)
+    ]
+    if own := next((one for one in written if one.id == series.id), None):
+        return {own.volume: own.repository_id}
+    # A directory may be local, so only the backups of the same node tell what it holds.
+    visible = (one for one in written if one.node_id == node_id or not target.url.startswith("/"))
+    newest = sorted((one for one in visible if one.volume != series.volume), key=lambda one: -seconds(one.last.time))
+    return {one.volume: one.repository_id for one in newest[:_MAX_EXPECTED_REPOSITORIES]}
 
 
 def note_failure(status: BackupStatus, error: str, now: float) -> None:
@@ -83,10 +116,19 @@ def note_failure(status: BackupStatus, error: str, now: float) -> None:
     status.failed_at.CopyFrom(timestamp(now))
 
 
-def note_backup(status: BackupStatus, made: BackUpResponse, node_id: str, checked: bool, now: float) -> None:
-    """Change `status` in place."""
+def note_backup(status: BackupStatus, made: BackUpResponse, node_id: str, url: str, checked: bool, now: float) -> None:
+    """Change `status` in place. `made` gets the warning and the error that follow from earlier backups."""
+    _note_size(status, made)
+    if CHECK_FAILED in made.error:
+        status.damage = made.error
+        status.damaged_at.CopyFrom(timestamp(now))
+    elif made.fully_checked:
+        status.damage = ""
+        status.ClearField("damaged_at")
+    made.error = made.error or status.damage
     status.last.CopyFrom(made.snapshot)
     status.node_id, status.warning = node_id, made.warning
+    status.repository_id, status.repository_url = made.repository_id, url
     if _is_owed(status, now):
         _plan_next(status, now)
     if made.error:
@@ -95,3 +137,22 @@ def note_backup(status: BackupStatus, made: BackUpResponse, node_id: str, checke
     status.error, status.failures = "", 0
     if checked:
         status.checked_at.CopyFrom(timestamp(now))
+
+
+def _note_size(status: BackupStatus, made: BackUpResponse) -> None:
+    """A backup on request accepts the new size: its user sees the warning."""
+    before = copy.deepcopy(status.before_shrinking if status.HasField("before_shrinking") else status.last)
+    status.ClearField("before_shrinking")
+    size = made.snapshot.size_bytes
+    warning = "" if size else "the backup is empty"
+    if _has_shrunk(before, made.snapshot):
+        warning = f"the backup has {format_size(size)}, but an earlier one had {format_size(before.size_bytes)}"
+        if made.snapshot.scheduled:
+            status.before_shrinking.CopyFrom(before)
+    made.warning = "; ".join(filter(None, [warning, made.warning]))
+
+
+def _has_shrunk(before: BackupSnapshot, after: BackupSnapshot) -> bool:
+    if not after.size_bytes:
+        return before.size_bytes > 0
+    return before.size_bytes >= max(_MIN_COMPARED_SIZE, _SHRINK_FACTOR * after.size_bytes)

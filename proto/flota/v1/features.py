@@ -62,6 +62,7 @@ DEPLOY_NOTIFICATIONS = Feature(5, "a notifier with the topic all or deployed")
 HEARTBEATS = Feature(5, "a heartbeat")
 DUAL_STACK_PORTS = Feature(5, "a port on an IPv4 and an IPv6 address")
 CREATION_INDEX = Feature(5, "the order of objects by Raft index")
+BACKUP_SETS = Feature(5, "a backup of several volumes under one freeze")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

@@ -173,6 +173,28 @@ volumes: {data: {}}
     assert (data_of(w1, "shop_data") / "after").exists()
 
 
+def test_the_volumes_of_a_task_are_backed_up_and_restored_as_of_one_instant(lab: Lab, tmp_path: Path) -> None:
+    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
+    target(m1, "pair", str(tmp_path))
+    flags = ["--constraint", "node.hostname==w1"]
+    for name in ("rows", "wal"):
+        flags += ["--mount", f"source={name},target=/{name}", "--backup", f"to=pair,path=/{name},pause=30s"]
+    writer = "while :; do echo >>/wal/lines; echo >>/rows/lines; usleep 1000; done"
+    m1.flota("service", "create", "--name", "pair", *QUICK, *flags, "busybox:latest", "sh", "-c", writer)
+    assert "of volume wal written to pair" in m1.flota("volume", "backup", "create", "rows")
+    m1.flota("service", "rm", "pair")
+    restore = ("volume", "backup", "restore", "--from", "pair", "--node", "m1", "--set", "rows")
+    for name in ("rows", "wal"):
+        wait_until(lambda name=name: m1.flota("volume", "rm", name, check=False), "the volume's removal", 180, 0.5)
+    wait_until(lambda: {"rows", "wal"}.isdisjoint(m1.flota("volume", "ls", "-q").split()), "the node's report")
+    assert "Volume wal restored on m1" in m1.flota(*restore)
+    rows_size, wal_size = ((data_of(m1, name) / "lines").stat().st_size for name in ("rows", "wal"))
+    assert wal_size - rows_size in (0, 1)
+    # Restored volumes have homes, so they follow a constraint.
+    m1.flota("service", "create", "--name", "pair", *QUICK, *flags, "busybox:latest", "sleep", "1d")
+    assert (data_of(w1, "rows") / "lines").stat().st_size == rows_size
+
+
 def test_the_swarms_own_backup_is_fetched_without_a_swarm(lab: Lab, tmp_path: Path) -> None:
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     target(m1, "own", str(tmp_path))

@@ -8,7 +8,7 @@ import pytest
 
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
-from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
+from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
 from flota.v1.specs_pb2 import BackupPlan
 
 pytestmark = pytest.mark.needs("restic")
@@ -20,7 +20,7 @@ async def repository(tmp_path: Path) -> Repository:
         (tmp_path / name).mkdir()
     (tmp_path / "data/file").write_text("content")
     repository = Repository(BackupRepository(url=str(tmp_path / "target"), volume="db", password=b"secret"))
-    await repository.prepare()
+    await repository.prepare({})
     return repository
 
 
@@ -33,7 +33,9 @@ async def test_retention_removes_only_old_backups_of_the_same_swarm_plan_and_ori
     # Retention counts for each swarm, so the other swarm needs more backups than the plan keeps.
     unrelated = [await save(plan=""), await save(origin="earlier"), *[await save(swarm="other") for _ in range(3)]]
     _oldest, *newest = [await save() for _ in range(3)]
-    assert await repository.tend(BackupPlan(keep_last=2), newest[-1], "db", check=False) == ""
+    made = BackUpResponse(snapshot=newest[-1])
+    await repository.tend(BackupPlan(keep_last=2), made, "db", check=True, full_check=True)
+    assert (made.error, made.fully_checked) == ("", True)
     left = await repository.snapshots()
     assert [one.id[:8] for one in left] == [one.id[:8] for one in (*unrelated, *newest)]
 
@@ -45,8 +47,10 @@ async def test_retention_removes_nothing_from_a_damaged_repository(repository, t
     stored = tmp_path / "target/volumes/db"
     for index in stored.glob("index/*"):
         index.unlink()
-    failure = await repository.tend(BackupPlan(keep_last=1), snapshot, "db", check=True)
-    assert "the check of its repository failed" in failure
+    made = BackUpResponse(snapshot=snapshot)
+    await repository.tend(BackupPlan(keep_last=1), made, "db", check=True, full_check=True)
+    assert "the check of its repository failed" in made.error
+    assert not made.fully_checked
     assert len(list(stored.glob("snapshots/*"))) == 2
 
 
@@ -67,5 +71,20 @@ async def test_a_backup_that_lacks_files_is_removed(repository, tmp_path, monkey
 async def test_a_missing_target_directory_is_not_created(tmp_path):
     share = tmp_path / "share"
     with pytest.raises(ResticError, match="is missing or does not answer"):
-        await Repository(BackupRepository(url=str(share), volume="db", password=b"secret")).prepare()
+        await Repository(BackupRepository(url=str(share), volume="db", password=b"secret")).prepare({})
     assert not share.exists()
+
+
+async def test_nothing_is_written_to_storage_that_is_not_mounted_or_was_swapped(repository, tmp_path):
+    target, known = tmp_path / "target", {"db": await repository.id()}
+    other = Repository(BackupRepository(url=str(target), volume="other", password=b"secret"))
+    target.rename(tmp_path / "unmounted")
+    target.mkdir()
+    for one, expected in ((repository, known), (repository, {"db": ""}), (other, known)):
+        with pytest.raises(ResticError, match="missing from"):
+            await one.prepare(expected)
+    assert not list(target.iterdir())
+    swapped = {"db": await repository.prepare({})}
+    with pytest.raises(ResticError, match="has another repository"):
+        await repository.prepare(known)
+    assert await other.prepare(swapped)

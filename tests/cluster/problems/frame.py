@@ -44,6 +44,8 @@ LABS = {
 # Codes that no lab can cause → the test that covers them instead.
 WITHOUT_ROW = {
     "build-stalled": "needs ten minutes: tests/unit/problems/test_stalled_build.py",
+    "backup-damaged": "needs a weekly check: tests/unit/manager/test_backups.py",
+    "backup-shrunk": "needs several scheduled backups: tests/unit/manager/test_backups.py",
     "check-failed": "needs a defect in a rule: tests/simulation/orchestration/test_problems.py",
     "manager-stalled": "needs a disk that hangs: tests/unit/problems/test_rules.py",
     "protection-tunnels": "needs an older swarm with public addresses: tests/unit/problems/test_protections.py",

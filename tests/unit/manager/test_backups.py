@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from flota.base.background import cancel
+from flota.base.restic.repository import CHECK_FAILED
 from flota.manager.operations import Operations
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.jobs import BackupJobs
@@ -36,6 +37,7 @@ from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import TaskState, Volume
 from flota.v1.users_pb2 import User, UserRole
 from tests.unit.control.cluster import Cluster
+from tests.unit.problems.support import found
 
 HOUR = 3600
 
@@ -47,6 +49,7 @@ class Swarm(Cluster):
         super().__init__(clock=VirtualClock())
         self.asked: list[tuple[float, str, Any]] = []
         self.answers, self.takes = True, 1.0
+        self.size, self.is_damaged = 1 << 30, False
         self.jobs = BackupJobs(self.store, self.clock, self, "", None)
         self.calls = BackupCalls(self.jobs, Operations(self.store, self.clock, self.random))
 
@@ -64,11 +67,27 @@ class Swarm(Cluster):
         if not self.answers:
             raise Unavailable("node w1 is down")
         await asyncio.sleep(self.takes)
-        return BackUpResponse(snapshot={"id": str(len(self.asked))})
+        return self._outcome(request)
+
+    def _outcome(self, request) -> BackUpResponse:
+        return BackUpResponse(
+            snapshot={"id": str(len(self.asked)), "size_bytes": self.size, "scheduled": bool(request.scheduled_by)},
+            repository_id=f"id of {request.repository.volume}",
+            error=CHECK_FAILED if self.is_damaged and request.check else "",
+            fully_checked=request.full_check and not self.is_damaged,
+            others={other.repository.volume: self._outcome(other) for other in request.others},
+        )
+
+    async def back_up(self, volume="data", **request) -> BackUpResponse:
+        return await self.calls.BackUp(BackUpRequest(location={"volume": volume}, **request), None)
+
+    async def problems(self) -> list[str]:
+        return [one.code for one in await found(self.store, self.clock.now()) if one.topic == "backup"]
 
     async def holder(self, hostname: str, *volumes: str) -> None:
         await self.add_node(hostname)
         node = copy.deepcopy(self.node(hostname))
+        node.description.engine.version = "0.3.0"
         for name in volumes:
             node.description.volumes.add(name=name)
         await self.put(node)
@@ -157,8 +176,8 @@ async def test_each_slot_and_each_directory_of_several_replicas_is_backed_up(swa
     await swarm.create("part-{{.Task.Slot}}", replicas=3)
     await swarm.create("logs", replicas=2, stack="web")
     hosts = {node.id: node.description.hostname for node in swarm.store.nodes}
-    found = sorted((one.volume, hosts[one.node_id]) for one in planned(swarm.store).values())
-    assert found == [("logs", "w1"), ("logs", "w2"), ("part-1", "w1"), ("part-2", "w2")]
+    series = sorted((one.volume, hosts[one.node_id]) for one in planned(swarm.store).values())
+    assert series == [("logs", "w1"), ("logs", "w2"), ("part-1", "w1"), ("part-2", "w2")]
     with pytest.raises(FailedPrecondition, match="is on w1, w2: say which with --node"):
         await swarm.calls.BackUp(BackUpRequest(location={"volume": "logs"}), None)
     with pytest.raises(InvalidArgument, match="volume"):
@@ -254,3 +273,71 @@ async def test_an_empty_id_does_not_remove_the_newest_backup(swarm: Swarm) -> No
 async def test_the_password_of_a_target_cannot_be_removed(swarm: Swarm) -> None:
     with pytest.raises(FailedPrecondition, match="in use by backup target nas"):
         await swarm.control.RemoveSecret(RemoveSecretRequest(secret_id="password"), None)
+
+
+@in_virtual_time
+async def test_a_node_is_told_which_repositories_the_target_must_have(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data", "logs")
+    await swarm.holder("w2", "elsewhere")
+    for volume in ("data", "data", "logs", "elsewhere"):
+        await swarm.back_up(volume)
+    await swarm.back_up(new_repository=True)
+    target = copy.deepcopy(swarm.store.backup_targets.by_name("nas"))
+    target.url = "/other"
+    await swarm.calls.SetBackupTarget(SetBackupTargetRequest(target=target), None)
+    await swarm.back_up()
+    known = {"data": "id of data"}
+    assert [dict(request.expected.ids) for _, _, request in swarm.asked] == [{}, known, known, {}, {}, {}]
+
+
+@in_virtual_time
+async def test_a_damaged_repository_is_a_problem_until_a_full_check_passes(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data")
+    await swarm.create(plan="to=nas,schedule=@hourly,keep-last=2")
+    swarm.is_damaged = True
+    async with swarm.leading():
+        await asyncio.sleep(3.5 * HOUR)
+    assert [(one.check, one.plan.keep_last) for _, _, one in swarm.asked] == [(True, 2), (False, 0), (False, 0)]
+    assert CHECK_FAILED in (await swarm.back_up()).error
+    assert (state(swarm.status), await swarm.problems()) == ("failed", ["backup-damaged"])
+    swarm.is_damaged = False
+    assert not (await swarm.back_up()).error
+    assert (state(swarm.status), await swarm.problems()) == ("ok", [])
+
+
+@in_virtual_time
+async def test_backups_that_have_shrunk_are_a_problem_until_a_user_accepts_the_size(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data")
+    await swarm.create()
+    async with swarm.leading():
+        await asyncio.sleep(1.5 * HOUR)
+        swarm.size = 1 << 20
+        await asyncio.sleep(2 * HOUR)
+    assert await swarm.problems() == ["backup-shrunk"]
+    assert "but an earlier one had 1GiB" in (await swarm.back_up()).warning
+    assert await swarm.problems() == ["backup-warning"]
+    assert not (await swarm.back_up()).warning
+
+
+@in_virtual_time
+async def test_the_volumes_of_each_slot_are_one_set_if_their_schedules_agree(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data-1", "data-2", "log-1", "log-2")
+    await swarm.create("data-{{.Task.Slot}}", "to=nas,path=/data,schedule=@hourly", replicas=2)
+    [service] = map(copy.deepcopy, swarm.store.services)
+    service.spec.task.container.mounts.append(parse_mount("source=log-{{.Task.Slot}},target=/log"))
+    service.spec.backups.append(parse_backup("to=nas,path=/log,schedule=@hourly"))
+    await swarm.put(service)
+    for name in ("data-1", "data-2", "log-1", "log-2"):
+        home = VolumeHome(id=name, name=name, node_id=swarm.node("w1").id, writers=["shop_db"])
+        await swarm.store.update(lambda tx, home=home: tx.create(home))
+    async with swarm.leading():
+        await asyncio.sleep(1.5 * HOUR)
+    sets = [sorted(one.repository.volume for one in (request, *request.others)) for _, _, request in swarm.asked]
+    assert sorted(sets) == [["data-1", "log-1"], ["data-2", "log-2"]]
+    assert [state(status) for status in swarm.store.backup_statuses] == ["ok"] * 4
+    assert await swarm.problems() == []
+    service = copy.deepcopy(swarm.store.services.get(service.id))
+    service.spec.backups[1].schedule = "@daily"
+    await swarm.put(service)
+    assert not (await swarm.back_up("data-1")).others
+    assert await swarm.problems() == ["backup-volumes-apart"]

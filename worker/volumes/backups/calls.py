@@ -9,9 +9,11 @@ A job holds its volume under that directory's name, so the next worker can relea
 import asyncio
 import secrets
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +29,7 @@ from flota.v1 import backups_pb2_grpc
 from flota.v1.backups_pb2 import (
     BackupRepository,
     BackUpResponse,
+    BackupSnapshot,
     ForgetSnapshotsRequest,
     ListBackupsResponse,
     RestoreSnapshotRequest,
@@ -42,14 +45,39 @@ from flota.worker.volumes.backups import restored
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
 from flota.worker.volumes.store import Volume, VolumeNotFound, check_name
 
-# Copies a volume into a new directory, as it was at one instant; its writers are frozen for at most so many seconds.
-TakeState = Callable[[str, Path, float], Awaitable[None]]
+# Copies volumes into new directories under one freeze, which lasts at most the given number of seconds.
+TakeState = Callable[[Mapping[str, Path], float], Awaitable[None]]
 _log = structlog.get_logger("backups")
 _PREFIX = ".backup-"
 _DEFAULT_PAUSE = 5.0
 _SHARES = ("nfs", "nfs4", "cifs", "smb3")
 # Bytes that a restore leaves free on the volumes' disk.
 _RESERVE = 256 << 20
+
+
+@dataclass(frozen=True)
+class _Job:
+    """The backup of one volume, whose files are in `data`."""
+
+    request: SaveVolumeRequest
+    repository: Repository
+    work: Path
+    data: Path
+    made: BackUpResponse
+
+    @property
+    def volume(self) -> str:
+        return self.request.repository.volume
+
+    @property
+    def source(self) -> Path:
+        """The directory that restic reads."""
+        return self.data if self.request.plan.live else self.work / self.data.name
+
+    @property
+    def pause(self) -> float:
+        plan = self.request.plan
+        return plan.pause.ToNanoseconds() / 1e9 if plan.HasField("pause") else _DEFAULT_PAUSE
 
 
 class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
@@ -75,38 +103,59 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                 _log.warning("an unfinished backup cannot be removed", directory=str(work), reason=str(error))
 
     async def SaveVolume(self, request: SaveVolumeRequest, context: Any) -> BackUpResponse:
-        """Also applies the retention."""
-        name, plan = request.repository.volume, request.plan
-        repository, made = Repository(request.repository, self._cache), BackUpResponse()
+        """Back up the volume and the request's others under one freeze, then apply the retention."""
         # An owed `after` could remove the dump that this job's `before` writes.
         await self._owes_no_command.wait()
         with self._explained():
-            async with self._workspace() as work:
-                if (volume := await self._volumes.hold_existing(work.name, name)) is None:
-                    raise VolumeNotFound(f"no such volume on {self._hostname}: {name}")
-                # Mounts a volume with driver options.
-                data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
-                await repository.prepare()
-                snapshot = made.snapshot
-                snapshot.cluster_id, snapshot.node, snapshot.origin = (
-                    request.cluster_id,
-                    self._hostname,
-                    _origin(volume),
-                )
-                async with commands_around(self._runtime, request.task_id, plan, made, work):
-                    snapshot.size_bytes = await shares.call(("size", name), lambda: total_size(data))
-                    snapshot.time.GetCurrentTime()
-                    if plan.live:
-                        made.warning = await repository.save(data, snapshot, request.scheduled_by, live=True)
-                    else:
-                        pause = plan.pause.ToNanoseconds() / 1e9 if plan.HasField("pause") else _DEFAULT_PAUSE
-                        await self._take_state(name, work / data.name, pause)
-                        snapshot.time.GetCurrentTime()
-                if not plan.live:
-                    await repository.save(work / data.name, snapshot, request.scheduled_by)
-            problem = await repository.tend(plan, snapshot, request.scheduled_by, request.check)
-        made.error = made.error or problem
-        return made
+            async with AsyncExitStack() as stack:
+                jobs = [await self._begin(one, stack) for one in (request, *request.others)]
+                _mark_as_set(jobs)
+                async with self._commands_around(jobs):
+                    await self._read(jobs)
+                for job in jobs:
+                    if not job.request.plan.live:
+                        await job.repository.save(job.source, job.made.snapshot, job.request.scheduled_by)
+            for job in jobs:
+                asked = job.request
+                await job.repository.tend(asked.plan, job.made, asked.scheduled_by, asked.check, asked.full_check)
+        for job in jobs[1:]:
+            jobs[0].made.others[job.volume].CopyFrom(job.made)
+        return jobs[0].made
+
+    async def _begin(self, request: SaveVolumeRequest, stack: AsyncExitStack) -> _Job:
+        """Hold the volume until `stack` is closed, and open its repository."""
+        name, work = request.repository.volume, await stack.enter_async_context(self._workspace())
+        if (volume := await self._volumes.hold_existing(work.name, name)) is None:
+            raise VolumeNotFound(f"no such volume on {self._hostname}: {name}")
+        # Mounts a volume with driver options.
+        data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
+        repository = Repository(request.repository, self._cache)
+        snapshot = BackupSnapshot(cluster_id=request.cluster_id, node=self._hostname, origin=_origin(volume))
+        made = BackUpResponse(snapshot=snapshot, repository_id=await repository.prepare(request.expected.ids))
+        return _Job(request, repository, work, data, made)
+
+    @asynccontextmanager
+    async def _commands_around(self, jobs: list[_Job]) -> AsyncIterator[None]:
+        """Commands that several plans share run once."""
+        distinct = {(job.request.task_id, job.request.plan.before, job.request.plan.after): job for job in jobs}
+        async with AsyncExitStack() as stack:
+            for job in distinct.values():
+                commands = commands_around(self._runtime, job.request.task_id, job.request.plan, job.made, job.work)
+                await stack.enter_async_context(commands)
+            yield
+
+    async def _read(self, jobs: list[_Job]) -> None:
+        """Take the local snapshot of all volumes. A live backup has none, and is saved here."""
+        for job in jobs:
+            job.made.snapshot.size_bytes = await shares.call(("size", job.volume), partial(total_size, job.data))
+        if frozen := [job for job in jobs if not job.request.plan.live]:
+            await self._take_state({job.volume: job.source for job in frozen}, max(job.pause for job in frozen))
+        now = datetime.now(UTC)
+        for job in jobs:
+            made = job.made
+            made.snapshot.time.FromDatetime(now)
+            if job.request.plan.live:
+                made.warning = await job.repository.save(job.source, made.snapshot, job.request.scheduled_by, live=True)
 
     async def ListSnapshots(self, request: BackupRepository, context: Any) -> ListBackupsResponse:
         """Empty if the target has no such repository."""
@@ -164,6 +213,13 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             yield
         except (ResticError, ContainerError, OSError) as error:
             raise FailedPrecondition(f"on {self._hostname}: {error}") from None
+
+
+def _mark_as_set(jobs: list[_Job]) -> None:
+    set_id = secrets.token_hex(8) if len(jobs) > 1 else ""
+    for job in jobs:
+        job.made.snapshot.set_id = set_id
+        job.made.snapshot.other_volumes.extend(other.volume for other in jobs if other is not job)
 
 
 def _origin(volume: Volume) -> str:

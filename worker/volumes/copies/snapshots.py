@@ -5,7 +5,7 @@ Snapshots are kept in STATE/volumes/.shadows, on the volumes' file system, where
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Protocol
@@ -94,9 +94,9 @@ class Snapshots:
             await snapshot.close()
         await cancel(*self._deleting)
 
-    async def take(self, name: str, into: Path, budget: float) -> None:
-        """One state of a volume, into a new or empty directory of the caller's. Raises as `renew` does."""
-        snapshot = Snapshot(self._volumes, [name], [into])
+    async def take(self, into: Mapping[str, Path], budget: float) -> None:
+        """Copy volumes, by name, into new or empty directories under one freeze. Raises as `renew` does."""
+        snapshot = Snapshot(self._volumes, list(into), list(into.values()))
         try:
             await self.renew(snapshot, budget)
         finally:

@@ -56,7 +56,20 @@ def backup_without_its_commands(scene):
     scene.flota("volume", "backup", "create", "idle")
     assert "idle" in scene.run_fix((yield))
     scene.flota("service", "scale", "idle=1")
+    scene.flota("exec", "idle", "sh", "-c", "echo content >/data/file")
     scene.flota("volume", "backup", "create", "idle")
+
+
+@row("backup-volumes-apart", "advice", "apart", "are not backed up at one point in time")
+def plans_with_different_schedules(scene):
+    new_target(scene, "both")
+    mounts = ("--mount", "source=apart-data,target=/data", "--mount", "source=apart-log,target=/log")
+    plans = ("--backup", "to=both,path=/data,schedule=@yearly", "--backup", "to=both,path=/log,schedule=@monthly")
+    scene.service("apart", "--constraint", "node.hostname==m1", *mounts, *plans)
+    scene.run_fix((yield))
+    scene.flota(
+        "service", "update", "--backup-rm", "both:/log", "--backup-add", "to=both,path=/log,schedule=@yearly", "apart"
+    )
 
 
 @row("volume-move-failed", "nodes", "heavy", "volume heavy cannot leave w5")
