@@ -12,7 +12,7 @@ import structlog
 
 from flota.manager.clock import Clock
 from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
-from flota.manager.volumes import homes
+from flota.manager.volumes import forgotten_copies, homes
 from flota.manager.volumes.users import services_naming
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
@@ -66,6 +66,8 @@ def tend(tx: Transaction, home_id: str) -> None:
             home.used_in_epoch = epoch
             (tx.remove if homes.is_void(home, tx) else tx.update)(home)
         elif homes.is_void(home, tx):
+            # Not in the branch above: a volume that was missing while a service named it is lost, not removed.
+            forgotten_copies.mark_obsolete(tx, home.name)
             tx.remove(home)
     elif (node := _joined_again(home, tx)) is not None:
         homes.write(tx, home, node)

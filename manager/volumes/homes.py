@@ -15,7 +15,7 @@ from dataclasses import replace
 from flota.manager.availability import availability
 from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes import external_volumes
+from flota.manager.volumes import external_volumes, forgotten_copies
 from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
 from flota.specs.order import slot_order
@@ -23,7 +23,7 @@ from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_only_writer, lasting_volumes, on_loss, written_alone
 from flota.v1 import features
-from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome, VolumeMove
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
 from flota.v1.volume_moves import is_moving
@@ -135,7 +135,7 @@ def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mo
 
 def follows_volumes(task: Task, tables: ReadTables) -> bool:
     """Whether the task mounts a volume that has a home, gets one, or binds it without one."""
-    return any(_followed(task, tables)) or any(_external_bindings(task, tables)) or any(_kept_from_global(task, tables))
+    return any(_followed(task, tables)) or any(external_bindings(task, tables)) or any(_kept_from_global(task, tables))
 
 
 def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
@@ -150,7 +150,8 @@ def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
                 yield name
 
 
-def _external_bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
+def external_bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
+    """The bindings of the task's volumes with driver options, which never move."""
     service = tables.services.get(task.service_id) if task.spec.container.mounts else None
     if service is None or not (mounts := written_alone(service.spec)):
         return
@@ -253,9 +254,24 @@ def _may_take(task: Task, node: Node | None) -> bool:
     )
 
 
+def awaited_copies(task: Task, tables: ReadTables) -> Iterator[tuple[str, Mount, list[Node]]]:
+    """The task's volumes of which only forgotten copies are left, with the nodes that have them."""
+    for service, name, mount, writers in _followed(task, tables):
+        nodes = forgotten_copies.holders(name, mount, tables)
+        if nodes and is_stored(tables) and _rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY:
+            yield name, mount, nodes
+
+
 def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
     """For each volume that binds the task, the nodes to which it may go."""
-    found = list(_external_bindings(task, tables))
+    found = list(external_bindings(task, tables))
+    for name, _, nodes in awaited_copies(task, tables):
+        hostnames = tuple(sorted(map(node_name, nodes)))
+        obstacle = (
+            f"only a copy is left; go on from it with `flota volume promote {name}`, "
+            f"or start empty with `flota volume create --node NODE {name}`"
+        )
+        found.append(Binding(name, (), hostnames, obstacle=obstacle))
     for service, name, mount, writers in _followed(task, tables):
         places = _places(name, service, writers, tables)
         rule = _rule(name, mount, service, writers, tables)
@@ -314,7 +330,7 @@ def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables:
 def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
     """The demand with the task's bindings, which take the place of `affinity=node` for their volumes."""
     followed = {name for _, name, _, _ in _followed(task, tables)}
-    if not followed and not any(_external_bindings(task, tables)):
+    if not followed and not any(external_bindings(task, tables)):
         return demand
     others = tuple(name for name in demand.volumes if name not in followed)
     return replace(demand, homes=bindings(task, tables), volumes=others)
@@ -392,6 +408,15 @@ def first_home(name: str, node: Node, tables: ReadTables) -> VolumeHome:
     """For a volume that no task has claimed; not stored yet."""
     home = _new_home(name, tables, "")
     home.node_id, home.hostname, home.epoch = node.id, node_name(node), home.epoch + 1
+    return home
+
+
+def lost_home(name: str, writer: str, state: VolumeCopy, tables: ReadTables) -> VolumeHome:
+    """A home on no node, from which a forgotten copy can be promoted; not stored yet."""
+    home = _new_home(name, tables, "")
+    home.node_id, home.hostname, home.epoch = "lost", "a lost node", state.epoch
+    home.writers.append(writer)
+    home.copies.append(state)
     return home
 
 

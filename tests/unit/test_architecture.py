@@ -51,7 +51,7 @@ LAYERS = {
     "flota.manager": """
         clock steps store raft routing autolock availability task_status watch_loop loop_health keyed_controller
         ca access bootstrap
-        scheduler.demand volumes.users volumes.external_volumes volumes.homes scheduler
+        scheduler.demand volumes.users volumes.external_volumes volumes.forgotten_copies volumes.homes scheduler
         orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
         allocator.addresses allocator.networks
         controllers.acme.dns_command controllers.acme.facts controllers.acme.settings

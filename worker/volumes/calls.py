@@ -122,6 +122,7 @@ class VolumeCalls(EventSource):
 def described(volume: Volume) -> types.Volume:
     """A volume as it is reported to managers."""
     shown = types.Volume(name=volume.name, driver="local", options=volume.options, labels=volume.labels)
+    shown.is_copy = bool(volume.copy_of)
     if isinstance(volume, BrokenVolume):
         shown.trouble = volume.trouble
     else:

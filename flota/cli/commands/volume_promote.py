@@ -34,9 +34,10 @@ async def promote(session: Session, name: str, node: str, dry_run: bool) -> None
     node_id = (await lookup.node(session, node)).id if node else ""
     done = await session.volume_copies.PromoteVolume(PromoteVolumeRequest(name=name, node_id=node_id, dry_run=dry_run))
     taken = done.copy.taken_at.ToDatetime().strftime("%Y-%m-%d %H:%M:%S UTC")
+    age = f"which is {age_of(done.copy, done.now)} old: it has all that was written before {taken}"
     click.echo(
         f"{', '.join(done.names)} {'would go' if dry_run else 'goes'} on from the copy on {done.copy.hostname}, "
-        f"which is {age_of(done.copy, done.now)} old: it has all that was written before {taken}"
+        + (age if done.copy.HasField("taken_at") else "whose age is unknown")
     )
     if done.writer_may_run:
         click.echo(

@@ -13,6 +13,9 @@ from flota.manager.problems.model import (
     each_service,
     whole_swarm,
 )
+from flota.manager.volumes.homes import awaited_copies
+from flota.manager.volumes.moves.groups import is_wanted
+from flota.specs.node_names import node_name
 from flota.specs.volumes import backup_status
 from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.copies import is_copied
@@ -29,6 +32,15 @@ COPIES_BEHIND = Code(
     remedy="`flota volume inspect VOLUME` shows the copies and the cause. Copies go only to nodes on which the "
     "service may run, so check its constraints.",
     short_id=True,
+)
+ONLY_COPY_LEFT = Code(
+    "volume-only-copy-left",
+    "copies",
+    WARNING,
+    meaning="A task waits because its volume is gone, but a node has a copy of it. flota does not start the task on an "
+    "empty volume beside that copy.",
+    remedy="`flota volume promote VOLUME` goes on from the copy. To start empty, run `flota volume create --node NODE "
+    "VOLUME`.",
 )
 MOVE_FAILED = Code(
     "volume-move-failed",
@@ -112,6 +124,20 @@ async def copies_and_moves(view: View) -> AsyncFindings:
             yield MOVE_FAILED.problem(_volume(view, home), text, f"flota volume inspect {home.name}")
         elif move.failures and move.phase == VolumeMove.PHASE_COPYING:
             yield MOVE_FAILED.undecided(_volume(view, home))
+
+
+@each_service
+def forgotten_copies(view: View, service: Service) -> Findings:
+    if not service.spec.task.container.mounts:
+        return
+    waiting = (task for task in view.store.tasks.by("service", service.id) if not task.node_id and is_wanted(task))
+    awaited = {name: nodes for task in waiting for name, _, nodes in awaited_copies(task, view.store)}
+    for name, nodes in sorted(awaited.items()):
+        where = " and ".join(sorted(map(node_name, nodes)))
+        text = (
+            f"service {service.spec.annotations.name} waits for volume {name}, of which only a copy on {where} is left"
+        )
+        yield ONLY_COPY_LEFT.problem(service, text, f"flota volume promote {name}", part=name)
 
 
 def _volume(view: View, home: VolumeHome) -> Subject:

@@ -1,6 +1,8 @@
 """The controller for copies of volumes: replicates them, reports lag, fails over, and retires former homes."""
 
 import asyncio
+import math
+import time
 from collections.abc import Callable, Hashable
 from enum import Enum
 from functools import partial
@@ -11,7 +13,7 @@ from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import ANY_COPIED
-from flota.manager.volumes.copies import plan, promotion
+from flota.manager.volumes.copies import plan, promotion, rediscovery
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.rounds import Rounds
 from flota.rpc.errors import FlotaError
@@ -129,6 +131,12 @@ class Copies(KeyedController[_Key]):
         if self._is_failover_due(group):
             self.enqueue((_Job.FAIL_OVER, group.key))
         text = plan.problem(group, self._store, holders, rounds.fault, rounds.since, now)
+        if text and now < (deadline := promotion.reboot_deadline(group, self._store)) < math.inf:
+            text = (
+                f"its home {group.homes[0].hostname} has shut down; a copy is promoted unless it returns by "
+                f"{time.strftime('%Y-%m-%d %H:%M:%S UTC', time.gmtime(deadline))}, "
+                f"or at once with `flota volume promote {group.homes[0].name}`"
+            )
         if refusal := self._refusals.get(group.key):
             text = f"its home is lost, and no copy is promoted: {refusal}"
         if any(home.copy_trouble != text for home in group.homes):
@@ -154,6 +162,10 @@ class Copies(KeyedController[_Key]):
             if group.key in self._lost_since:
                 self._refusals[group.key] = str(error)
             raise
+
+    async def lost_homes(self, name: str, node_id: str) -> list[VolumeHome]:
+        """See `rediscovery.lost_homes`."""
+        return await rediscovery.lost_homes(name, node_id, self._store, self._nodes)
 
     async def promote(self, choose: Callable[[], promotion.Promotion], unattended: bool) -> promotion.Promotion:
         """Make the chosen copy the volume. Raises FlotaError, StoreError."""

@@ -40,6 +40,10 @@ class CopyNodes(Protocol):
         """It lasts until `stack` is closed. A node that refuses is among the faults of each round."""
         ...
 
+    async def measure(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
+        """What the node has of these volumes and of their copies."""
+        ...
+
     async def adopt(self, home: VolumeHome, copy: VolumeCopy) -> None:
         """Have the copy's node make it the volume of the next epoch."""
         ...
@@ -67,15 +71,14 @@ class CalledNodes:
     async def link(self, homes: Sequence[VolumeHome], node_ids: Sequence[str], stack: AsyncExitStack) -> Link:
         """See CopyNodes."""
         link = _CalledLink(self._calls, homes[0].node_id, stack)
-        asked = MeasureVolumesRequest(names=[home.name for home in homes])
-        source = await self._calls.ask(homes[0].node_id, f"{_TRANSFERS}MeasureVolumes", asked, MeasureVolumesResponse)
+        names = [home.name for home in homes]
+        source = await self.measure(homes[0].node_id, names)
         for home in homes:
             if obstacle := source.volumes[home.name].obstacle:
                 raise FailedPrecondition(obstacle)
         for node_id in node_ids:
             try:
-                there = await self._calls.ask(node_id, f"{_TRANSFERS}MeasureVolumes", asked, MeasureVolumesResponse)
-                _check_room(source, there)
+                _check_room(source, await self.measure(node_id, names))
                 target = RoundRequest.Target(node_id=node_id)
                 for home in homes:
                     first = await self._receive(home, source.volumes[home.name], node_id, len(homes) > 1, stack)
@@ -84,6 +87,11 @@ class CalledNodes:
             except FlotaError as error:
                 link.refusals[node_id] = str(error)
         return link
+
+    async def measure(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
+        """See CopyNodes."""
+        request = MeasureVolumesRequest(names=names)
+        return await self._calls.ask(node_id, f"{_TRANSFERS}MeasureVolumes", request, MeasureVolumesResponse)
 
     async def _receive(
         self, home: VolumeHome, use: MeasureVolumesResponse.Use, node_id: str, held: bool, stack: AsyncExitStack

@@ -4,6 +4,7 @@ The copy's node first makes its copy the volume; then one transaction changes ho
 were left on the former home. No task starts with the volume in between.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -22,6 +23,8 @@ from flota.v1.types_pb2 import NodeState, OnLoss, TaskState
 
 # A copy that was older at the loss than so many periods, and so many seconds, is promoted only by a user.
 _PERIODS, _LEAST_AGE = 10, 600.0
+# Seconds for which a home that has shut down cleanly may take to return.
+_REBOOT_TIMEOUT = 900.0
 
 
 @dataclass(frozen=True)
@@ -90,12 +93,23 @@ def _suits(home: VolumeHome, node: Node | None, tables: ReadTables) -> bool:
     return node is not None and all(plan.may_run(service, node) for service in services)
 
 
+def reboot_deadline(group: plan.Group, tables: ReadTables) -> float:
+    """Until when on-loss=copy waits for a home that is down after a clean shutdown.
+
+    Infinite while it is still shutting down, and 0 for any other home.
+    """
+    node = tables.nodes.get(group.node_id)
+    if group.mount.volume_on_loss != OnLoss.ON_LOSS_COPY or node is None or not node.description.shutting_down:
+        return 0.0
+    return seconds(node.status.since) + _REBOOT_TIMEOUT if node.status.state == NodeState.NODE_STATE_DOWN else math.inf
+
+
 def is_awaited(group: plan.Group, tables: ReadTables, now: float) -> bool:
-    """Whether on-loss=copy asks for a promotion: a task waits for the volumes, and their node does not just reboot."""
+    """Whether on-loss=copy asks for a promotion: a task waits for the volumes, and their node is not rebooting."""
     if group.mount.volume_on_loss != OnLoss.ON_LOSS_COPY or not is_lost(group.homes, tables):
         return False
     node = tables.nodes.get(group.node_id)
-    if node is not None and (node.description.shutting_down or now < seconds(node.status.replace_after)):
+    if node is not None and now < max(reboot_deadline(group, tables), seconds(node.status.replace_after)):
         return False
     tasks = mounting(group.homes[0].name, tables.tasks.by("slot", (group.service.id, group.slot)))
     return any(not task.node_id and task.desired_state <= TaskState.TASK_STATE_COMPLETE for task in tasks)

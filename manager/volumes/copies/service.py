@@ -3,7 +3,7 @@
 from typing import Any
 
 from flota.manager.clock import Clock, timestamp
-from flota.manager.store import Store
+from flota.manager.store import Store, Transaction
 from flota.manager.volumes.copies import promotion
 from flota.manager.volumes.copies.loop import Copies
 from flota.rpc.errors import FailedPrecondition, NotFound
@@ -34,7 +34,14 @@ class VolumeCopies(VolumeCopiesServicer):
             return promotion.choose(self._together(request.name), self._store, request.node_id)
 
         await self._store.catch_up()
-        chosen = choose() if request.dry_run else await self._copies.promote(choose, False)
+        is_forgotten = not self._store.volume_homes.by("name", request.name)
+        lost = await self._copies.lost_homes(request.name, request.node_id) if is_forgotten else []
+        if request.dry_run:
+            chosen = promotion.choose(lost, self._store, request.node_id) if lost else choose()
+        else:
+            if lost:
+                await self._store.update(lambda tx: _create_homes(tx, lost))
+            chosen = await self._copies.promote(choose, False)
         return PromoteVolumeResponse(
             names=[home.name for home in chosen.homes],
             former_hostname=chosen.homes[0].hostname,
@@ -54,6 +61,18 @@ class VolumeCopies(VolumeCopiesServicer):
         others = [
             other
             for other in self._store.volume_homes.by("node", home.node_id)
-            if other.id != home.id and other.copies == home.copies and set(other.writers) & set(home.writers)
+            if other.id != home.id and _rounds(other) == _rounds(home) and set(other.writers) & set(home.writers)
         ]
         return (home, *sorted(others, key=lambda one: one.name))
+
+
+def _rounds(home: VolumeHome) -> list[tuple[str, int, int]]:
+    """Without epochs, which differ among the volumes of a task if one was added after a move."""
+    return [(copy.node_id, copy.serial, copy.taken_at.ToNanoseconds()) for copy in home.copies]
+
+
+def _create_homes(tx: Transaction, lost: list[VolumeHome]) -> None:
+    for home in lost:
+        if tx.volume_homes.by("name", home.name) or tx.nodes.by("volume", home.name):
+            raise FailedPrecondition(f"volume {home.name} has appeared meanwhile: see `flota volume ls`")
+        tx.create(home)

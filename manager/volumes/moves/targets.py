@@ -7,6 +7,7 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
+from flota.manager.volumes.homes import external_bindings
 from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.readers import is_global_reader
 from flota.specs.syntax.units import format_size
@@ -31,6 +32,11 @@ def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables)
     for home in group.homes:
         if any(other.node_id == node.id for other in tables.volume_homes.by("name", home.name)):
             return f"it is the home of another volume {home.name}"
+    for task in group.future:
+        for binding in external_bindings(task, tables):
+            if binding.node_ids and node.id not in binding.node_ids:
+                where = " or ".join(binding.hostnames)
+                return f"{slot_name(task)} also needs volume {binding.volume}, whose device is a path on {where}"
     info = snapshot.nodes.nodes.get(node.id)
     if info is None:
         return "it was removed"

@@ -605,6 +605,27 @@ Global___Certificate: _TypeAlias = Certificate  # noqa: Y015
 class Node(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ObsoleteCopiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _timestamp_pb2.Timestamp: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _timestamp_pb2.Timestamp | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -619,6 +640,7 @@ class Node(_message.Message):
     CLONES_FIELD_NUMBER: _builtins.int
     FORMER_MACHINES_FIELD_NUMBER: _builtins.int
     DISPLACED_MACHINE_FIELD_NUMBER: _builtins.int
+    OBSOLETE_COPIES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
     """The role it has; follows spec.desired_role."""
@@ -654,6 +676,10 @@ class Node(_message.Message):
     def displaced_machine(self) -> Global___FormerMachine:
         """The last one that a former machine took the node back from: it has what tasks wrote meanwhile."""
 
+    @_builtins.property
+    def obsolete_copies(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
+        """Its copies of volumes that a user has removed: the copy's name → its created_at. No task waits for them. Feature level 5."""
+
     def __init__(
         self,
         *,
@@ -671,10 +697,11 @@ class Node(_message.Message):
         clones: _abc.Iterable[_builtins.str] | None = ...,
         former_machines: _abc.Iterable[Global___FormerMachine] | None = ...,
         displaced_machine: Global___FormerMachine | None = ...,
+        obsolete_copies: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "displaced_machine", b"displaced_machine", "manager_status", b"manager_status", "meta", b"meta", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "obsolete_copies", b"obsolete_copies", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1206,6 +1206,7 @@ class Volume(_message.Message):
     TROUBLE_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     SERVICES_UNKNOWN_FIELD_NUMBER: _builtins.int
+    IS_COPY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     """"local" """
@@ -1217,6 +1218,8 @@ class Volume(_message.Message):
     """Why no container can use it; empty when they can. Only in answers of the node itself."""
     services_unknown: _builtins.bool
     """No manager has said which services name it, so it may be in use. Only in answers of the node itself."""
+    is_copy: _builtins.bool
+    """It is the copy of another node's volume. Workers before 0.3.0 do not say."""
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """As mount(8) has them: type, device, o."""
@@ -1247,10 +1250,11 @@ class Volume(_message.Message):
         trouble: _builtins.str = ...,
         services: _abc.Iterable[_builtins.str] | None = ...,
         services_unknown: _builtins.bool = ...,
+        is_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "is_copy", b"is_copy", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

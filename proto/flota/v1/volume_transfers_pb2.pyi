@@ -75,6 +75,8 @@ class MeasureVolumesResponse(_message.Message):
         OBSTACLE_FIELD_NUMBER: _builtins.int
         EPOCH_FIELD_NUMBER: _builtins.int
         SERIAL_FIELD_NUMBER: _builtins.int
+        HELD_SERIAL_FIELD_NUMBER: _builtins.int
+        HAS_JOURNAL_FIELD_NUMBER: _builtins.int
         bytes: _builtins.int
         """Disk space, without holes."""
         files: _builtins.int
@@ -85,6 +87,10 @@ class MeasureVolumesResponse(_message.Message):
         epoch: _builtins.int
         """The state as which it was last sent or received."""
         serial: _builtins.int
+        held_serial: _builtins.int
+        """Of a copy: a later state that it has received but not applied; 0 = none."""
+        has_journal: _builtins.bool
+        """Of a copy: it was interrupted while it applied a later state."""
         @_builtins.property
         def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Containers that have it mounted."""
@@ -102,10 +108,12 @@ class MeasureVolumesResponse(_message.Message):
             obstacle: _builtins.str = ...,
             epoch: _builtins.int = ...,
             serial: _builtins.int = ...,
+            held_serial: _builtins.int = ...,
+            has_journal: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "files", b"files", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "users", b"users"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "files", b"files", "has_journal", b"has_journal", "held_serial", b"held_serial", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "users", b"users"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

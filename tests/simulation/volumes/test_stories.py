@@ -1,14 +1,17 @@
 """What docs/reference/volume-copies.md says about single failures."""
 
 import asyncio
+from unittest.mock import patch
 
 from prometheus_client import CollectorRegistry
 
 from flota.manager.control.event_summaries import summarize
 from flota.manager.metrics.store_gauges import CopyMetrics
 from flota.manager.volumes.users import writers_of_copies
+from flota.specs.syntax.mounts import parse_mount
+from flota.worker.volumes.transfer import system
 from tests.simulation.orchestration.homes import errors, machines
-from tests.simulation.volumes.stories import deploy, home, promote, with_volume
+from tests.simulation.volumes.stories import begin_move, deploy, home, promote, with_volume
 from tests.unit.problems import support
 
 
@@ -147,3 +150,39 @@ async def test_the_removal_of_a_node_that_is_only_cut_off_does_not_shorten_its_l
     await asyncio.sleep(25)
     first, second = world.runs(service_id)
     assert first.ended < second.started
+
+
+@with_volume("copies=2,every=5s,on-loss=copy")
+async def test_a_home_that_has_shut_down_is_awaited_for_a_stated_time(world, service_id):
+    [machine] = machines(world, service_id)
+    await world.change_node(machine.id, lambda node: setattr(node.description, "shutting_down", True))
+    await asyncio.sleep(15)
+    await machine.lose_power()
+    await asyncio.sleep(880)
+    assert not machines(world, service_id)
+    assert "has shut down; a copy is promoted unless it returns by" in home(world).copy_trouble
+    await asyncio.sleep(80)
+    assert machines(world, service_id) not in ([], [machine])
+
+
+@with_volume("copies=1")
+async def test_no_volume_moves_away_from_another_volume_of_its_task_whose_device_is_a_path(world, service_id):
+    log = parse_mount("source=log,target=/log,volume-opt=type=none,volume-opt=o=bind,volume-opt=device=/nvme")
+    await world.update(service_id, lambda spec: spec.task.container.mounts.append(log))
+    await asyncio.sleep(20)
+    [machine] = machines(world, service_id)
+    other = next(one for one in world.machines if one is not machine)
+    assert "also needs volume log, whose device is a path on" in str(await begin_move(world, "data", other.id))
+
+
+@with_volume("copies=2,every=5s", nodes=2)
+async def test_a_round_that_fits_only_into_the_journal_leaves_the_copy_whole(world, service_id):
+    [machine] = machines(world, service_id)
+    with patch.object(system, "room", lambda place: (50_000, 1 << 40)):
+        (machine.volumes.mountpoint("data") / "import").write_bytes(b"x" * 100_000)
+        await asyncio.sleep(30)
+        assert "too little room" in home(world).copy_trouble
+        await machine.lose_power()
+        await asyncio.sleep(30)
+        promoted = world.machine((await promote(world)).copy.node_id)
+    assert [path.name for path in promoted.volumes.mountpoint("data").iterdir()] == ["rows"]

@@ -26,7 +26,7 @@ from flota.worker.images.store import ImageStore
 from flota.worker.runtime.container import BadContainer
 from flota.worker.volumes.copy_store import Copies, copy_name
 from flota.worker.volumes.store import Volumes
-from flota.worker.volumes.transfer import sessions, system, tree
+from flota.worker.volumes.transfer import journal, sessions, system, tree
 from flota.worker.volumes.transfer.mirror import has_reflinks
 
 
@@ -64,6 +64,8 @@ class TransferCalls:
                 use = uses[name]
                 use.created, use.obstacle = volume.created, self._copies.obstacle(volume, local_name != name)
                 use.epoch, use.serial = volume.epoch, volume.serial
+                use.held_serial = journal.held_serial(directory / local_name)
+                use.has_journal = (directory / local_name / journal.JOURNAL).exists()
                 use.labels.update(volume.labels)
                 use.users.extend(sorted(self._volumes.users(local_name)))
                 if not use.obstacle:

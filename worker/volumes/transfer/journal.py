@@ -62,6 +62,11 @@ def stage(directory: Path, epoch: int, changes: Iterable[Change], held: bool = F
     return change
 
 
+def held_serial(directory: Path) -> int:
+    """The serial of the held pass; 0 if there is none."""
+    return max((int(held.name.removeprefix("held-")) for held in directory.glob("held-*")), default=0)
+
+
 def release(directory: Path, serial: int) -> bool:
     """Make the held pass the journal if it has this serial, and else drop it. Whether there is a journal then."""
     for held in directory.glob("held-*"):

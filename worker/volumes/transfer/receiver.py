@@ -122,7 +122,9 @@ class Passes:
         if not self._whole or not had[1]:
             journal.record(directory, epoch, 0)
             return _apply_pass(self.applier, directory, epoch, changes)
-        end = journal.stage(directory, epoch, _in_order(changes, had, epoch), self._held)
+        end = journal.stage(
+            directory, epoch, _with_room_to_apply(_in_order(changes, had, epoch), directory), self._held
+        )
         self._held_serial = end.number if self._held else 0
         return end if self._held else _apply_pass(self.applier, directory, epoch, None)
 
@@ -169,6 +171,28 @@ def _in_order(changes: Iterator[Change], had: tuple[int, int], epoch: int) -> It
         if change.kind == frames.END and (epoch, change.number) <= had and (epoch < had[0] or had[1] < MOVE_SERIALS):
             raise TransferError(f"state {epoch}.{change.number} was refused: the copy has {had[0]}.{had[1]}")
         yield change
+
+
+def _with_room_to_apply(changes: Iterator[Change], directory: Path) -> Iterator[Change]:
+    """Refuse a staged pass before its END unless its data fits on the disk a second time.
+
+    A journal must be applied to the end: one that fills the disk would leave the copy without a whole state.
+    """
+    needed = 0
+    for change in changes:
+        needed += len(change.data)
+        if change.kind == frames.END and needed + _held_bytes(directory.parent) > system.room(directory)[0]:
+            raise TransferError(f"too little room to apply {needed / 1e6:,.0f} MB of changes to the copy")
+        yield change
+
+
+def _held_bytes(volumes: Path) -> int:
+    """The size of the held passes of all copies, which have yet to be applied."""
+    total = 0
+    for held in volumes.glob("*.copy/held-*"):
+        with suppress(FileNotFoundError):
+            total += held.stat().st_size
+    return total
 
 
 def _apply_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator[Change] | None) -> Change:
