@@ -14,7 +14,7 @@ from flota.manager.volumes.moves.groups import Group, group_of, is_wanted
 from flota.manager.volumes.moves.targets import name_of, slot_name
 from flota.specs.constraints import node_fits
 from flota.specs.defaults import STOP_GRACE_SECONDS
-from flota.v1.objects_pb2 import VolumeHome, VolumeMove
+from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 from flota.v1.volume_moves import is_unfinished
 
@@ -135,9 +135,16 @@ def cause_of(group: Group, tables: ReadTables) -> "VolumeMove.Cause.ValueType | 
     bound = [(task, home) for task in group.future for home in homes.binding_homes(task, tables)]
     if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         return VolumeMove.CAUSE_DRAIN if bound else None
-    writers = (task for task, home in bound if task.id and task.service_annotations.name in home.writers)
+    writers = (task for task, home in bound if task.id and _writes(task, home, tables))
     is_excluded = any(task.evicted or not node_fits(task.spec.placement.constraints, node) for task in writers)
     return VolumeMove.CAUSE_CONSTRAINTS if is_excluded else None
+
+
+def _writes(task: Task, home: VolumeHome, tables: ReadTables) -> bool:
+    """A restored volume has no recorded writer until a task has been placed on its node."""
+    if home.writers:
+        return task.service_annotations.name in home.writers
+    return not homes.local_volumes(task, tables)[home.name].read_only
 
 
 def retry_at(group: Group) -> float:

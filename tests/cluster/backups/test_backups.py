@@ -173,7 +173,7 @@ volumes: {data: {}}
     assert (data_of(w1, "shop_data") / "after").exists()
 
 
-def test_the_volumes_of_a_task_are_backed_up_and_restored_as_of_one_instant(lab: Lab, tmp_path: Path) -> None:
+def test_the_volumes_of_a_task_are_backed_up_and_restored_as_a_set(lab: Lab, tmp_path: Path) -> None:
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     target(m1, "pair", str(tmp_path))
     flags = ["--constraint", "node.hostname==w1"]

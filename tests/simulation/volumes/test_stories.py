@@ -7,8 +7,10 @@ from prometheus_client import CollectorRegistry
 
 from flota.manager.control.event_summaries import summarize
 from flota.manager.metrics.store_gauges import CopyMetrics
+from flota.manager.volumes.homes import first_home
 from flota.manager.volumes.users import writers_of_copies
 from flota.specs.syntax.mounts import parse_mount
+from flota.v1.types_pb2 import Driver
 from flota.worker.volumes.transfer import system
 from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.volumes.stories import begin_move, deploy, home, promote, with_volume
@@ -186,3 +188,19 @@ async def test_a_round_that_fits_only_into_the_journal_leaves_the_copy_whole(wor
         await asyncio.sleep(30)
         promoted = world.machine((await promote(world)).copy.node_id)
     assert [path.name for path in promoted.volumes.mountpoint("data").iterdir()] == ["rows"]
+
+
+@with_volume("copies=1", nodes=2)
+async def test_a_restored_volume_moves_to_a_node_that_its_first_writer_may_use(world, service_id):
+    excluded, allowed = world.machines
+    await excluded.volumes.create("restored", Driver(), {})
+    await asyncio.sleep(3)
+    await world.store.update(lambda tx: tx.create(first_home("restored", tx.nodes.get(excluded.id), tx)))
+    spec = world.spec("late")
+    spec.ClearField("endpoint")
+    spec.task.placement.constraints.append(f"node.id=={allowed.id}")
+    spec.task.container.mounts.append(parse_mount("source=restored,target=/data"))
+    late_id = await world.create(spec)
+    await asyncio.sleep(30)
+    assert machines(world, late_id) == [allowed]
+    assert excluded.volumes.get("restored") is None
