@@ -5,8 +5,8 @@ import copy
 import json
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,8 @@ _OPEN_TIMEOUT = 60.0
 _STALL_TIMEOUT = 900.0
 # For commands that report no progress.
 _LONG_TIMEOUT = 24 * 3600.0
+# restic renews its lock every five minutes, but calls that of another host stale only after thirty.
+_LOCK_TIMEOUT = timedelta(minutes=6)
 _PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
 _SWARM_FILE = "swarm.backup"
@@ -43,17 +45,14 @@ class Repository:
                 await program.run(["test", "-d", address.path or "/"], {}, timeout=_OPEN_TIMEOUT)
             except ResticError:
                 raise ResticError(f"the directory {self._access.url} is missing or does not answer") from None
-        with os.fdopen(os.memfd_create("config", os.MFD_CLOEXEC), "rb") as config:
-            try:
-                await self._run(["--no-lock", "--quiet", "cat", "config"], _OPEN_TIMEOUT, stdout=config.fileno())
-            except ResticError as error:
-                if _MISSING.search(str(error)):
-                    return ""
-                raise
-            config.seek(0)
-            return str(_parsed(config.read())["id"])
+        try:
+            return str(_parsed(await self._read("cat", "config"))["id"])
+        except ResticError as error:
+            if _MISSING.search(str(error)):
+                return ""
+            raise
 
-    async def prepare(self, expected: Mapping[str, str]) -> str:
+    async def prepare(self, expected: Mapping[str, str], lost_hosts: Collection[str] = ()) -> str:
         """Create the repository, or remove its stale locks. Returns its id.
 
         Writes nothing unless the target has the `expected` repositories (ExpectedRepositories in backups.proto).
@@ -64,12 +63,27 @@ class Repository:
         if expected.get(volume, "") not in ("", found):
             raise _unexpected(f"{url} has another repository than the one with the earlier backups")
         if found:
-            await self._run(["unlock"], _OPEN_TIMEOUT)
+            is_abandoned = bool(lost_hosts) and await self._is_locked_only_by(lost_hosts)
+            await self._run(["unlock", *(["--remove-all"] if is_abandoned else [])], _OPEN_TIMEOUT)
             return found
         if expected and not await self._target_has_any(expected):
             raise _unexpected(f"the repositories of other backups are missing from {url}")
         await self._run(["init"], _OPEN_TIMEOUT)
         return await self.id()
+
+    async def _is_locked_only_by(self, lost_hosts: Collection[str]) -> bool:
+        """Whether there are locks, all of these hosts and none renewed: an unreachable node may still run restic."""
+        try:
+            ids = (await self._read("list", "locks")).decode().split()
+            locks = [_parsed(await self._read("cat", "lock", id)) for id in ids]
+        except ResticError:
+            # A lock that has vanished meanwhile had a running owner.
+            return False
+        renewed_after = datetime.now(UTC) - _LOCK_TIMEOUT
+        return bool(locks) and all(
+            lock.get("hostname") in lost_hosts and datetime.fromisoformat(lock["time"]) < renewed_after
+            for lock in locks
+        )
 
     async def _target_has_any(self, expected: Mapping[str, str]) -> bool:
         for volume, id in expected.items():
@@ -152,6 +166,13 @@ class Repository:
     async def fetch(self, id: str, descriptor: int) -> None:
         """Write the swarm's file of a snapshot to `descriptor`."""
         await self._run(["--no-lock", "dump", "--", id, f"/{_SWARM_FILE}"], _LONG_TIMEOUT, stdout=descriptor)
+
+    async def _read(self, *arguments: str) -> bytes:
+        """The whole output of a command that needs no lock."""
+        with os.fdopen(os.memfd_create("restic-output", os.MFD_CLOEXEC), "rb") as output:
+            await self._run(["--no-lock", "--quiet", *arguments], _OPEN_TIMEOUT, stdout=output.fileno())
+            output.seek(0)
+            return output.read()
 
     async def _run(self, arguments: Sequence[str], limit: float, **streams: Any) -> bytes:
         with restic_settings(self._access) as (options, environment):

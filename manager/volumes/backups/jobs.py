@@ -26,6 +26,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, SaveVolumeRequest
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.objects_pb2 import VolumeMove
+from flota.v1.types_pb2 import NodeState
 
 NODE_SERVICE = "/flota.v1.NodeBackups/"
 _HANDOVER = (VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED)
@@ -136,6 +137,7 @@ class BackupJobs:
             task_id=task.id if task is not None else "",
             check=full_check or (scheduled and statuses.needs_check(status, now)),
             full_check=full_check,
+            lost_hosts=self._lost_hosts(status),
         )
         if status.damage:
             # The older backups may be the only ones that can still be restored.
@@ -146,6 +148,13 @@ class BackupJobs:
             node_id, known = series.node_id or self.own_node_id, self.store.backup_statuses
             request.expected.ids.update(statuses.expected_repositories(series, target, node_id, known))
         return request
+
+    def _lost_hosts(self, status: BackupStatus) -> list[str]:
+        """The nodes that are down, and that of the last backup if it was removed."""
+        nodes = self.store.nodes
+        known = {status.last.node, *(node.description.hostname for node in nodes)}
+        alive = {node.description.hostname for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN}
+        return sorted(known - alive - {""})
 
     async def _save(self, node_id: str, requests: list[SaveVolumeRequest]) -> BackUpResponse:
         request, *others = requests
@@ -159,7 +168,7 @@ class BackupJobs:
 
     async def _save_swarm(self, request: SaveVolumeRequest) -> BackUpResponse:
         repository, own = Repository(request.repository), self.store.nodes.get(self.own_node_id)
-        made = BackUpResponse(repository_id=await repository.prepare(request.expected.ids))
+        made = BackUpResponse(repository_id=await repository.prepare(request.expected.ids, request.lost_hosts))
         snapshot = made.snapshot
         snapshot.time.CopyFrom(timestamp(self.clock.now()))
         snapshot.cluster_id = snapshot.origin = request.cluster_id

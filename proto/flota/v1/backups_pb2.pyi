@@ -670,6 +670,7 @@ class SaveVolumeRequest(_message.Message):
     FULL_CHECK_FIELD_NUMBER: _builtins.int
     EXPECTED_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
+    LOST_HOSTS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     scheduled_by: _builtins.str
     """The service whose schedule asks for it; empty on request. Retention stays within its backups."""
@@ -689,6 +690,10 @@ class SaveVolumeRequest(_message.Message):
     def others(self) -> _containers.RepeatedCompositeFieldContainer[Global___SaveVolumeRequest]:
         """Further volumes to back up under the same freeze. None of them is live."""
 
+    @_builtins.property
+    def lost_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Hostnames of nodes that are down or were removed. Their locks are removed once restic has stopped renewing them."""
+
     def __init__(
         self,
         *,
@@ -701,10 +706,11 @@ class SaveVolumeRequest(_message.Message):
         full_check: _builtins.bool = ...,
         expected: Global___ExpectedRepositories | None = ...,
         others: _abc.Iterable[Global___SaveVolumeRequest] | None = ...,
+        lost_hosts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "plan", b"plan", "repository", b"repository"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "cluster_id", b"cluster_id", "expected", b"expected", "full_check", b"full_check", "others", b"others", "plan", b"plan", "repository", b"repository", "scheduled_by", b"scheduled_by", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "cluster_id", b"cluster_id", "expected", b"expected", "full_check", b"full_check", "lost_hosts", b"lost_hosts", "others", b"others", "plan", b"plan", "repository", b"repository", "scheduled_by", b"scheduled_by", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,14 +2,18 @@
 
 import os
 import shutil
+import subprocess
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from flota.base.restic import repository as module
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
 from flota.v1.specs_pb2 import BackupPlan
+from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.needs("restic")
 
@@ -88,3 +92,23 @@ async def test_nothing_is_written_to_storage_that_is_not_mounted_or_was_swapped(
     with pytest.raises(ResticError, match="has another repository"):
         await repository.prepare(known)
     assert await other.prepare(swapped)
+
+
+def leave_lock(stored: Path, hostname: str) -> None:
+    """Kill a restic of another host while it holds its lock."""
+    script = f"busybox hostname {hostname} && exec restic --no-cache --repo {stored} backup --stdin"
+    environment = {**os.environ, "RESTIC_PASSWORD": "secret"}
+    with subprocess.Popen(["unshare", "--uts", "sh", "-c", script], stdin=subprocess.PIPE, env=environment) as restic:
+        wait_until(lambda: list(stored.glob("locks/" + "?" * 64)), "the lock")
+        restic.kill()
+
+
+async def test_the_lock_of_a_lost_node_is_removed_when_it_is_no_longer_renewed(repository, tmp_path, monkeypatch):
+    stored = tmp_path / "target/volumes/db"
+    leave_lock(stored, "lost")
+    await repository.prepare({}, ["lost"])
+    monkeypatch.setattr(module, "_LOCK_TIMEOUT", timedelta(0))
+    await repository.prepare({}, ["another"])
+    assert list(stored.glob("locks/*"))
+    await repository.prepare({}, ["lost"])
+    assert not list(stored.glob("locks/*"))

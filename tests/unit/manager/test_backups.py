@@ -34,7 +34,7 @@ from flota.v1.backups_pb2 import (
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest, RemoveSecretRequest
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
-from flota.v1.types_pb2 import TaskState, Volume
+from flota.v1.types_pb2 import NodeState, TaskState, Volume
 from flota.v1.users_pb2 import User, UserRole
 from tests.unit.control.cluster import Cluster
 from tests.unit.problems.support import found
@@ -341,3 +341,11 @@ async def test_the_volumes_of_each_slot_are_one_set_if_their_schedules_agree(swa
     await swarm.put(service)
     assert not (await swarm.back_up("data-1")).others
     assert await swarm.problems() == ["backup-volumes-apart"]
+
+
+@in_virtual_time
+async def test_a_node_is_told_whose_locks_may_be_abandoned(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data")
+    await swarm.add_node("w2", state=NodeState.NODE_STATE_DOWN)
+    await swarm.back_up()
+    assert swarm.asked[0][2].lost_hosts == ["w2"]

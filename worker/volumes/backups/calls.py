@@ -131,7 +131,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
         repository = Repository(request.repository, self._cache)
         snapshot = BackupSnapshot(cluster_id=request.cluster_id, node=self._hostname, origin=_origin(volume))
-        made = BackUpResponse(snapshot=snapshot, repository_id=await repository.prepare(request.expected.ids))
+        repository_id = await repository.prepare(request.expected.ids, request.lost_hosts)
+        made = BackUpResponse(snapshot=snapshot, repository_id=repository_id)
         return _Job(request, repository, work, data, made)
 
     @asynccontextmanager
