@@ -147,6 +147,12 @@ async def test_an_address_and_a_key_are_one_nodes() -> None:
 
 async def test_what_a_node_claims_is_not_compared_with_every_node(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Swarm("one", "two") as swarm:
-        monkeypatch.delattr(Table, "__iter__")
+        iterate = Table.__iter__
+
+        def iterate_unless_nodes(table):
+            assert table is not swarm.store.nodes
+            return iterate(table)
+
+        monkeypatch.setattr(Table, "__iter__", iterate_unless_nodes)
         assert (await swarm.says("one", "10.0.0.1", key(b"a"))).data_path_address == "10.0.0.1"
         assert not (await swarm.says("two", "10.0.0.1", key(b"a"), seen="10.0.0.2")).tunnel_keys
