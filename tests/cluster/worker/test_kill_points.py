@@ -3,11 +3,13 @@
 The task's program is never started twice, its exit code is the one it ended with, and nothing is left of it.
 """
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 
+import grpc.aio
 import pytest
 import pytest_asyncio
 
@@ -157,8 +159,20 @@ async def through(cluster: Cluster, task: Task, dying: int = 0) -> None:
     # The image's content came into the volume once, and wholly.
     data = machine.state / "volumes" / volume / "_data"
     assert sorted(os.listdir(data))[:1] == ["group"]
-    async with machine.agent() as agent:
-        await agent.RemoveVolume(RemoveVolumeRequest(name=volume))
+    await remove_volume(machine, volume)
+
+
+async def remove_volume(machine: Machine, name: str) -> None:
+    """Retry while the volume counts as used: a restarted worker remembers the removed task until it has a session."""
+    async with asyncio.timeout(60), machine.agent() as agent:
+        while True:
+            try:
+                await agent.RemoveVolume(RemoveVolumeRequest(name=name))
+                return
+            except grpc.aio.AioRpcError as error:
+                if "is used by service" not in error.details():
+                    raise
+            await asyncio.sleep(0.1)
 
 
 def is_gone(machine: Machine, task: Task) -> bool:
