@@ -5,14 +5,16 @@ A status says what is due, so a new leader makes up for a backup that was missed
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from weakref import WeakValueDictionary
 
 from flota.manager.clock import seconds
 from flota.manager.keyed_controller import KeyedController
-from flota.manager.store import Event, Transaction
+from flota.manager.store import Event, StoreError, Transaction
 from flota.manager.volumes.backups import statuses
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.series import Series, planned
+from flota.rpc.errors import FlotaError
 from flota.v1.backups_pb2 import BackupStatus
 
 # Seconds between checks of the plans. Tasks and nodes change too often to be watched.
@@ -63,7 +65,9 @@ class BackupLoop(KeyedController[str]):
     async def _plan(self) -> float | None:
         if not (len(self._store.backup_targets) or len(self._store.backup_statuses)):
             return None
-        await self._store.update(self._write_statuses)
+        # Backups that are already due still start if the statuses cannot be written. The next poll writes them.
+        with suppress(StoreError, FlotaError):
+            await self._store.update(self._write_statuses)
         self._series = planned(self._store)
         now = self._clock.now()
         next_check = now + _POLL_INTERVAL
