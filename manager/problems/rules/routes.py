@@ -64,7 +64,7 @@ FLOATING_ADDRESS = Code(
     "route",
     CRITICAL,
     meaning="No node holds a floating address.",
-    remedy="At least one node must be ready, not drained, and have an interface in the address's subnet.",
+    remedy="At least one node must be ready, and have an interface in the address's subnet.",
     delay=15,
 )
 
@@ -153,5 +153,5 @@ def floating_addresses(view: View) -> Findings:
         holders = {held.address: view.store.nodes.get(held.node_id) for held in cluster.floating_addresses}
         for address in cluster.spec.floating_addresses:
             if (node := holders.get(address)) is None or node.status.state == NodeState.NODE_STATE_DOWN:
-                text = f"no node can hold the floating address {address}: none that is active is in its subnet"
+                text = f"no node can hold the floating address {address}: none that is up is in its subnet"
                 yield FLOATING_ADDRESS.problem(Subject("address", address), text, "flota node ls")

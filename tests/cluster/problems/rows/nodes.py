@@ -23,7 +23,7 @@ def node_that_left(scene):
 @row("node-disk-full", "nodes", "w2", "the disk of node w2 is nearly full", stage=1)
 def full_disk(scene):
     w2 = scene.nodes["w2"]
-    state = w2.flota("info", "--format", "{{.DockerRootDir}}").strip()
+    state = w2.disk / "flota"
     # The mount is in the node's own namespace, and goes with it.
     small = f"mkdir /run/small && mount -t tmpfs -o size=32m small /run/small && cp -a {state}/. /run/small"
     w2.exec(["sh", "-c", f"{small} && mount --bind /run/small {state} && ! cat /dev/zero >{state}/filler"])

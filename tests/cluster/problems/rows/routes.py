@@ -41,13 +41,15 @@ def no_proxy(scene):
 def floating_address(scene):
     w1 = scene.nodes["w1"]
     interface = "ip link add lan type veth peer name lan-peer && ip link set lan up && ip link set lan-peer up"
-    w1.exec(["sh", "-c", f"{interface} && ip address add 192.0.2.2/24 dev lan"])
+    connect = ["sh", "-c", f"{interface} && ip address add 192.0.2.2/24 dev lan"]
+    w1.exec(connect)
     wait_until(
         lambda: scene.flota("swarm", "update", "--floating-address", "192.0.2.9/24", check=False), "a subnet", step=1
     )
-    scene.flota("node", "update", "--availability", "drain", "w1")
+    scene.lab.kill("w1")
     scene.run_fix((yield))
-    scene.flota("node", "update", "--availability", "active", "w1")
+    scene.lab.start("w1")
+    w1.exec(connect)
 
 
 def replace_certificate(scene, name, days):
