@@ -4,7 +4,7 @@ from typing import Any
 
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.notifications import delivery
-from flota.manager.controllers.notifications.outbox import messages_for_test
+from flota.manager.controllers.notifications.outbox import messages_for_test, without_backoff
 from flota.manager.operations import notifiers
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.notifications import HEARTBEAT
@@ -46,11 +46,13 @@ class Notifiers(ControlBase):
         return RemoveNotifierResponse()
 
     async def TestNotifier(self, request: TestNotifierRequest, context: Any) -> TestNotifierResponse:
-        """Raises NotFound, FailedPrecondition (it was not delivered)."""
+        """A successful test retries the waiting messages. Raises NotFound, FailedPrecondition (not delivered)."""
         tx = (await self._fresh()).trial()
         notifier = notifiers.named(tx, request.name)
         url = notifiers.url_of(tx, notifier)
         for message in messages_for_test(notifier):
             if error := await delivery.deliver(url, message):
                 raise FailedPrecondition(f"the message to {notifier.name} was not delivered: {error}")
+        if notifier.failures:
+            await self._store.update(lambda tx: notifiers.change_state(tx, notifier.id, without_backoff))
         return TestNotifierResponse()

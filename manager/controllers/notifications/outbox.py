@@ -154,6 +154,13 @@ def messages_for_test(notifier: Notifier) -> list[Message]:
     return [Message(title, body, "info")]
 
 
+def without_backoff(stored: Notifier) -> Notifier:
+    """Make the next attempt due now. The failures count until that attempt succeeds."""
+    notifier = copy.deepcopy(stored)
+    notifier.ClearField("failed_at")
+    return notifier
+
+
 def after_delivery(stored: Notifier, sent: Notifier, error: str, now: float) -> Notifier:
     """Record the result of a delivery. `sent` is the notifier from which the message was made; newer notices stay."""
     notifier = copy.deepcopy(stored)

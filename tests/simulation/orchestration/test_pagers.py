@@ -257,3 +257,10 @@ async def test_a_stack_is_announced_as_a_whole_and_only_if_it_converges():
         deployed, rolled_back = receiver.take()
         assert deployed.startswith("stack shop is deployed: revision 2 (commit c2")
         assert rolled_back.startswith("stack shop is deployed: revision 4 (rollback to 2)")
+
+
+@pytest.mark.parametrize("fields", [{"scheme": "json"}, {"scheme": "pagerduty"}, {"topics": ["heartbeat"]}])
+def test_a_successful_test_ends_the_backoff(fields):
+    notifier = Notifier(failures=9, failed_at={"seconds": 1000}, outbox=[{"at": {"seconds": 10}}], **fields)
+    assert outbox.send_at(notifier, 1001) > 1001
+    assert outbox.send_at(outbox.without_backoff(notifier), 1001) <= 1001
