@@ -117,4 +117,6 @@ def record_of(problem: Problem, since: float) -> Problem:
 def _covers(record: Problem, problem: Problem, now: float) -> bool:
     """Whether the record's acknowledgement applies: it has not expired, and the problem is neither new nor worse."""
     given = record.acknowledgement
-    return now < seconds(given.until) and record.episode == problem.episode and problem.severity <= given.severity
+    # Two codes can share an id, such as those of an overdue and of a failed backup.
+    is_same = (record.code, record.episode) == (problem.code, problem.episode)
+    return now < seconds(given.until) and is_same and problem.severity <= given.severity

@@ -53,7 +53,7 @@ SOURCE_UNREADABLE = Code(
 
 @each_service
 def updates(view: View, service: Service) -> Findings:
-    if not service.HasField("update_status"):
+    if not service.HasField("update_status") or service.spec.stopped:
         return
     status, name = service.update_status, service.spec.annotations.name
     if status.failure and _belongs_to_commit(view, service):
@@ -78,7 +78,7 @@ def _belongs_to_commit(view: View, service: Service) -> bool:
 
 @each_service
 def followed_images(view: View, service: Service) -> Findings:
-    if service.spec.HasField("follow_image") and (error := service.followed_image.error):
+    if service.spec.HasField("follow_image") and not service.spec.stopped and (error := service.followed_image.error):
         name = service.spec.annotations.name
         text = f"service {name} cannot follow its image: {error}"
         yield SOURCE_UNREADABLE.problem(service, text, f"flota service inspect --pretty {name}", part="image")

@@ -9,9 +9,10 @@ from flota.manager.problems.model import (
     View,
     whole_swarm,
 )
+from flota.manager.problems.rules.nodes import is_lost
 from flota.specs.node_names import node_name
 from flota.specs.problems import NO_LEADER_CODE, RESTORE_QUORUM
-from flota.v1.types_pb2 import NodeRole, NodeState
+from flota.v1.types_pb2 import NodeRole
 
 # No rule yields this code: managers and clients add it to their answers (`flota.specs.problems.no_leader`).
 NO_LEADER = Code(
@@ -68,8 +69,8 @@ def unavailable_managers(view: View) -> Findings:
         elif not (member.reachable or member.leader):
             fix = f"on {name}: flota doctor; is 2377/tcp open between the managers?"
             problem = UNREACHABLE.problem(node, f"manager {name} is unreachable{risk}", fix)
-            # Notifiers get `node-down` instead.
-            problem.muted = node.status.state == NodeState.NODE_STATE_DOWN
+            # Notifiers get `node-down` instead. A drained manager does not have that problem, but it still has a vote.
+            problem.muted = is_lost(node)
             yield problem
         elif member.behind:
             # Any progress is a new episode, which restarts the grace period.

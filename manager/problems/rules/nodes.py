@@ -77,14 +77,23 @@ ADDRESS = Code(
 )
 
 
+def is_lost(node: Node) -> bool:
+    """Whether the node has the problem `node-down`."""
+    status = node.status
+    return status.state == NodeState.NODE_STATE_DOWN and status.HasField("silent_since") and not _was_drained(node)
+
+
+def _was_drained(node: Node) -> bool:
+    return node.status.drained_before and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
+
+
 @each_node
 def down(view: View, node: Node) -> Findings:
     status = node.status
     if status.state == NodeState.NODE_STATE_READY:
         return
     name = node_name(node)
-    is_planned = status.drained_before and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
-    if status.state == NodeState.NODE_STATE_DOWN and status.HasField("silent_since") and not is_planned:
+    if is_lost(node):
         text = f"node {name} is lost: silent since {utc(seconds(status.silent_since))}"
         if address := _new_manager_address(view, node):
             text, fix = f"{text}, when the managers got new addresses", f"on {name}: flota swarm join {address}"
@@ -94,7 +103,7 @@ def down(view: View, node: Node) -> Findings:
         return
     yield DOWN.undecided(node)
     if status.state == NodeState.NODE_STATE_DOWN:
-        why = "is drained and down" if is_planned else "has left the swarm"
+        why = "is drained and down" if _was_drained(node) else "has left the swarm"
         yield OFFLINE.problem(node, f"node {name} {why}", f"flota node rm {name}")
 
 

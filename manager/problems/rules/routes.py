@@ -22,7 +22,7 @@ from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
 from flota.specs.services.replicas import replicas_of
-from flota.specs.services.service_tasks import is_idle, is_job
+from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job
 from flota.specs.syntax.traefik import traefik_labels
 from flota.v1 import features
 from flota.v1.front_door import DASHBOARD, place_of
@@ -35,9 +35,9 @@ NO_BACKEND = Code(
     "route",
     CRITICAL,
     meaning="A route answers 503 although its service has all the tasks it should have: no task listens on the route's "
-    "port, or the service is scaled to zero. It is a warning if only some tasks do not listen, and for a service "
-    "without replicas. A service that is stopped or asleep is not reported, and one that lacks tasks has "
-    "`service-replicas`.",
+    "port, the service is scaled to zero, or its tasks have completed. It is a warning if only some tasks do not "
+    "listen, and for a service that is scaled to zero. A service that is stopped or asleep is not reported, and one "
+    "that lacks tasks has `service-replicas`. Ports are checked only on nodes that run the reverse proxy.",
     remedy="Name the program's port in the route, and have the program listen on 0.0.0.0. Scale the service up, or "
     "stop it with `flota service stop SERVICE`.",
     delay=30,
@@ -55,8 +55,8 @@ PROXY_DOWN = Code(
     "proxy-down",
     "route",
     CRITICAL,
-    meaning="A node that should answer routes does not, no node fulfils --front-door-constraint, or nodes cannot "
-    "pass requests for the dashboard to a manager.",
+    meaning="A node that should answer routes does not, no running node fulfils --front-door-constraint, or nodes "
+    "cannot pass requests for the dashboard to a manager.",
     remedy="The problem names the cause. Usually HAProxy is not installed, or another program has port 80 or 443.",
 )
 FLOATING_ADDRESS = Code(
@@ -84,7 +84,11 @@ def backends(view: View, service: Service) -> Findings:
         yield NO_BACKEND.problem(service, f"{text} of service {name}", f"flota service ps {name}", severity=severity)
     elif not any(map(is_wanted, tasks)):
         text = f"route {place_of(route)} answers 503: service {name} has no replicas"
-        if service.spec.HasField("global"):
+        ended = at_rest(service, tasks).values()
+        if ended and all(has_done_its_work(service, task) for task in ended):
+            text = f"route {place_of(route)} answers 503: the tasks of service {name} have completed"
+            yield NO_BACKEND.problem(service, text, f"flota logs {name}")
+        elif service.spec.HasField("global"):
             yield NO_BACKEND.problem(service, text, f"flota service explain --nodes {name}")
         elif not replicas_of(service):
             yield NO_BACKEND.problem(service, text, f"flota service scale {name}=1", severity=WARNING)
@@ -135,6 +139,9 @@ def _proxies(view: View, proxies: list[Node], ready: list[Node]) -> Findings:
     if not proxies:
         text = "no node answers routes: none fulfils the constraints of the front door"
         yield PROXY_DOWN.problem(SWARM, text, "flota swarm update --front-door-constraint CONSTRAINT")
+    elif all(node.status.state == NodeState.NODE_STATE_DOWN for node in proxies):
+        text = "no node answers routes: all that fulfil --front-door-constraint are down"
+        yield PROXY_DOWN.problem(SWARM, text, f"start node {min(map(node_name, proxies))}")
     for node in ready:
         if node.description.door_trouble:
             cause, _, fix = node.description.door_trouble.partition(": ")

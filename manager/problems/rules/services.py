@@ -1,10 +1,12 @@
 """Problems of long-running services: too few ready tasks, crash loops, and images that one node alone has."""
 
+import math
 from collections.abc import Sequence
 
 from flota.manager.operations.statuses import status_of
 from flota.manager.orchestrator.restart import ended_by_itself, ran_for, stopped_at
 from flota.manager.orchestrator.tasks import serves
+from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_service
 from flota.specs.node_names import node_name
@@ -26,7 +28,8 @@ REPLICAS = Code(
     "replicas",
     WARNING,
     meaning="A service has fewer ready tasks than it should. A task that fails its health check, or whose node is "
-    "down, is not ready. It is critical if no task is ready. A rolling update counts only while no task is ready.",
+    "down, is not ready. It is critical if no task is ready. A rolling update may take away as many tasks as its "
+    "parallelism, but not all. A global service that publishes a port needs at least one task.",
     remedy="`flota service ps SERVICE` shows why tasks fail, and `flota service explain SERVICE` why they get no node.",
     delay=60,
     short_id=True,
@@ -58,23 +61,32 @@ def replicas(view: View, service: Service) -> Findings:
     status = status_of(service, tasks, view.store.nodes.get)
     unready = sum(task.status.unready and _is_running(view, task) for task in tasks)
     ready, wanted = status.running_tasks - unready, status.desired_tasks
+    name = service.spec.annotations.name
     if service.spec.HasField("global"):
         wanted += status.given_up_tasks
+        if not wanted and service.spec.endpoint.ports and not at_rest(service, tasks):
+            text = f"service {name} publishes a port, but runs on no node"
+            yield REPLICAS.problem(service, text, f"flota service explain --nodes {name}", severity=CRITICAL)
     elif ready < wanted:
         wanted -= sum(has_done_its_work(service, task) for task in at_rest(service, tasks).values())
     if ready >= wanted:
         return
-    # A rolling update takes replicas away by design, and has its own problems. A canary takes none.
-    if ready and is_under_way(service) and service.gate.stage != Gate.STAGE_CANARY:
+    if ready and wanted - ready <= _taken_by_update(service):
         yield REPLICAS.undecided(service)
         return
-    name = service.spec.annotations.name
     if unready:
         text = f"service {name} has {ready} of {wanted} replicas ready: the health check fails in {unready}"
     else:
         why = _why_short(view, service, tasks)
         text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
     yield REPLICAS.problem(service, text, f"flota service ps {name}", severity=WARNING if ready else CRITICAL)
+
+
+def _taken_by_update(service: Service) -> float:
+    """How many replicas a rolling update may take away by design. A canary takes none."""
+    if not is_under_way(service) or service.gate.stage == Gate.STAGE_CANARY:
+        return 0
+    return Plan.of(service).parallelism or math.inf
 
 
 def _is_running(view: View, task: Task) -> bool:

@@ -10,9 +10,12 @@ from google.protobuf.text_format import Merge
 
 from flota.manager.clock import timestamp
 from flota.manager.problems import catalogue, reference
+from flota.manager.problems.model import Subject
+from flota.manager.problems.tracker import Tracker
 from flota.specs.notifications import TOPICS
-from flota.specs.problems import severity_word
+from flota.specs.problems import is_alarm, severity_word, state_word
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
+from flota.v1.problems_pb2 import Acknowledgement
 from flota.v1.stack_pb2 import StackRun
 from flota.v1.types_pb2 import NodeRole, NodeState, TaskState
 from tests.unit.control.cluster import Cluster
@@ -86,6 +89,48 @@ async def test_an_update_may_take_replicas_away_but_not_all(swarm, running, coun
     await swarm.add(replicas=2, running=running)
     await swarm.change(swarm.service("web"), "update_status { state: STATE_UPDATING }")
     assert len(await swarm.said("service-replicas")) == count
+
+
+@pytest.mark.parametrize(("parallelism", "count"), [(1, 1), (3, 0), (0, 0)])
+async def test_an_update_excuses_no_more_missing_replicas_than_its_parallelism(swarm, parallelism, count):
+    await swarm.add(f"update {{ parallelism: {parallelism} }}", replicas=4, running=1)
+    await swarm.change(swarm.service("web"), "update_status { state: STATE_UPDATING }")
+    assert len(await swarm.said("service-replicas")) == count
+
+
+@pytest.mark.parametrize(("ports", "count"), [("", 0), ("ports { target_port: 80 published_port: 80 }", 1)])
+async def test_a_global_service_that_publishes_a_port_needs_a_task(swarm, ports, count):
+    await swarm.put(
+        Merge(f'spec {{ annotations {{ name: "web" }} global {{}} endpoint {{ {ports} }} }}', Service(id="s"))
+    )
+    line = "critical: service web publishes a port, but runs on no node → flota service explain --nodes web"
+    assert await swarm.said("service-replicas") == [line] * count
+
+
+async def test_a_route_whose_tasks_have_completed(swarm):
+    (task,) = await swarm.add(
+        'routes { host: "a.test" } task { restart { condition: CONDITION_ON_FAILURE } }', running=1
+    )
+    await swarm.change(task, "desired_state: TASK_STATE_SHUTDOWN status { state: TASK_STATE_COMPLETE }")
+    (line,) = await swarm.said("route-no-backend", "service-replicas")
+    assert line.startswith("critical: route a.test answers 503: the tasks of service web have completed")
+
+
+@pytest.mark.parametrize(("spec", "count"), [("", 1), ("stopped: true", 0)])
+async def test_stopping_a_service_ends_the_problem_of_its_update(swarm, spec, count):
+    await swarm.add(spec)
+    await swarm.change(swarm.service("web"), 'update_status { state: STATE_ROLLBACK_COMPLETED failure: "exit 1" }')
+    assert len(await swarm.said("update-failed")) == count
+
+
+@pytest.mark.parametrize(("code", "state"), [("backup-overdue", "acknowledged"), ("backup-failed", "active")])
+def test_an_acknowledged_overdue_backup_does_not_hide_a_failed_one(code, state):
+    volume = Subject("volume", "db")
+    record = catalogue.CODES["backup-overdue"].problem(volume, "late", "")
+    record.acknowledgement.MergeFrom(Acknowledgement(until={"seconds": 100}, severity=record.severity))
+    tracker = Tracker([record])
+    tracker.advance({record.id: catalogue.CODES[code].problem(volume, "text", "")}, 10)
+    assert list(map(state_word, tracker.listed({record.id: record}, 10))) == [state]
 
 
 @pytest.mark.parametrize(
@@ -202,6 +247,26 @@ async def test_a_node_that_is_down_on_purpose_is_no_alarm(swarm, text, begins):
     await swarm.change(swarm.node("w1"), text)
     (line,) = await swarm.said("node-down", "node-offline")
     assert line.startswith(begins)
+
+
+@pytest.mark.parametrize(("availability", "code"), [("ACTIVE", "node-down"), ("DRAIN", "manager-unreachable")])
+async def test_notifiers_are_told_once_of_a_lost_manager_even_if_it_is_drained(swarm, availability, code):
+    for name in ("m2", "m3"):
+        await swarm.add_node(name, MANAGER)
+    swarm.members[2] = replace(swarm.members[2], reachable=False)
+    status = "status { state: NODE_STATE_DOWN silent_since {} drained_before: true }"
+    await swarm.change(swarm.node("m3"), f"{status} spec {{ availability: NODE_AVAILABILITY_{availability} }}")
+    problems = await found(swarm.store, time.time(), members=lambda: swarm.members)
+    assert [one.code for one in problems if is_alarm(one) and not one.muted] == [code]
+
+
+@pytest.mark.parametrize(("state", "count"), [("READY", 0), ("UNKNOWN", 0), ("DOWN", 1)])
+async def test_routes_need_a_reverse_proxy_on_a_node_that_is_up(swarm, state, count):
+    await swarm.add_node("w1")
+    await swarm.add('routes { host: "shop.test" }', running=1)
+    await swarm.change(swarm.store.cluster, 'spec { front_door_constraints: "node.hostname==w1" }')
+    await swarm.change(swarm.node("w1"), f"status {{ state: NODE_STATE_{state} }}")
+    assert len(await swarm.said("proxy-down")) == count
 
 
 @pytest.mark.parametrize(("down_since", "is_named"), [(1006, True), (5, False)])
