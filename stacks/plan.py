@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, cast
 
@@ -141,6 +141,7 @@ def plan(
     there: StackState,
     *,
     prune: bool = False,
+    keep_secrets: Collection[str] = (),
     keep_objects: bool = False,
     resolve_image: str = "always",
     same_secret: Callable[[Secret, SecretSpec], bool] = lambda secret, spec: True,
@@ -177,7 +178,7 @@ def plan(
     left = (
         ("service", set(there.services) - wanted(stack.services)),
         ("network", set(there.networks) - wanted(stack.networks)),
-        ("secret", set(unwanted(there.secrets, wanted(stack.secrets)))),
+        ("secret", set(unwanted(there.secrets, wanted(stack.secrets))) - set(keep_secrets)),
         ("config", set(unwanted(there.configs, wanted(stack.configs)))),
     )
     for kind, names in left[:1] if keep_objects else left:

@@ -123,11 +123,23 @@ async def make_plan(
         state, services=in_hand, secrets=secrets, all_networks={network.id: network for network in store.networks}
     )
 
+    # A followed stack's credentials are in no Compose file, and their content cannot be read back.
+    sources = [followed.spec for followed in store.followed_stacks]
+    in_use = {
+        name for one in sources for name in (one.git_secret, one.age_secret, one.webhook_secret, one.registry_secret)
+    }
+
     def work() -> Plan:
         seen.tasks = {key: sum(map(is_wanted, filter(is_replica, own))) for key, own in tasks.items()}
         prune = given.prune or rollback
         return plan(
-            stack, seen, prune=prune, keep_objects=rollback, resolve_image=resolve_image, same_secret=same_secret
+            stack,
+            seen,
+            prune=prune,
+            keep_secrets=in_use,
+            keep_objects=rollback,
+            resolve_image=resolve_image,
+            same_secret=same_secret,
         )
 
     return Planned(stack, state, await asyncio.to_thread(work), warnings)

@@ -8,7 +8,9 @@ import pytest
 from flota.manager.operations import git_sync, notifiers
 from flota.manager.operations.load import set_scale
 from flota.rpc.errors import ResourceExhausted, Unavailable
+from flota.specs.ownership import STACK
 from flota.v1.local_pb2 import ResolveImageResponse
+from flota.v1.objects_pb2 import Secret
 from tests.simulation.orchestration.followed import digest, followed
 from tests.simulation.orchestration.receiver import Receiver
 from tests.simulation.orchestration.seeds import seeds
@@ -235,3 +237,15 @@ async def test_a_lost_image_is_built_again_without_a_new_commit():
         await asyncio.sleep(600)
         _, second = world.servers.built
         assert (dict(world.status.built), world.servers.reads) == ({"inputs": f"app@{second}"}, 3)
+
+
+@on_virtual_time
+async def test_pruning_keeps_the_secrets_that_the_following_needs():
+    async with followed() as world:
+        for name in ("shop_token", "shop_hook", "shop_unused"):
+            secret = Secret(id=name, spec={"annotations": {"name": name, "labels": {STACK: "shop"}}, "data": b"a" * 40})
+            await world.store.update(lambda tx, secret=secret: tx.create(secret))
+        await world.follow(shop(1), prune=True, git_secret="shop_token", webhook_secret="shop_hook")
+        await world.push(shop(2))
+        assert world.state == ("synced", "c2")
+        assert {secret.id for secret in world.store.secrets} == {"shop_token", "shop_hook"}
