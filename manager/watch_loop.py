@@ -1,4 +1,4 @@
-"""Base of the leader's loops over the store: they watch, note what is to be done, and do it.
+"""Base class of the leader's loops that collect store events and then act on them in batches.
 
 A loop notes and never acts on what an event says: its rounds look at the store as it is then. So beginning, taking over
 from another leader, and a watch that was closed (the store was replaced, or the loop was too slow) are all the same:
@@ -17,7 +17,7 @@ from flota.manager.store import Event, Store, WatchClosed, Watcher
 
 # Seconds before a transaction that consensus could not take is proposed again.
 RETRY_DELAY = 0.2
-# Alarms this near are as good as now; the event loop's clock need not be the wall's.
+# The minimum wait in seconds. It prevents a busy loop when the event loop's clock differs from the wall clock.
 _SHORTEST_WAIT = 0.001
 
 
@@ -32,7 +32,7 @@ class WatchLoop(ABC):
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        # While it has read what there was, and follows what happens.
+        # Set once the loop has read the store and is following its events.
         self._changes: Watcher | None = None
 
     async def run(self) -> None:
@@ -48,7 +48,7 @@ class WatchLoop(ABC):
                     self._changes = None
 
     async def _note_the_past(self, changes: Watcher) -> None:
-        """Transaction by transaction: to read a large store takes a while, in which a busy cluster goes on."""
+        """Note the events that arrived while the store was being read, one transaction at a time."""
         while len(past := changes.take()) > 1:
             for events in past:
                 self._note(events())
@@ -57,7 +57,7 @@ class WatchLoop(ABC):
             self._note(events())
 
     def catch_up(self) -> bool:
-        """Note all that has happened, for another loop that asks. False while this one has not read what there is."""
+        """Note all pending events on behalf of another loop. Returns False until this loop has read the store."""
         if self._changes is None:
             return False
         if events := self._changes.drain():
@@ -85,7 +85,7 @@ class WatchLoop(ABC):
 
     @abstractmethod
     def _note(self, events: Iterable[Event]) -> None:
-        """Note what these concern; cheap."""
+        """Record which objects the events concern. Must be cheap."""
 
     @abstractmethod
     def _is_due(self) -> bool:
@@ -93,8 +93,8 @@ class WatchLoop(ABC):
 
     @abstractmethod
     async def _round(self) -> float:
-        """Do it, or some of it. Returns the seconds to rest before the next round."""
+        """Do some or all of the pending work. Returns the seconds to wait before the next call."""
 
     def _wake_at(self) -> float | None:
-        """When to look again even if nothing happens (wall seconds); None = never."""
+        """When to check for work even without an event, in wall seconds; None means never."""
         return None

@@ -43,15 +43,15 @@ from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeRole, NodeState, Peer
 
 _log = structlog.get_logger("dispatcher")
-# Seconds; only for clusters whose spec does not say.
+# The heartbeat period in seconds, if the cluster's spec has none.
 DEFAULT_PERIOD = 1.0
-# Seconds after which alarms are looked at, at the latest: they may have been set earlier.
+# The longest time in seconds between checks of the heartbeat deadlines, which may move forward during a wait.
 _POLL_INTERVAL = 0.25
 # Rounds of the event loop in which gRPC accepts a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
 _ROUNDS = 5
-# Seconds by which a timer is late when this process has had no processor, and not just something else to do.
+# A timer that is late by more than these seconds shows that the process was stalled, not merely busy.
 _STOOD_STILL = 0.1
-# Pairs of an event and a node that hears of it, between two rounds of the event loop; some 5 ms of work.
+# The number of (event, receiving node) pairs to handle in one iteration of the event loop: about 5 ms of work.
 _TOUCHES_AT_ONCE = 8_000
 # Sessions that end in one round of the event loop.
 _ENDED_AT_ONCE = 32
@@ -59,7 +59,7 @@ _WORDS = ("task", "node", "service", "network", "secret", "config", "cluster")
 
 
 class Term:
-    """See the module's docstring. `run` it; whatever way that ends, call `end`."""
+    """The dispatcher's state for one term. Call `end` after `run` has ended, for whatever reason."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class Term:
         self._own_node_id = own_node_id
         self._clones = Clones()
         self._contents = SessionContents(store, managers, root_ca)
-        # Of the managers that were heard of: when each got its present address, in wall seconds.
+        # When each manager with a session got its current address, in wall seconds.
         self._moved_at: dict[str, int] = {}
         self._namesakes = Namesakes(store, clock)
         # How full each node is, as its last heartbeat said.
@@ -91,12 +91,12 @@ class Term:
         # For complete sets: all workers ask a new leader for theirs at once, and each takes a millisecond or more.
         self._first_messages = LoopShare(turns=4)
         self._error: FlotaError | None = None
-        # Whether nodes can be told what they shall have.
+        # Set once the store has been read, so that complete assignments can be sent.
         self._knows_all = asyncio.Event()
         self._open_watch()
 
     def _open_watch(self) -> None:
-        """From now on nothing is missed; `_follow` takes over what there is."""
+        """Start to watch the store. `_follow` then reads the objects that already exist."""
         self._knows_all.clear()
         self._changes: Watcher = self._store.watch(*_WORDS)
         self._events: deque[Event] = deque()
@@ -109,7 +109,7 @@ class Term:
                 self._expect(node.id)
 
     def end(self, error: FlotaError) -> None:
-        """End all streams and calls with `error`; those of many workers in the next rounds of the event loop."""
+        """End all streams and calls with `error`. With many workers, this takes several event loop iterations."""
         self._error = error
         # Calls that wait for it get the error, too.
         self._knows_all.set()
@@ -121,7 +121,7 @@ class Term:
         SESSIONS.set_function(lambda: 0.0)
 
     def _end_some(self, sessions: deque[Session], error: FlotaError) -> None:
-        """This manager has to answer the next leader meanwhile: 5,000 at once would take it a second."""
+        """End sessions in batches: 5,000 at once would keep this manager from answering Raft for a second."""
         for _ in range(min(_ENDED_AT_ONCE, len(sessions))):
             sessions.popleft().end(error)
         if sessions:
@@ -167,13 +167,13 @@ class Term:
     def _check_claim(self, node: Node, machine: Machine, seen: str) -> None:
         is_ready = self._presence.state(node.id) == NodeState.NODE_STATE_READY
         live, now = self._presence.current(node.id) if is_ready else None, self._time()
-        # The machine of this leader's node is this one, wherever it was before.
+        # The leader's own node cannot be a clone unless another machine holds its session.
         if live is not None or node.id != self._own_node_id:
             overdue = self._presence.is_overdue(node.id, now)
             self._clones.check(node, machine, seen, live, overdue, now, self._clock.now())
 
     def report_clone(self, caller: Caller) -> None:
-        """The caller knows that it is a clone."""
+        """Record that the caller has detected that it is a clone."""
         if self._store.nodes.get(caller.node_id) is not None:
             self._clones.report(caller.node_id, caller.address, self._time())
 
@@ -216,7 +216,7 @@ class Term:
             self._presence.detach(session, self._time())
 
     def silent(self, node_id: str, seconds: float) -> None:
-        """A manager has heard nothing over the node's connection for so long."""
+        """Record that a manager has received nothing on the node's connection for `seconds`."""
         self._presence.silent(node_id, seconds, self._time())
 
     def end_session(self, node_id: str, session_id: str) -> None:
@@ -226,7 +226,7 @@ class Term:
         session.end(None)
 
     async def announce_restart(self, node_id: str, session_id: str) -> None:
-        """The node's worker stops, its containers do not. Returns when the store has it. Raises FailedPrecondition."""
+        """Store that the node's worker stops while its containers keep running. Raises FailedPrecondition."""
         session = self._presence.session(node_id, session_id)
         self._presence.announce_restart(session, self._time())
         session.end(None)
@@ -243,7 +243,7 @@ class Term:
         usage: NodeUsage | None = None,
         images: HeldImages | None = None,
     ) -> float:
-        """Seconds until the next one is due; `description` and `images`: what is new. Raises FailedPrecondition."""
+        """Record a heartbeat, and return the seconds until the next one is due. Raises FailedPrecondition."""
         period = self._presence.heartbeat(node_id, session_id, self._time())
         if usage is not None:
             bound(usage)
@@ -264,7 +264,7 @@ class Term:
         return task
 
     async def take_place(self, node_id: str, request: AttachNetworkRequest) -> Task:
-        """A place on a network for a container of the node. Raises FailedPrecondition, NotFound, Unavailable."""
+        """Attach a container of the node to a network. Raises FailedPrecondition, NotFound, Unavailable."""
         self._presence.session(node_id, request.session_id)
         bound(request)
         return await self._store.update(lambda tx: take_place(tx, request, node_id, self._clock.now()))
@@ -282,7 +282,7 @@ class Term:
         self._catch_up()
         outbox = Outbox(node_id, self._assignments, self._pace)
         session.attach(outbox)
-        # What an earlier stream was asked to confirm is in the complete set that this one begins with.
+        # Confirming this stream's first message also answers the requests that the previous stream left open.
         outbox.ask_at_first(self._withdrawals.returned(node_id))
         self._outboxes[node_id] = outbox
         try:
@@ -296,14 +296,14 @@ class Term:
                 session.outbox = None
 
     def confirm_assignments(self, node_id: str, session_id: str, sequence: int) -> None:
-        """What the node was told is in force. Raises FailedPrecondition."""
+        """Record that the node has applied its assignments up to `sequence`. Raises FailedPrecondition."""
         self._presence.session(node_id, session_id)
         outbox = self._outboxes.get(node_id)
         if outbox is not None:
             self._withdrawals.confirmed(node_id, outbox.confirm(sequence))
 
     async def update_status(self, node_id: str, session_id: str, updates: Sequence[Update]) -> None:
-        """Returns when it is committed. Raises FailedPrecondition, and what StatusWriter.submit raises."""
+        """Commit task statuses. Raises FailedPrecondition, and what StatusWriter.submit raises."""
         self._presence.session(node_id, session_id)
         await self._statuses.submit(node_id, updates)
 
@@ -324,19 +324,19 @@ class Term:
                         self._note(_TOUCHES_AT_ONCE // (len(self._outboxes) + 1) + 1)
                         await asyncio.sleep(0)
             except WatchClosed:
-                # A leader's store is not replaced; should it be, everything is read anew and told anew.
+                # A leader installs no snapshot. If its store is replaced anyway, read and send everything again.
                 for session in self._presence.sessions():
                     if session.outbox is not None:
                         session.outbox.end(Unavailable("the manager's store was replaced: open the stream again"))
                 self._open_watch()
 
     def _catch_up(self) -> None:
-        """Be up to date with the store now."""
+        """Process all pending store events."""
         self._events.extend(self._changes.drain())
         self._note(len(self._events))
 
     def _note(self, count: int) -> None:
-        """Take over so many of the events that wait, in their order."""
+        """Process up to `count` pending events, in order."""
         events = [self._events.popleft() for _ in range(min(count, len(self._events)))]
         self._assignments.note(events)
         for event in events:
@@ -385,7 +385,7 @@ class Term:
                 session.end(FailedPrecondition("the session expired: no heartbeats"))
 
     async def _time_to_accept(self) -> float:
-        """Seconds that a call waits in the event loop until it is accepted, which one is at a time."""
+        """Measure the seconds that the event loop needs to accept one call. gRPC accepts calls one at a time."""
         began = self._time()
         for _ in range(_ROUNDS):
             await asyncio.sleep(0)
@@ -396,7 +396,7 @@ class Term:
         if self._contents.refresh():
             self._notify_all()
 
-    # What follows from it.
+    # Reactions to changes.
 
     def _expect(self, node_id: str) -> None:
         if self._presence.expect(node_id, self._time()):
@@ -424,7 +424,7 @@ class Term:
                     outbox.touch(key, pause)
 
     def _withdraw(self, task_id: str) -> None:
-        """Have all that send to a task confirm that they no longer do (they were just touched); then it may stop."""
+        """Let a task stop only after every node that sends traffic to it has confirmed that it no longer does."""
         asked, absent = [], []
         for node_id, keys in self._assignments.senders(task_id).items():
             outbox = self._outboxes.get(node_id)

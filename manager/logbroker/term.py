@@ -97,7 +97,7 @@ class Term:
         subscription.end()
 
     def _review(self, subscription: Subscription) -> None:
-        """Ask every node that should be."""
+        """Send the subscription to every node that has one of its tasks."""
         for task in subscription.selection.tasks(self._store):
             self._involve(subscription, task.node_id)
         for node in self._store.nodes if subscription.selection.access else ():
@@ -125,7 +125,7 @@ class Term:
     # Workers.
 
     def listen(self, node_id: str) -> Listener:
-        """The worker can be asked; it is, for everything that it has not done with."""
+        """Register the worker's stream, and send it every subscription that it has not finished."""
         listener = Listener()
         replaced = self._listeners.get(node_id)
         if replaced is not None:
@@ -138,7 +138,7 @@ class Term:
         return listener
 
     def stop_listening(self, node_id: str, listener: Listener) -> None:
-        """Its stream is over."""
+        """Unregister a worker whose stream has ended."""
         if self._listeners.get(node_id) is listener:
             del self._listeners[node_id]
             LISTENERS.set(len(self._listeners))

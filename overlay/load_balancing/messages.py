@@ -79,7 +79,7 @@ def _names(address: str) -> tuple[int, str, str]:
     return 6 if ":" in address else 4, CHAIN + name, ROW + name
 
 
-# Every task of a node is sent the following, when one comes or goes.
+# Cached, because every task of a node gets the same messages when a backend is added or removed.
 @lru_cache(maxsize=1024)
 def _rule_with_row(address: str, length: int, number: int) -> tuple[bytes, bytes, bytes]:
     """A new rule, and the map that belongs to it: its `number` is unique in the transaction."""

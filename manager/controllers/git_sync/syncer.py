@@ -100,7 +100,7 @@ class StackSyncer:
         return 0.0
 
     async def _poll(self, stack: FollowedStack) -> None:
-        # A webhook that comes meanwhile makes it earlier.
+        # Set before the poll, so that a webhook during the poll can move it forward.
         self._due, error = self._clock.now() + decisions.pause(stack.spec, 0), ""
         try:
             with self._operations.begin(caller_of(stack.owner)) as op:
@@ -160,7 +160,7 @@ class StackSyncer:
             await self._write(stack, lambda status: decisions.failed(status, read.commit, refusal))
 
     async def _resolve(self, stack: StackSpec, op: Operation) -> None:
-        """Only images whose names have changed. One that is not pushed yet is waited for. Raises GitError."""
+        """Resolve the images whose names have changed; a missing one is retried later. Raises GitError."""
         new = []
         for spec in stack.services:
             stored = self._store.services.by_name(spec.annotations.name)
@@ -204,7 +204,7 @@ class StackSyncer:
             await self._write(stack, lambda status: decisions.concluded(status, refused, 0, "", self._clock.now()))
 
     async def _conclude(self, stack: FollowedStack) -> None:
-        # A run whose acceptance had an unknown result shows now, or never.
+        # After this, a run whose submission had an unknown result is either in the store or was never accepted.
         await self._store.catch_up()
         run, own = self._store.stack_runs.get(stack.status.run.id), self._store.stacks.by_name(stack.name)
         if run is not None and not run.finished:
@@ -234,7 +234,7 @@ class StackSyncer:
             drift, can_undo = [f"revision {status.revision}, which the commit made, is no longer kept"], False
         else:
             drift, can_undo = decisions.drift_of(planned.plan), True
-        # Once for each change by hand: an undoing that fails is not repeated.
+        # Undo each manual change once. If that fails, it is not tried again.
         undoes = stack.spec.undo_drift and drift and drift != list(status.drift)
         run = (
             FollowStatus.Run(id=op.new_id(), revision=status.revision, goes_back=True, kept=status.kept)

@@ -26,9 +26,9 @@ from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
-# Nodes that are asked for room, and that an error names.
+# The most nodes to ask for free space, and to name in an error.
 _MAX_ASKED, _MAX_NAMED = 5, 3
-# Seconds between checks of a node whose volumes have to move, and do not; and for a node to measure them.
+# Seconds between checks of a node whose volumes are waiting to move, and the timeout for measuring volumes.
 _RECHECK_INTERVAL, _MEASURE_LIMIT = 5.0, 600.0
 
 
@@ -193,7 +193,7 @@ class Moves(KeyedController[_Key]):
             target_id = error.target_id or (last.target_id if has_failed else "")
             move = VolumeMove(id=new_id(self._rng), target_id=target_id, error=str(error))
             if has_failed and not target_id and last.error == move.error:
-                # No node could run its tasks, as before: that is no news, and costs nodes nothing to find out again.
+                # Still no node can run its tasks. Checking that again is cheap, so no new failure is stored.
                 return
         await self._store.update(lambda tx: self._begin_if_wanted(tx, group, move))
 

@@ -33,7 +33,7 @@ def test_the_root_is_good_for_its_domains_only(tmp_path: Path) -> None:
     assert facts.covers("shop.corp.example.com")
 
 
-def test_other_domains_and_its_end_need_another_root() -> None:
+def test_a_new_root_is_needed_for_another_domain_and_shortly_before_expiry() -> None:
     authority = Authority.make(["lan", "internal"], NOW)
     assert authority.is_for(["lan"], NOW)
     assert not authority.is_for(["lan", "corp.example.com"], NOW)
