@@ -107,7 +107,7 @@ class LabNode:
         """Run a command inside, its output caught. Raises LabError with the output when `check` and it failed."""
         try:
             done = self.run(argv, input, timeout)
-        except TimeoutError:
+        except subprocess.TimeoutExpired:
             raise LabError(f"{self.name}: {' '.join(argv)}: no end after {timeout} s") from None
         if check and done.returncode:
             told = (done.stderr + done.stdout).strip()
