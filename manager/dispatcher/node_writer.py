@@ -1,6 +1,6 @@
 """Writes what presence finds into nodes: their state, their address, what they tell about their machine.
 
-Level-triggered: for each node the newest wish is kept until the store has it, many nodes go into one transaction, and
+Level-triggered: for each node the newest change is kept until the store has it, many nodes go into one transaction, and
 what is as it should be is not written. So a burst of registrations after a change of leader costs a few transactions,
 and a session that begins and ends quickly never leaves the older state behind.
 """

@@ -91,7 +91,7 @@ class Watchdogs:
                     stack.callback(os.close, pidfd)
                     await to_the_end(self._start(bundle, self._cgroups.freezer_group(container_id), pidfd, lock))
         except OSError as error:
-            raise ContainerError(f"the container's keeper could not be started: {error}") from None
+            raise ContainerError(f"the container's watchdog could not be started: {error}") from None
 
     async def _start(self, bundle: Path, group: str, pidfd: int, lock: int) -> None:
         process = subprocess.Popen(  # noqa: ASYNC220 - a vfork; what takes time is the wait below
