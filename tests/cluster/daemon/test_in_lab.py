@@ -201,8 +201,10 @@ def test_a_worker_without_managers_says_so_and_goes_on(machines: Swarm) -> None:
     wait_until(told, "w1 says that it has lost its managers")
     assert len(containers(w1)) == 2
     machines.lab.start("m1")
-    wait_until(lambda: machines.ready() == {"m1", "w1"}, "both are READY", 60)
-    assert w1.flota("info", "--format", "{{.Swarm.LocalNodeState}}{{.Swarm.Error}}").strip() == "active"
+    # Ask the worker first: a manager that has just started lists the states that it had stored.
+    state = "{{.Swarm.LocalNodeState}}{{.Swarm.Error}}"
+    wait_until(lambda: w1.flota("info", "--format", state).strip() == "active", "w1 has a session again", 60)
+    wait_until(lambda: machines.ready() == {"m1", "w1"}, "both are READY")
     assert len(containers(w1)) == 2
 
 

@@ -8,6 +8,7 @@ import asyncio
 import sys
 from pathlib import Path
 
+from flota.base import logging
 from tests.cluster.runtime.world import World
 
 
@@ -26,4 +27,6 @@ async def main(directory: Path, cgroup_parent: str, lines: list[str]) -> None:
     await asyncio.Event().wait()
 
 
+# Standard output is for the test. The first runtime on a machine logs that it has tuned the control groups.
+logging.configure("owner")
 asyncio.run(main(Path(sys.argv[1]), sys.argv[2], sys.argv[3:]))
