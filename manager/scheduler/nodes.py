@@ -359,12 +359,12 @@ class NodeSet:
         return task_id in self._held
 
     def note_failure(self, task: Task) -> None:
-        """A task failed by itself on its node."""
+        """Count a task's failure against its node. One stuck task suffices to prefer other nodes."""
         info = self.nodes.get(task.node_id)
         if info is not None and task.service_id:
             of = (task.service_id, task.spec_version.index)
             when = seconds(task.status.applied_at if task.status.HasField("applied_at") else task.status.timestamp)
-            info.failures.setdefault(of, []).append(when)
+            info.failures.setdefault(of, []).extend([when] * (TOO_MANY_FAILURES if task.status.stuck else 1))
             self.failed.add(of)
 
     def forget_failures(self, now: float) -> None:

@@ -57,7 +57,7 @@ from flota.worker.tasks.state_machine import (
     outcome_of,
     resume,
 )
-from flota.worker.tasks.teardown import Teardown
+from flota.worker.tasks.teardown import STUCK, Teardown
 
 _log = structlog.get_logger("tasks")
 
@@ -185,6 +185,8 @@ class Controller:
         """Returns when everything of the task is removed. Cancelled: the worker stops, the container runs on."""
         if not is_over(self.status.state):
             outcome = await self._run_with_lease()
+            if self._teardown.is_stuck:
+                outcome = Outcome(FAILED, "failed", f"{outcome.error}; {STUCK}" if outcome.error else STUCK)
             with self._parts.endings.one():
                 await self._teardown.leave_networks()
                 self._observe(outcome.state, outcome.message, outcome.error, outcome.exit)
@@ -237,6 +239,8 @@ class Controller:
         """Restart the program for as long as its policy says so and no manager answers; how it ended at last."""
         now = asyncio.get_running_loop().time
         while self.status.state == RUNNING and not self._parts.again and not self._lease:
+            if self._teardown.is_stuck:
+                break
             delay = self._restarts.ended(self.task, self.status, outcome, time.time())
             if delay is None:
                 break
@@ -379,6 +383,7 @@ class Controller:
         now = time.time_ns()
         self.status = status = TaskStatus(state=state, message=message, error=error, unready=unready)
         status.lost = error in (_LOST, _NO_LEASE) or (exit is not None and exit.by_reboot)
+        status.stuck = self._teardown.is_stuck
         status.timestamp.seconds, status.timestamp.nanos = divmod(now, 1_000_000_000)
         if self._launched:
             status.container.container_id = container_id(self.id)

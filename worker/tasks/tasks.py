@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 import structlog
 
 from flota.base.background import cancel
+from flota.specs.volumes.writers import written_mounts
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import short_name
@@ -151,7 +152,7 @@ class Tasks:
     async def end_writers(self) -> None:
         """Likewise those that write to a volume or bind mount; no new tasks are accepted until `reopen`."""
         self._closed = True
-        await self._end(_writes_files)
+        await self._end(lambda task: bool(written_mounts(task.spec.container.mounts)))
 
     async def _end(self, is_meant: Callable[[Task], bool]) -> None:
         ending = [self._controllers[task_id] for task_id in self._running]
@@ -202,7 +203,7 @@ class Tasks:
         Without files that both could write to, a task that starts first, or wakes its service, does not wait.
         """
         task = successor.task
-        writes = _writes_files(task)
+        writes = written_mounts(task.spec.container.mounts)
         if not task.service_id or not (writes or (task.replaces and not task.on_trial)):
             return None
         for other in self._controllers.values():
@@ -274,14 +275,6 @@ class Tasks:
         elif is_over(status.state):
             metrics.ENDED.labels(short_name(status.state).lower()).inc()
         self._report(controller.id, status)
-
-
-def _writes_files(task: Task) -> bool:
-    """Whether the task writes to files that another task could mount, too."""
-    return any(
-        mount.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and mount.source and not mount.read_only
-        for mount in task.spec.container.mounts
-    )
 
 
 def _holds_up(other: Controller, successor: Task) -> bool:

@@ -3,12 +3,14 @@
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
 from flota.overlay import OverlayError
+from flota.specs.volumes.writers import written_mounts
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.worker.runtime.container import ContainerError, Exit, signal_number
@@ -18,6 +20,9 @@ from flota.worker.tasks.health import seconds
 _log = structlog.get_logger("tasks")
 _DEFAULT_GRACE_PERIOD = 10.0
 _RETRY_INTERVAL = 1.0
+# Seconds after SIGKILL from which a task counts as stuck. Freeing the memory of a large process takes a few.
+KILL_TIMEOUT = 10.0
+STUCK = "its processes do not end after SIGKILL"
 
 
 class Teardown:
@@ -32,9 +37,14 @@ class Teardown:
         self.skip_grace_period = False
         # The task's error if its program was killed at the end of the grace period.
         self.kill_reason = ""
+        # Whether `stop` has given up waiting for the processes.
+        self.is_stuck = False
 
     async def stop(self, task: Task, prepared: PreparedTask | None) -> Exit | None:
-        """Send the stop signal, then SIGKILL after the grace period. Return None if the container does not exist."""
+        """Send the stop signal, then SIGKILL after the grace period.
+
+        Returns None if the container does not exist, or if it is stuck.
+        """
         containers, grace = self._parts.containers, self._grace_period(task)
         with self._parts.endings.one():
             if task.service_id:
@@ -49,10 +59,21 @@ class Teardown:
                     except TimeoutError:
                         self.kill_reason = f"killed: it had not ended after its stop grace period of {grace:g} s"
                 await containers.signal(self._id, signal.SIGKILL)
-                with conditions.during(Code.TASK_STUCK, self._id, "its processes do not end after SIGKILL"):
-                    return await containers.wait(self._id)
+                return await self._wait_after_kill(task)
             except ContainerError:
                 return None
+
+    async def _wait_after_kill(self, task: Task) -> Exit | None:
+        """A process in a system call that hangs survives SIGKILL, and may complete a write at any later time."""
+        written = written_mounts(task.spec.container.mounts)
+        cause = f"{STUCK}; flota waits for them, because they may write to {written[0].source}" if written else STUCK
+        # Only a service's task can be replaced.
+        timeout = KILL_TIMEOUT if task.service_id and not written else None
+        with conditions.during(Code.TASK_STUCK, self._id, cause), suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                return await self._parts.containers.wait(self._id)
+        self.is_stuck = True
+        return None
 
     async def leave_networks(self) -> None:
         """Detach the task from its networks, retrying until that succeeds."""
@@ -63,6 +84,9 @@ class Teardown:
     async def clean_up(self, *, keep: bool) -> None:
         """Remove the container. `keep` preserves its log, and also its files if it may be started again."""
         again = keep and self._parts.again
+        if self.is_stuck:
+            with conditions.during(Code.TASK_STUCK, self._id, STUCK, after=0), suppress(ContainerError):
+                await self._parts.containers.wait(self._id)
         if self.has_resources:
             await self._parts.endings.over()
             await self._retry(lambda: self._parts.containers.remove(self._id, keep_log=keep, keep_files=again))

@@ -27,6 +27,12 @@ def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
     ]
 
 
+def written_mounts(spec_mounts: Iterable[Mount]) -> list[Mount]:
+    """The writable volumes and bind mounts: files that another task could mount, too."""
+    kinds = (Mount.TYPE_BIND, Mount.TYPE_VOLUME)
+    return [mount for mount in spec_mounts if mount.type in kinds and mount.source and not mount.read_only]
+
+
 def may_be_local(options: Mapping[str, str]) -> bool:
     """A bind or a disk: whether other nodes see the same data under that path cannot be told."""
     device = options.get("device", "")

@@ -1948,6 +1948,7 @@ class TaskStatus(_message.Message):
     UNREADY_FIELD_NUMBER: _builtins.int
     CONFIRMED_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
+    STUCK_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
     """For people: what is going on."""
@@ -1962,6 +1963,8 @@ class TaskStatus(_message.Message):
     """
     lost: _builtins.bool
     """Its container went with its machine (a reboot, say): the program has not failed."""
+    stuck: _builtins.bool
+    """The task failed because its processes did not end after SIGKILL. Its replacement prefers another node."""
     @_builtins.property
     def timestamp(self) -> _timestamp_pb2.Timestamp:
         """When the worker (or the manager that moved the task) saw this."""
@@ -1988,10 +1991,11 @@ class TaskStatus(_message.Message):
         unready: _builtins.bool = ...,
         confirmed: _builtins.bool = ...,
         lost: _builtins.bool = ...,
+        stuck: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "container", b"container", "ports", b"ports", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "confirmed", b"confirmed", "container", b"container", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "confirmed", b"confirmed", "container", b"container", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "stuck", b"stuck", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -233,6 +233,17 @@ def test_a_node_where_the_service_failed_five_times_in_five_minutes_goes_last() 
     assert cluster.on() == {"good": 11, "bad": 2}
 
 
+def test_a_node_with_one_stuck_task_of_the_service_goes_last() -> None:
+    cluster = Cluster(node("bad"), node("good"))
+    cluster.put("good", 10)
+    failed = Task(service_id="web", node_id="bad")
+    failed.spec_version.index = 1
+    failed.status.state, failed.status.stuck, failed.status.applied_at.seconds = TaskState.TASK_STATE_FAILED, True, 100
+    cluster.set.note_failure(failed)
+    cluster.place(1, now=110)
+    assert cluster.on() == {"good": 11}
+
+
 # Spread preferences.
 
 

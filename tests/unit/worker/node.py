@@ -133,7 +133,9 @@ class Node:
 
     async def signal(self, container_id: str, number: int) -> None:
         self.notes.append(signal.Signals(number).name)
-        if number == signal.SIGKILL:
+        if number == signal.SIGKILL and "kill" in self.delays:
+            asyncio.get_running_loop().call_later(self.delays["kill"], self.end, container_id, 137)
+        elif number == signal.SIGKILL:
             self.end(container_id, 137)
         elif number in self.obeys:
             asyncio.get_running_loop().call_later(self.obeys[number], self.end, container_id, 0)

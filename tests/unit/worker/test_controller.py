@@ -7,17 +7,19 @@ from typing import Any
 
 import pytest
 
+from flota.base import conditions
 from flota.overlay import BadAddress, UnknownNetwork
 from flota.rpc.errors import Unavailable
 from flota.v1.ids import container_id
 from flota.v1.process_pb2 import PreparedTask
-from flota.v1.types_pb2 import ContainerHealth, HealthConfig, PortConfig, TaskState, TaskStatus
+from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, PortConfig, TaskState, TaskStatus
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import ImageNotFound
 from flota.worker.runtime.container import BadContainer, ContainerError, Phase
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks import state_machine
 from flota.worker.tasks.endings import LONGEST
+from flota.worker.tasks.teardown import KILL_TIMEOUT, STUCK
 from tests.unit.worker.node import READY, REMOVE, SHUTDOWN, Life, Node, found, task, virtual
 
 ALL = ["ACCEPTED", "PREPARING", "READY", "STARTING", "RUNNING"]
@@ -208,6 +210,44 @@ async def test_stop_signal_then_grace_then_sigkill() -> None:
     )
     assert node.notes[4:] == ["SIGTERM", "SIGKILL", "detach"]
     assert one.controller.status.container.exit_code == 137
+
+
+def mounting(kind, read_only=False):
+    result = task()
+    result.spec.container.mounts.add(type=kind, source="/share", target="/share", read_only=read_only)
+    return result
+
+
+def stuck_conditions(one: Life) -> list[str]:
+    return [found.cause for found in conditions.listed() if found.subject == one.controller.id]
+
+
+@virtual
+async def test_a_task_that_survives_sigkill_fails_and_is_removed_once_it_has_ended() -> None:
+    node = Node(obeys={}, delays={"kill": 500.0})
+    one = Life(node, mounting(Mount.TYPE_BIND, read_only=True))
+    await one.until("RUNNING")
+    one.want(SHUTDOWN)
+    at, _, error = await one.until("FAILED")
+    assert (at, error.endswith(STUCK), one.controller.status.stuck) == (10.0 + KILL_TIMEOUT, True, True)
+    await asyncio.sleep(400)
+    assert (node.notes[-1], stuck_conditions(one)) == ("detach", [STUCK])
+    await one.gone()
+    assert (node.notes[-1], stuck_conditions(one)) == ("remove", [])
+
+
+@pytest.mark.parametrize("kind", [Mount.TYPE_VOLUME, Mount.TYPE_BIND])
+def test_a_task_that_survives_sigkill_is_awaited_while_it_may_write(kind) -> None:
+    @virtual
+    async def story() -> None:
+        one = Life(Node(obeys={}, delays={"kill": 500.0}), mounting(kind))
+        await one.until("RUNNING")
+        one.want(SHUTDOWN)
+        await asyncio.sleep(509)
+        assert one.states[-1] == "RUNNING"
+        assert (await one.until("SHUTDOWN"))[0] == 510.0
+
+    story()
 
 
 @virtual
