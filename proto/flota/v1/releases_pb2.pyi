@@ -215,11 +215,15 @@ class Gate(_message.Message):
         STAGE_OPEN: Gate._Stage.ValueType  # 0
         STAGE_RELEASE: Gate._Stage.ValueType  # 1
         STAGE_CANARY: Gate._Stage.ValueType  # 2
+        STAGE_WAITING: Gate._Stage.ValueType  # 3
+        """It has passed the stage `barrier`, and waits for its stack's release. `step` is the canary's next step."""
 
     class Stage(_Stage, metaclass=_StageEnumTypeWrapper): ...
     STAGE_OPEN: Gate.Stage.ValueType  # 0
     STAGE_RELEASE: Gate.Stage.ValueType  # 1
     STAGE_CANARY: Gate.Stage.ValueType  # 2
+    STAGE_WAITING: Gate.Stage.ValueType  # 3
+    """It has passed the stage `barrier`, and waits for its stack's release. `step` is the canary's next step."""
 
     STAGE_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
@@ -231,6 +235,7 @@ class Gate(_message.Message):
     BASELINE_FIELD_NUMBER: _builtins.int
     VERDICT_FIELD_NUMBER: _builtins.int
     UNPASSED_FIELD_NUMBER: _builtins.int
+    BARRIER_FIELD_NUMBER: _builtins.int
     stage: Global___Gate.Stage.ValueType
     attempt: _builtins.int
     """Rises with each version, and when a failed one is tried again. Tasks of other attempts say nothing."""
@@ -240,6 +245,8 @@ class Gate(_message.Message):
     """Share of the requests that canaries get now."""
     verdict: _builtins.str
     """For people: how the last step, or the release command, went."""
+    barrier: Global___Gate.Stage.ValueType
+    """The last stage that the version may pass until its stack's release moves the barrier; STAGE_OPEN = no barrier."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """Since when the stage, or the canary's step, waits for its tasks. Unset until the orchestrator has seen it."""
@@ -269,10 +276,11 @@ class Gate(_message.Message):
         baseline: Global___RequestCounts | None = ...,
         verdict: _builtins.str = ...,
         unpassed: _abc.Iterable[_builtins.str] | None = ...,
+        barrier: Global___Gate.Stage.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["baseline", b"baseline", "canary", b"canary", "counted_since", b"counted_since", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "baseline", b"baseline", "canary", b"canary", "counted_since", b"counted_since", "percent", b"percent", "since", b"since", "stage", b"stage", "step", b"step", "unpassed", b"unpassed", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "barrier", b"barrier", "baseline", b"baseline", "canary", b"canary", "counted_since", b"counted_since", "percent", b"percent", "since", b"since", "stage", b"stage", "step", b"step", "unpassed", b"unpassed", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,12 +24,13 @@ _sym_db = _symbol_database.Default()
 
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from flota.v1 import releases_pb2 as flota_dot_v1_dot_releases__pb2
 from flota.v1 import specs_pb2 as flota_dot_v1_dot_specs__pb2
 from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
 from flota.v1 import users_pb2 as flota_dot_v1_dot_users__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/stack.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x14\x66lota/v1/specs.proto\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\"\x83\x02\n\tStackSpec\x12\'\n\x08services\x18\x01 \x03(\x0b\x32\x15.flota.v1.ServiceSpec\x12\'\n\x08networks\x18\x02 \x03(\x0b\x32\x15.flota.v1.NetworkSpec\x12%\n\x07secrets\x18\x03 \x03(\x0b\x32\x14.flota.v1.SecretSpec\x12%\n\x07\x63onfigs\x18\x04 \x03(\x0b\x32\x14.flota.v1.ConfigSpec\x12.\n\x08\x65xternal\x18\x05 \x03(\x0b\x32\x1c.flota.v1.StackSpec.External\x1a&\n\x08\x45xternal\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"O\n\x05Stack\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0e\n\x06run_id\x18\x04 \x01(\t\"\xe9\x01\n\rStackRevision\x12\r\n\x05stack\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12/\n\x0b\x64\x65ployed_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x64\x65ployed_by\x18\x04 \x01(\t\x12\x0e\n\x06source\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\t\x12\'\n\x08services\x18\x07 \x03(\x0b\x32\x15.flota.v1.ServiceSpec\x12\'\n\x08networks\x18\x08 \x03(\x0b\x32\x15.flota.v1.NetworkSpec\"\x8f\x01\n\x0eStoredRevision\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\r\n\x05stack\x18\x03 \x01(\t\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12\x0f\n\x07outcome\x18\x05 \x01(\t\x12\x0f\n\x07\x63ontent\x18\x06 \x01(\x0c\x12\x12\n\nincomplete\x18\x07 \x01(\x08\"\xae\x02\n\tStackPlan\x12\'\n\x05steps\x18\x01 \x03(\x0b\x32\x18.flota.v1.StackPlan.Step\x12\x10\n\x08warnings\x18\x02 \x03(\t\x1aM\n\nDifference\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x10\n\x03old\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x03new\x18\x03 \x01(\tH\x01\x88\x01\x01\x42\x06\n\x04_oldB\x06\n\x04_new\x1a\x96\x01\n\x04Step\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x03 \x01(\t\x12\x33\n\x0b\x64ifferences\x18\x04 \x03(\x0b\x32\x1e.flota.v1.StackPlan.Difference\x12\x10\n\x08restarts\x18\x05 \x01(\x08\x12\r\n\x05tasks\x18\x06 \x01(\x04\x12\x0c\n\x04note\x18\x07 \x01(\t\"\xe2\x06\n\x0bStackChange\x12,\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x1c.flota.v1.StackChange.Action\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\tobject_id\x18\x04 \x01(\t\x12\x11\n\tgoes_back\x18\x46 \x01(\x08\x12(\n\x07service\x18\x05 \x01(\x0b\x32\x15.flota.v1.ServiceSpecH\x00\x12(\n\x07network\x18\x06 \x01(\x0b\x32\x15.flota.v1.NetworkSpecH\x00\x12&\n\x06secret\x18\x07 \x01(\x0b\x32\x14.flota.v1.SecretSpecH\x00\x12&\n\x06\x63onfig\x18\x08 \x01(\x0b\x32\x14.flota.v1.ConfigSpecH\x00\x12\x12\n\x08revision\x18\t \x01(\x0cH\x00\x12\x0f\n\x07message\x18\n \x01(\t\x12\x11\n\tcounts_as\x18\x0b \x01(\t\x12\x10\n\x08may_fail\x18\x0c \x01(\x08\x12*\n\x0c\x64\x65pendencies\x18\r \x03(\x0b\x32\x14.flota.v1.Dependency\x12\x13\n\x0bservice_ids\x18\x0e \x03(\t\x12\x19\n\x11stopped_is_enough\x18\x0f \x01(\x08\x12\x34\n\x06proofs\x18\x10 \x03(\x0b\x32$.flota.v1.StackChange.SignatureProof\x1a=\n\x0eSignatureProof\x12\r\n\x05image\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\x0c\x12\x0e\n\x06pinned\x18\x03 \x01(\t\"\x98\x02\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x11\n\rACTION_CREATE\x10\x01\x12\x11\n\rACTION_UPDATE\x10\x02\x12\x11\n\rACTION_REMOVE\x10\x03\x12\x0f\n\x0b\x41\x43TION_WARN\x10\x04\x12 \n\x1c\x41\x43TION_WAIT_FOR_DEPENDENCIES\x10\x05\x12\x1a\n\x16\x41\x43TION_RECORD_REVISION\x10\x06\x12\x1f\n\x1b\x41\x43TION_WAIT_FOR_CONVERGENCE\x10\x07\x12\x19\n\x15\x41\x43TION_WAIT_FOR_TASKS\x10\x08\x12\x17\n\x13\x41\x43TION_TRIM_HISTORY\x10\t\x12\x19\n\x15\x41\x43TION_REMOVE_HISTORY\x10\nB\t\n\x07\x63ontent\"n\n\nStackBatch\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12&\n\x07\x63hanges\x18\x04 \x03(\x0b\x32\x15.flota.v1.StackChange\"\xd2\x02\n\nStackEvent\x12\'\n\x04kind\x18\x01 \x01(\x0e\x32\x19.flota.v1.StackEvent.Kind\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x11\n\tcounts_as\x18\x03 \x01(\t\x12\x35\n\twaits_for\x18\x04 \x03(\x0b\x32\".flota.v1.StackEvent.WaitsForEntry\x1a\x45\n\rWaitsForEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.flota.v1.Dependency:\x02\x38\x01\"|\n\x04Kind\x12\r\n\tKIND_INFO\x10\x00\x12\x10\n\x0cKIND_WARNING\x10\x01\x12\x14\n\x10KIND_NOT_REMOVED\x10\x02\x12\x1e\n\x1aKIND_WAIT_FOR_DEPENDENCIES\x10\x03\x12\x1d\n\x19KIND_WAIT_FOR_CONVERGENCE\x10\x04\"\xd4\x04\n\x08StackRun\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\r\n\x05stack\x18\x03 \x01(\t\x12\x1e\n\x05owner\x18\x04 \x01(\x0b\x32\x0f.flota.v1.Owner\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x12\n\nstarted_by\x18\x06 \x01(\t\x12\x30\n\rstall_timeout\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x11\n\tbatch_ids\x18\x08 \x03(\t\x12\x10\n\x08position\x18\t \x01(\r\x12\x11\n\texclusive\x18\n \x01(\x08\x12\x0f\n\x07waiting\x18\x0b \x01(\x08\x12\x10\n\x08\x66inished\x18\x0c \x01(\x08\x12\x0f\n\x07\x66\x61ilure\x18\r \x01(\t\x12$\n\x06\x65vents\x18\x0e \x03(\x0b\x32\x14.flota.v1.StackEvent\x12\x34\n\x08\x64\x65ployed\x18\x0f \x03(\x0b\x32\".flota.v1.StackRun.DeployedService\x12\x18\n\x10pending_services\x18\x10 \x03(\t\x12\x13\n\x0brevision_id\x18\x11 \x01(\t\x12\x16\n\x0e\x66\x61iled_task_id\x18\x12 \x01(\t\x12\x0e\n\x06\x61\x64vice\x18\x13 \x03(\t\x12\x15\n\rowns_revision\x18\x14 \x01(\x08\x1a\x62\n\x0f\x44\x65ployedService\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12\x0f\n\x07\x63hanged\x18\x04 \x01(\x08\x12\x13\n\x0bupdate_mark\x18\x05 \x01(\t\"^\n\nRunOptions\x12\x0e\n\x06\x64\x65tach\x18\x01 \x01(\x08\x12\x30\n\rstall_timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06\x63lient\x18\x03 \x01(\t\"w\n\x0b\x44\x65ployInput\x12#\n\x04spec\x18\x01 \x01(\x0b\x32\x13.flota.v1.StackSpecH\x00\x12\x12\n\x08revision\x18\x02 \x01(\x04H\x00\x12\r\n\x05prune\x18\x03 \x01(\x08\x12\x15\n\rresolve_image\x18\x04 \x01(\tB\t\n\x07\x64\x65sired\"F\n\x10PlanStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x05input\x18\x02 \x01(\x0b\x32\x15.flota.v1.DeployInput\"6\n\x11PlanStackResponse\x12!\n\x04plan\x18\x01 \x01(\x0b\x32\x13.flota.v1.StackPlan\"\x93\x01\n\x11\x41pplyStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x05input\x18\x02 \x01(\x0b\x32\x15.flota.v1.DeployInput\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.RunOptions\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x13\n\x0bplan_digest\x18\x05 \x01(\t\"$\n\x12\x41pplyStackResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\"\xdb\x01\n\x14RollbackStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.RunOptions\x12G\n\rregistry_auth\x18\x04 \x03(\x0b\x32\x30.flota.v1.RollbackStackRequest.RegistryAuthEntry\x1a\x33\n\x11RegistryAuthEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\'\n\x15RollbackStackResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\"I\n\x12RemoveStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12%\n\x07options\x18\x02 \x01(\x0b\x32\x14.flota.v1.RunOptions\"%\n\x13RemoveStackResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\"7\n\x0fGetStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x16\n\x0ewith_revisions\x18\x02 \x01(\x08\"c\n\x10GetStackResponse\x12\x11\n\tlocked_by\x18\x01 \x01(\t\x12\x0f\n\x07running\x18\x02 \x01(\x08\x12+\n\trevisions\x18\x03 \x03(\x0b\x32\x18.flota.v1.StoredRevision\"&\n\x14WatchStackRunRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/stack.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17\x66lota/v1/releases.proto\x1a\x14\x66lota/v1/specs.proto\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\"\x83\x02\n\tStackSpec\x12\'\n\x08services\x18\x01 \x03(\x0b\x32\x15.flota.v1.ServiceSpec\x12\'\n\x08networks\x18\x02 \x03(\x0b\x32\x15.flota.v1.NetworkSpec\x12%\n\x07secrets\x18\x03 \x03(\x0b\x32\x14.flota.v1.SecretSpec\x12%\n\x07\x63onfigs\x18\x04 \x03(\x0b\x32\x14.flota.v1.ConfigSpec\x12.\n\x08\x65xternal\x18\x05 \x03(\x0b\x32\x1c.flota.v1.StackSpec.External\x1a&\n\x08\x45xternal\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"s\n\x05Stack\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0e\n\x06run_id\x18\x04 \x01(\t\x12\"\n\x07release\x18\x05 \x01(\x0b\x32\x11.flota.v1.Release\"\xaf\x05\n\x07Release\x12&\n\x05state\x18\x01 \x01(\x0e\x32\x17.flota.v1.Release.State\x12\'\n\non_failure\x18\x02 \x01(\x0e\x32\x13.flota.v1.OnFailure\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12)\n\x07members\x18\x04 \x03(\x0b\x32\x18.flota.v1.Release.Member\x12\x19\n\x11\x66\x61iled_service_id\x18\x05 \x01(\t\x12\x1a\n\x12\x66\x61iled_update_mark\x18\x06 \x01(\t\x12\x12\n\nhas_failed\x18\x07 \x01(\x08\x12\x18\n\x10rollback_failure\x18\x08 \x01(\t\x1a\x9b\x01\n\x06Member\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\x04\x12\x0e\n\x06\x62\x65\x66ore\x18\x04 \x01(\x04\x12&\n\x07removed\x18\x05 \x01(\x0b\x32\x15.flota.v1.ServiceSpec\x12\x0e\n\x06judged\x18\x06 \x01(\x08\x12\x10\n\x08restored\x18\x07 \x01(\x08\x12\x0c\n\x04left\x18\x08 \x01(\t\"\x94\x02\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fSTATE_DEPLOYING\x10\x01\x12\x11\n\rSTATE_COMMAND\x10\x02\x12\x10\n\x0cSTATE_CANARY\x10\x03\x12\x0f\n\x0bSTATE_STUCK\x10\x04\x12\x0e\n\nSTATE_HELD\x10\x05\x12\x16\n\x12STATE_ROLLING_BACK\x10\x06\x12\x13\n\x0fSTATE_COMPLETED\x10\x07\x12\x12\n\x0eSTATE_DETACHED\x10\x08\x12\x14\n\x10STATE_SUPERSEDED\x10\t\x12\x10\n\x0cSTATE_FAILED\x10\n\x12\x15\n\x11STATE_ROLLED_BACK\x10\x0b\x12\x19\n\x15STATE_ROLLBACK_FAILED\x10\x0c\"\xe9\x01\n\rStackRevision\x12\r\n\x05stack\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12/\n\x0b\x64\x65ployed_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x64\x65ployed_by\x18\x04 \x01(\t\x12\x0e\n\x06source\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\t\x12\'\n\x08services\x18\x07 \x03(\x0b\x32\x15.flota.v1.ServiceSpec\x12\'\n\x08networks\x18\x08 \x03(\x0b\x32\x15.flota.v1.NetworkSpec\"\x8f\x01\n\x0eStoredRevision\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\r\n\x05stack\x18\x03 \x01(\t\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12\x0f\n\x07outcome\x18\x05 \x01(\t\x12\x0f\n\x07\x63ontent\x18\x06 \x01(\x0c\x12\x12\n\nincomplete\x18\x07 \x01(\x08\"\xae\x02\n\tStackPlan\x12\'\n\x05steps\x18\x01 \x03(\x0b\x32\x18.flota.v1.StackPlan.Step\x12\x10\n\x08warnings\x18\x02 \x03(\t\x1aM\n\nDifference\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x10\n\x03old\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x03new\x18\x03 \x01(\tH\x01\x88\x01\x01\x42\x06\n\x04_oldB\x06\n\x04_new\x1a\x96\x01\n\x04Step\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x03 \x01(\t\x12\x33\n\x0b\x64ifferences\x18\x04 \x03(\x0b\x32\x1e.flota.v1.StackPlan.Difference\x12\x10\n\x08restarts\x18\x05 \x01(\x08\x12\r\n\x05tasks\x18\x06 \x01(\x04\x12\x0c\n\x04note\x18\x07 \x01(\t\"\x83\x08\n\x0bStackChange\x12,\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x1c.flota.v1.StackChange.Action\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\tobject_id\x18\x04 \x01(\t\x12\x11\n\tgoes_back\x18\x46 \x01(\x08\x12(\n\x07service\x18\x05 \x01(\x0b\x32\x15.flota.v1.ServiceSpecH\x00\x12(\n\x07network\x18\x06 \x01(\x0b\x32\x15.flota.v1.NetworkSpecH\x00\x12&\n\x06secret\x18\x07 \x01(\x0b\x32\x14.flota.v1.SecretSpecH\x00\x12&\n\x06\x63onfig\x18\x08 \x01(\x0b\x32\x14.flota.v1.ConfigSpecH\x00\x12\x12\n\x08revision\x18\t \x01(\x0cH\x00\x12\x0f\n\x07message\x18\n \x01(\t\x12\x11\n\tcounts_as\x18\x0b \x01(\t\x12\x10\n\x08may_fail\x18\x0c \x01(\x08\x12*\n\x0c\x64\x65pendencies\x18\r \x03(\x0b\x32\x14.flota.v1.Dependency\x12\x13\n\x0bservice_ids\x18\x0e \x03(\t\x12\x19\n\x11stopped_is_enough\x18\x0f \x01(\x08\x12\x34\n\x06proofs\x18\x10 \x03(\x0b\x32$.flota.v1.StackChange.SignatureProof\x12\x15\n\rservice_names\x18\x11 \x03(\t\x12%\n\x07\x62\x61rrier\x18\x12 \x01(\x0e\x32\x14.flota.v1.Gate.Stage\x12\x17\n\x0fplanned_version\x18\x13 \x01(\x04\x1a=\n\x0eSignatureProof\x12\r\n\x05image\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\x0c\x12\x0e\n\x06pinned\x18\x03 \x01(\t\"\xe2\x02\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x11\n\rACTION_CREATE\x10\x01\x12\x11\n\rACTION_UPDATE\x10\x02\x12\x11\n\rACTION_REMOVE\x10\x03\x12\x0f\n\x0b\x41\x43TION_WARN\x10\x04\x12 \n\x1c\x41\x43TION_WAIT_FOR_DEPENDENCIES\x10\x05\x12\x1a\n\x16\x41\x43TION_RECORD_REVISION\x10\x06\x12\x1f\n\x1b\x41\x43TION_WAIT_FOR_CONVERGENCE\x10\x07\x12\x19\n\x15\x41\x43TION_WAIT_FOR_TASKS\x10\x08\x12\x17\n\x13\x41\x43TION_TRIM_HISTORY\x10\t\x12\x19\n\x15\x41\x43TION_REMOVE_HISTORY\x10\n\x12\x19\n\x15\x41\x43TION_WAIT_FOR_GATES\x10\x0b\x12\x17\n\x13\x41\x43TION_MOVE_BARRIER\x10\x0c\x12\x14\n\x10\x41\x43TION_ROLL_BACK\x10\rB\t\n\x07\x63ontent\"n\n\nStackBatch\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12&\n\x07\x63hanges\x18\x04 \x03(\x0b\x32\x15.flota.v1.StackChange\"\xd2\x02\n\nStackEvent\x12\'\n\x04kind\x18\x01 \x01(\x0e\x32\x19.flota.v1.StackEvent.Kind\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x11\n\tcounts_as\x18\x03 \x01(\t\x12\x35\n\twaits_for\x18\x04 \x03(\x0b\x32\".flota.v1.StackEvent.WaitsForEntry\x1a\x45\n\rWaitsForEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.flota.v1.Dependency:\x02\x38\x01\"|\n\x04Kind\x12\r\n\tKIND_INFO\x10\x00\x12\x10\n\x0cKIND_WARNING\x10\x01\x12\x14\n\x10KIND_NOT_REMOVED\x10\x02\x12\x1e\n\x1aKIND_WAIT_FOR_DEPENDENCIES\x10\x03\x12\x1d\n\x19KIND_WAIT_FOR_CONVERGENCE\x10\x04\"\x88\x05\n\x08StackRun\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\r\n\x05stack\x18\x03 \x01(\t\x12\x1e\n\x05owner\x18\x04 \x01(\x0b\x32\x0f.flota.v1.Owner\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x12\n\nstarted_by\x18\x06 \x01(\t\x12\x30\n\rstall_timeout\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x11\n\tbatch_ids\x18\x08 \x03(\t\x12\x10\n\x08position\x18\t \x01(\r\x12\x11\n\texclusive\x18\n \x01(\x08\x12\x0f\n\x07waiting\x18\x0b \x01(\x08\x12\x10\n\x08\x66inished\x18\x0c \x01(\x08\x12\x0f\n\x07\x66\x61ilure\x18\r \x01(\t\x12$\n\x06\x65vents\x18\x0e \x03(\x0b\x32\x14.flota.v1.StackEvent\x12\x34\n\x08\x64\x65ployed\x18\x0f \x03(\x0b\x32\".flota.v1.StackRun.DeployedService\x12\x18\n\x10pending_services\x18\x10 \x03(\t\x12\x13\n\x0brevision_id\x18\x11 \x01(\t\x12\x16\n\x0e\x66\x61iled_task_id\x18\x12 \x01(\t\x12\x0e\n\x06\x61\x64vice\x18\x13 \x03(\t\x12\x15\n\rowns_revision\x18\x14 \x01(\x08\x12\"\n\x07release\x18\x15 \x01(\x0b\x32\x11.flota.v1.Release\x12\x0e\n\x06\x64\x65tach\x18\x16 \x01(\x08\x1a\x62\n\x0f\x44\x65ployedService\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12\x0f\n\x07\x63hanged\x18\x04 \x01(\x08\x12\x13\n\x0bupdate_mark\x18\x05 \x01(\t\"\x87\x01\n\nRunOptions\x12\x0e\n\x06\x64\x65tach\x18\x01 \x01(\x08\x12\x30\n\rstall_timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06\x63lient\x18\x03 \x01(\t\x12\'\n\non_failure\x18\x04 \x01(\x0e\x32\x13.flota.v1.OnFailure\"w\n\x0b\x44\x65ployInput\x12#\n\x04spec\x18\x01 \x01(\x0b\x32\x13.flota.v1.StackSpecH\x00\x12\x12\n\x08revision\x18\x02 \x01(\x04H\x00\x12\r\n\x05prune\x18\x03 \x01(\x08\x12\x15\n\rresolve_image\x18\x04 \x01(\tB\t\n\x07\x64\x65sired\"F\n\x10PlanStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x05input\x18\x02 \x01(\x0b\x32\x15.flota.v1.DeployInput\"6\n\x11PlanStackResponse\x12!\n\x04plan\x18\x01 \x01(\x0b\x32\x13.flota.v1.StackPlan\"\x93\x01\n\x11\x41pplyStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x05input\x18\x02 \x01(\x0b\x32\x15.flota.v1.DeployInput\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.RunOptions\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x13\n\x0bplan_digest\x18\x05 \x01(\t\"$\n\x12\x41pplyStackResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\"\xdb\x01\n\x14RollbackStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.RunOptions\x12G\n\rregistry_auth\x18\x04 \x03(\x0b\x32\x30.flota.v1.RollbackStackRequest.RegistryAuthEntry\x1a\x33\n\x11RegistryAuthEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\'\n\x15RollbackStackResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\"I\n\x12RemoveStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12%\n\x07options\x18\x02 \x01(\x0b\x32\x14.flota.v1.RunOptions\"%\n\x13RemoveStackResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\"7\n\x0fGetStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x16\n\x0ewith_revisions\x18\x02 \x01(\x08\"\x87\x01\n\x10GetStackResponse\x12\x11\n\tlocked_by\x18\x01 \x01(\t\x12\x0f\n\x07running\x18\x02 \x01(\x08\x12+\n\trevisions\x18\x03 \x03(\x0b\x32\x18.flota.v1.StoredRevision\x12\"\n\x07release\x18\x04 \x01(\x0b\x32\x11.flota.v1.Release\"3\n\x14\x44\x65\x63ideReleaseRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x61\x62ort\x18\x02 \x01(\x08\"=\n\x15\x44\x65\x63ideReleaseResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\x12\x14\n\x0cknown_events\x18\x02 \x01(\r\"&\n\x14WatchStackRunRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\t*U\n\tOnFailure\x12\x1a\n\x16ON_FAILURE_UNSPECIFIED\x10\x00\x12\x17\n\x13ON_FAILURE_ROLLBACK\x10\x01\x12\x13\n\x0fON_FAILURE_HOLD\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,66 +41,78 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STACKEVENT_WAITSFORENTRY']._serialized_options = b'8\001'
   _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._loaded_options = None
   _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._serialized_options = b'8\001'
-  _globals['_STACKSPEC']._serialized_start=166
-  _globals['_STACKSPEC']._serialized_end=425
-  _globals['_STACKSPEC_EXTERNAL']._serialized_start=387
-  _globals['_STACKSPEC_EXTERNAL']._serialized_end=425
-  _globals['_STACK']._serialized_start=427
-  _globals['_STACK']._serialized_end=506
-  _globals['_STACKREVISION']._serialized_start=509
-  _globals['_STACKREVISION']._serialized_end=742
-  _globals['_STOREDREVISION']._serialized_start=745
-  _globals['_STOREDREVISION']._serialized_end=888
-  _globals['_STACKPLAN']._serialized_start=891
-  _globals['_STACKPLAN']._serialized_end=1193
-  _globals['_STACKPLAN_DIFFERENCE']._serialized_start=963
-  _globals['_STACKPLAN_DIFFERENCE']._serialized_end=1040
-  _globals['_STACKPLAN_STEP']._serialized_start=1043
-  _globals['_STACKPLAN_STEP']._serialized_end=1193
-  _globals['_STACKCHANGE']._serialized_start=1196
-  _globals['_STACKCHANGE']._serialized_end=2062
-  _globals['_STACKCHANGE_SIGNATUREPROOF']._serialized_start=1707
-  _globals['_STACKCHANGE_SIGNATUREPROOF']._serialized_end=1768
-  _globals['_STACKCHANGE_ACTION']._serialized_start=1771
-  _globals['_STACKCHANGE_ACTION']._serialized_end=2051
-  _globals['_STACKBATCH']._serialized_start=2064
-  _globals['_STACKBATCH']._serialized_end=2174
-  _globals['_STACKEVENT']._serialized_start=2177
-  _globals['_STACKEVENT']._serialized_end=2515
-  _globals['_STACKEVENT_WAITSFORENTRY']._serialized_start=2320
-  _globals['_STACKEVENT_WAITSFORENTRY']._serialized_end=2389
-  _globals['_STACKEVENT_KIND']._serialized_start=2391
-  _globals['_STACKEVENT_KIND']._serialized_end=2515
-  _globals['_STACKRUN']._serialized_start=2518
-  _globals['_STACKRUN']._serialized_end=3114
-  _globals['_STACKRUN_DEPLOYEDSERVICE']._serialized_start=3016
-  _globals['_STACKRUN_DEPLOYEDSERVICE']._serialized_end=3114
-  _globals['_RUNOPTIONS']._serialized_start=3116
-  _globals['_RUNOPTIONS']._serialized_end=3210
-  _globals['_DEPLOYINPUT']._serialized_start=3212
-  _globals['_DEPLOYINPUT']._serialized_end=3331
-  _globals['_PLANSTACKREQUEST']._serialized_start=3333
-  _globals['_PLANSTACKREQUEST']._serialized_end=3403
-  _globals['_PLANSTACKRESPONSE']._serialized_start=3405
-  _globals['_PLANSTACKRESPONSE']._serialized_end=3459
-  _globals['_APPLYSTACKREQUEST']._serialized_start=3462
-  _globals['_APPLYSTACKREQUEST']._serialized_end=3609
-  _globals['_APPLYSTACKRESPONSE']._serialized_start=3611
-  _globals['_APPLYSTACKRESPONSE']._serialized_end=3647
-  _globals['_ROLLBACKSTACKREQUEST']._serialized_start=3650
-  _globals['_ROLLBACKSTACKREQUEST']._serialized_end=3869
-  _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._serialized_start=3818
-  _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._serialized_end=3869
-  _globals['_ROLLBACKSTACKRESPONSE']._serialized_start=3871
-  _globals['_ROLLBACKSTACKRESPONSE']._serialized_end=3910
-  _globals['_REMOVESTACKREQUEST']._serialized_start=3912
-  _globals['_REMOVESTACKREQUEST']._serialized_end=3985
-  _globals['_REMOVESTACKRESPONSE']._serialized_start=3987
-  _globals['_REMOVESTACKRESPONSE']._serialized_end=4024
-  _globals['_GETSTACKREQUEST']._serialized_start=4026
-  _globals['_GETSTACKREQUEST']._serialized_end=4081
-  _globals['_GETSTACKRESPONSE']._serialized_start=4083
-  _globals['_GETSTACKRESPONSE']._serialized_end=4182
-  _globals['_WATCHSTACKRUNREQUEST']._serialized_start=4184
-  _globals['_WATCHSTACKRUNREQUEST']._serialized_end=4222
+  _globals['_ONFAILURE']._serialized_start=5383
+  _globals['_ONFAILURE']._serialized_end=5468
+  _globals['_STACKSPEC']._serialized_start=191
+  _globals['_STACKSPEC']._serialized_end=450
+  _globals['_STACKSPEC_EXTERNAL']._serialized_start=412
+  _globals['_STACKSPEC_EXTERNAL']._serialized_end=450
+  _globals['_STACK']._serialized_start=452
+  _globals['_STACK']._serialized_end=567
+  _globals['_RELEASE']._serialized_start=570
+  _globals['_RELEASE']._serialized_end=1257
+  _globals['_RELEASE_MEMBER']._serialized_start=823
+  _globals['_RELEASE_MEMBER']._serialized_end=978
+  _globals['_RELEASE_STATE']._serialized_start=981
+  _globals['_RELEASE_STATE']._serialized_end=1257
+  _globals['_STACKREVISION']._serialized_start=1260
+  _globals['_STACKREVISION']._serialized_end=1493
+  _globals['_STOREDREVISION']._serialized_start=1496
+  _globals['_STOREDREVISION']._serialized_end=1639
+  _globals['_STACKPLAN']._serialized_start=1642
+  _globals['_STACKPLAN']._serialized_end=1944
+  _globals['_STACKPLAN_DIFFERENCE']._serialized_start=1714
+  _globals['_STACKPLAN_DIFFERENCE']._serialized_end=1791
+  _globals['_STACKPLAN_STEP']._serialized_start=1794
+  _globals['_STACKPLAN_STEP']._serialized_end=1944
+  _globals['_STACKCHANGE']._serialized_start=1947
+  _globals['_STACKCHANGE']._serialized_end=2974
+  _globals['_STACKCHANGE_SIGNATUREPROOF']._serialized_start=2545
+  _globals['_STACKCHANGE_SIGNATUREPROOF']._serialized_end=2606
+  _globals['_STACKCHANGE_ACTION']._serialized_start=2609
+  _globals['_STACKCHANGE_ACTION']._serialized_end=2963
+  _globals['_STACKBATCH']._serialized_start=2976
+  _globals['_STACKBATCH']._serialized_end=3086
+  _globals['_STACKEVENT']._serialized_start=3089
+  _globals['_STACKEVENT']._serialized_end=3427
+  _globals['_STACKEVENT_WAITSFORENTRY']._serialized_start=3232
+  _globals['_STACKEVENT_WAITSFORENTRY']._serialized_end=3301
+  _globals['_STACKEVENT_KIND']._serialized_start=3303
+  _globals['_STACKEVENT_KIND']._serialized_end=3427
+  _globals['_STACKRUN']._serialized_start=3430
+  _globals['_STACKRUN']._serialized_end=4078
+  _globals['_STACKRUN_DEPLOYEDSERVICE']._serialized_start=3980
+  _globals['_STACKRUN_DEPLOYEDSERVICE']._serialized_end=4078
+  _globals['_RUNOPTIONS']._serialized_start=4081
+  _globals['_RUNOPTIONS']._serialized_end=4216
+  _globals['_DEPLOYINPUT']._serialized_start=4218
+  _globals['_DEPLOYINPUT']._serialized_end=4337
+  _globals['_PLANSTACKREQUEST']._serialized_start=4339
+  _globals['_PLANSTACKREQUEST']._serialized_end=4409
+  _globals['_PLANSTACKRESPONSE']._serialized_start=4411
+  _globals['_PLANSTACKRESPONSE']._serialized_end=4465
+  _globals['_APPLYSTACKREQUEST']._serialized_start=4468
+  _globals['_APPLYSTACKREQUEST']._serialized_end=4615
+  _globals['_APPLYSTACKRESPONSE']._serialized_start=4617
+  _globals['_APPLYSTACKRESPONSE']._serialized_end=4653
+  _globals['_ROLLBACKSTACKREQUEST']._serialized_start=4656
+  _globals['_ROLLBACKSTACKREQUEST']._serialized_end=4875
+  _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._serialized_start=4824
+  _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._serialized_end=4875
+  _globals['_ROLLBACKSTACKRESPONSE']._serialized_start=4877
+  _globals['_ROLLBACKSTACKRESPONSE']._serialized_end=4916
+  _globals['_REMOVESTACKREQUEST']._serialized_start=4918
+  _globals['_REMOVESTACKREQUEST']._serialized_end=4991
+  _globals['_REMOVESTACKRESPONSE']._serialized_start=4993
+  _globals['_REMOVESTACKRESPONSE']._serialized_end=5030
+  _globals['_GETSTACKREQUEST']._serialized_start=5032
+  _globals['_GETSTACKREQUEST']._serialized_end=5087
+  _globals['_GETSTACKRESPONSE']._serialized_start=5090
+  _globals['_GETSTACKRESPONSE']._serialized_end=5225
+  _globals['_DECIDERELEASEREQUEST']._serialized_start=5227
+  _globals['_DECIDERELEASEREQUEST']._serialized_end=5278
+  _globals['_DECIDERELEASERESPONSE']._serialized_start=5280
+  _globals['_DECIDERELEASERESPONSE']._serialized_end=5341
+  _globals['_WATCHSTACKRUNREQUEST']._serialized_start=5343
+  _globals['_WATCHSTACKRUNREQUEST']._serialized_end=5381
 # @@protoc_insertion_point(module_scope)

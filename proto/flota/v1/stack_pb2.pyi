@@ -4,6 +4,7 @@ isort:skip_file
 Stacks: what clients send, the plan that the leader makes of it, its progress, and the history."""
 
 from collections import abc as _abc
+from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from flota.v1 import users_pb2 as _users_pb2
@@ -23,6 +24,26 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _OnFailure:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _OnFailureEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnFailure.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ON_FAILURE_UNSPECIFIED: _OnFailure.ValueType  # 0
+    """Roll back if that service was rolled back; otherwise hold."""
+    ON_FAILURE_ROLLBACK: _OnFailure.ValueType  # 1
+    ON_FAILURE_HOLD: _OnFailure.ValueType  # 2
+
+class OnFailure(_OnFailure, metaclass=_OnFailureEnumTypeWrapper):
+    """OnFailure is what a release does when one of its services fails."""
+
+ON_FAILURE_UNSPECIFIED: OnFailure.ValueType  # 0
+"""Roll back if that service was rolled back; otherwise hold."""
+ON_FAILURE_ROLLBACK: OnFailure.ValueType  # 1
+ON_FAILURE_HOLD: OnFailure.ValueType  # 2
+Global___OnFailure: _TypeAlias = OnFailure  # noqa: Y015
 
 @_typing.final
 class StackSpec(_message.Message):
@@ -97,12 +118,17 @@ class Stack(_message.Message):
     META_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     run_id: _builtins.str
     """The run that was accepted last."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def release(self) -> Global___Release:
+        """A copy of that run's release, which outlasts the run."""
+
     def __init__(
         self,
         *,
@@ -110,14 +136,154 @@ class Stack(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         name: _builtins.str = ...,
         run_id: _builtins.str = ...,
+        release: Global___Release | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "name", b"name", "run_id", b"run_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "name", b"name", "release", b"release", "run_id", b"run_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Stack: _TypeAlias = Stack  # noqa: Y015
+
+@_typing.final
+class Release(_message.Message):
+    """Release is the state of one deploy or rollback of a stack. flota/specs/stack_releases.py has its transitions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _State:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Release._State.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STATE_UNSPECIFIED: Release._State.ValueType  # 0
+        """A removal, or a run that a manager of release 0.2.0 has accepted."""
+        STATE_DEPLOYING: Release._State.ValueType  # 1
+        STATE_COMMAND: Release._State.ValueType  # 2
+        """A release command or a job runs."""
+        STATE_CANARY: Release._State.ValueType  # 3
+        STATE_STUCK: Release._State.ValueType  # 4
+        STATE_HELD: Release._State.ValueType  # 5
+        STATE_ROLLING_BACK: Release._State.ValueType  # 6
+        STATE_COMPLETED: Release._State.ValueType  # 7
+        """The remaining states are final."""
+        STATE_DETACHED: Release._State.ValueType  # 8
+        """All changes are made, and nobody asked for a verdict."""
+        STATE_SUPERSEDED: Release._State.ValueType  # 9
+        STATE_FAILED: Release._State.ValueType  # 10
+        """It failed, and nothing was rolled back."""
+        STATE_ROLLED_BACK: Release._State.ValueType  # 11
+        STATE_ROLLBACK_FAILED: Release._State.ValueType  # 12
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    STATE_UNSPECIFIED: Release.State.ValueType  # 0
+    """A removal, or a run that a manager of release 0.2.0 has accepted."""
+    STATE_DEPLOYING: Release.State.ValueType  # 1
+    STATE_COMMAND: Release.State.ValueType  # 2
+    """A release command or a job runs."""
+    STATE_CANARY: Release.State.ValueType  # 3
+    STATE_STUCK: Release.State.ValueType  # 4
+    STATE_HELD: Release.State.ValueType  # 5
+    STATE_ROLLING_BACK: Release.State.ValueType  # 6
+    STATE_COMPLETED: Release.State.ValueType  # 7
+    """The remaining states are final."""
+    STATE_DETACHED: Release.State.ValueType  # 8
+    """All changes are made, and nobody asked for a verdict."""
+    STATE_SUPERSEDED: Release.State.ValueType  # 9
+    STATE_FAILED: Release.State.ValueType  # 10
+    """It failed, and nothing was rolled back."""
+    STATE_ROLLED_BACK: Release.State.ValueType  # 11
+    STATE_ROLLBACK_FAILED: Release.State.ValueType  # 12
+
+    @_typing.final
+    class Member(_message.Message):
+        """Member is a service that this release has changed, or that it took over from the release that it superseded."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        ID_FIELD_NUMBER: _builtins.int
+        NAME_FIELD_NUMBER: _builtins.int
+        VERSION_FIELD_NUMBER: _builtins.int
+        BEFORE_FIELD_NUMBER: _builtins.int
+        REMOVED_FIELD_NUMBER: _builtins.int
+        JUDGED_FIELD_NUMBER: _builtins.int
+        RESTORED_FIELD_NUMBER: _builtins.int
+        LEFT_FIELD_NUMBER: _builtins.int
+        id: _builtins.str
+        name: _builtins.str
+        version: _builtins.int
+        """The spec version that the release wrote; 0 if it removed the service."""
+        before: _builtins.int
+        """The spec version that completed last; 0 if the service is new."""
+        judged: _builtins.bool
+        """Whether the verdict depends on it."""
+        restored: _builtins.bool
+        """The release's rollback has restored it."""
+        left: _builtins.str
+        """Why the release's rollback has left it as it is."""
+        @_builtins.property
+        def removed(self) -> _specs_pb2.ServiceSpec:
+            """The spec of a service that the release removed, without registry credentials."""
+
+        def __init__(
+            self,
+            *,
+            id: _builtins.str = ...,
+            name: _builtins.str = ...,
+            version: _builtins.int = ...,
+            before: _builtins.int = ...,
+            removed: _specs_pb2.ServiceSpec | None = ...,
+            judged: _builtins.bool = ...,
+            restored: _builtins.bool = ...,
+            left: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "id", b"id", "judged", b"judged", "left", b"left", "name", b"name", "removed", b"removed", "restored", b"restored", "version", b"version"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    STATE_FIELD_NUMBER: _builtins.int
+    ON_FAILURE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    FAILED_SERVICE_ID_FIELD_NUMBER: _builtins.int
+    FAILED_UPDATE_MARK_FIELD_NUMBER: _builtins.int
+    HAS_FAILED_FIELD_NUMBER: _builtins.int
+    ROLLBACK_FAILURE_FIELD_NUMBER: _builtins.int
+    state: Global___Release.State.ValueType
+    on_failure: Global___OnFailure.ValueType
+    reason: _builtins.str
+    """Why the release is held, or has failed."""
+    failed_service_id: _builtins.str
+    """The id of the service that failed, and the mark of its update at that time (convergence.update_mark)."""
+    failed_update_mark: _builtins.str
+    has_failed: _builtins.bool
+    """The release is held by a failure, and continues only when a user says so."""
+    rollback_failure: _builtins.str
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Release.Member]: ...
+    def __init__(
+        self,
+        *,
+        state: Global___Release.State.ValueType = ...,
+        on_failure: Global___OnFailure.ValueType = ...,
+        reason: _builtins.str = ...,
+        members: _abc.Iterable[Global___Release.Member] | None = ...,
+        failed_service_id: _builtins.str = ...,
+        failed_update_mark: _builtins.str = ...,
+        has_failed: _builtins.bool = ...,
+        rollback_failure: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Release: _TypeAlias = Release  # noqa: Y015
 
 @_typing.final
 class StackRevision(_message.Message):
@@ -341,6 +507,12 @@ class StackChange(_message.Message):
         ACTION_TRIM_HISTORY: StackChange._Action.ValueType  # 9
         """Removes the versions of secrets and configs that no kept revision needs."""
         ACTION_REMOVE_HISTORY: StackChange._Action.ValueType  # 10
+        ACTION_WAIT_FOR_GATES: StackChange._Action.ValueType  # 11
+        """Waits until the services `service_names` have passed the stage `barrier` of their gates."""
+        ACTION_MOVE_BARRIER: StackChange._Action.ValueType  # 12
+        """Moves the barrier of the services `service_names` to `barrier`."""
+        ACTION_ROLL_BACK: StackChange._Action.ValueType  # 13
+        """Restores the members of the release, and waits until they are stable."""
 
     class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
     ACTION_UNSPECIFIED: StackChange.Action.ValueType  # 0
@@ -361,6 +533,12 @@ class StackChange(_message.Message):
     ACTION_TRIM_HISTORY: StackChange.Action.ValueType  # 9
     """Removes the versions of secrets and configs that no kept revision needs."""
     ACTION_REMOVE_HISTORY: StackChange.Action.ValueType  # 10
+    ACTION_WAIT_FOR_GATES: StackChange.Action.ValueType  # 11
+    """Waits until the services `service_names` have passed the stage `barrier` of their gates."""
+    ACTION_MOVE_BARRIER: StackChange.Action.ValueType  # 12
+    """Moves the barrier of the services `service_names` to `barrier`."""
+    ACTION_ROLL_BACK: StackChange.Action.ValueType  # 13
+    """Restores the members of the release, and waits until they are stable."""
 
     @_typing.final
     class SignatureProof(_message.Message):
@@ -406,6 +584,9 @@ class StackChange(_message.Message):
     SERVICE_IDS_FIELD_NUMBER: _builtins.int
     STOPPED_IS_ENOUGH_FIELD_NUMBER: _builtins.int
     PROOFS_FIELD_NUMBER: _builtins.int
+    SERVICE_NAMES_FIELD_NUMBER: _builtins.int
+    BARRIER_FIELD_NUMBER: _builtins.int
+    PLANNED_VERSION_FIELD_NUMBER: _builtins.int
     action: Global___StackChange.Action.ValueType
     kind: _builtins.str
     name: _builtins.str
@@ -423,6 +604,10 @@ class StackChange(_message.Message):
     """A failure is reported, and the run goes on."""
     stopped_is_enough: _builtins.bool
     """Tasks that have stopped count as gone."""
+    barrier: _releases_pb2.Gate.Stage.ValueType
+    """With `service`: its Gate.barrier."""
+    planned_version: _builtins.int
+    """The service's spec version when the plan was made. An update keeps what users have changed since."""
     @_builtins.property
     def service(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
@@ -439,6 +624,8 @@ class StackChange(_message.Message):
     def proofs(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackChange.SignatureProof]:
         """For the images of `service`, as verified when the run was accepted."""
 
+    @_builtins.property
+    def service_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -459,10 +646,13 @@ class StackChange(_message.Message):
         service_ids: _abc.Iterable[_builtins.str] | None = ...,
         stopped_is_enough: _builtins.bool = ...,
         proofs: _abc.Iterable[Global___StackChange.SignatureProof] | None = ...,
+        service_names: _abc.Iterable[_builtins.str] | None = ...,
+        barrier: _releases_pb2.Gate.Stage.ValueType = ...,
+        planned_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content", b"content", "network", b"network", "revision", b"revision", "secret", b"secret", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "goes_back", b"goes_back", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "barrier", b"barrier", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "goes_back", b"goes_back", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "planned_version", b"planned_version", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "service_names", b"service_names", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["service", "network", "secret", "config", "revision"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
@@ -638,6 +828,8 @@ class StackRun(_message.Message):
     FAILED_TASK_ID_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
     OWNS_REVISION_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    DETACH_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack: _builtins.str
     address: _builtins.str
@@ -650,13 +842,15 @@ class StackRun(_message.Message):
     """The next change is a wait, which has begun."""
     finished: _builtins.bool
     failure: _builtins.str
-    """Why it ended early; empty = it did not."""
+    """Why it ended early, or why its client should stop waiting for a held release."""
     revision_id: _builtins.str
     """The StoredRevision that gets the outcome."""
     failed_task_id: _builtins.str
     """With a failure: the task whose logs may explain it, and what the user can do."""
     owns_revision: _builtins.bool
     """This run has added the revision `revision_id`, and updates it until all services are deployed."""
+    detach: _builtins.bool
+    """As in RunOptions. Its client sees the run as finished once it waits."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -681,6 +875,8 @@ class StackRun(_message.Message):
 
     @_builtins.property
     def advice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def release(self) -> Global___Release: ...
     def __init__(
         self,
         *,
@@ -704,10 +900,12 @@ class StackRun(_message.Message):
         failed_task_id: _builtins.str = ...,
         advice: _abc.Iterable[_builtins.str] | None = ...,
         owns_revision: _builtins.bool = ...,
+        release: Global___Release | None = ...,
+        detach: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "owner", b"owner", "stall_timeout", b"stall_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "owner", b"owner", "release", b"release", "stall_timeout", b"stall_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "finished", b"finished", "id", b"id", "meta", b"meta", "owner", b"owner", "owns_revision", b"owns_revision", "pending_services", b"pending_services", "position", b"position", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "detach", b"detach", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "finished", b"finished", "id", b"id", "meta", b"meta", "owner", b"owner", "owns_revision", b"owns_revision", "pending_services", b"pending_services", "position", b"position", "release", b"release", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -722,10 +920,12 @@ class RunOptions(_message.Message):
     DETACH_FIELD_NUMBER: _builtins.int
     STALL_TIMEOUT_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
+    ON_FAILURE_FIELD_NUMBER: _builtins.int
     detach: _builtins.bool
     """Do not wait for dependencies and convergence; in a removal, wait only until tasks have stopped."""
     client: _builtins.str
     """account@host of the client. The history shows it for root only; users appear under their names."""
+    on_failure: Global___OnFailure.ValueType
     @_builtins.property
     def stall_timeout(self) -> _duration_pb2.Duration:
         """As in StackRun."""
@@ -736,10 +936,11 @@ class RunOptions(_message.Message):
         detach: _builtins.bool = ...,
         stall_timeout: _duration_pb2.Duration | None = ...,
         client: _builtins.str = ...,
+        on_failure: Global___OnFailure.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stall_timeout", b"stall_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "detach", b"detach", "stall_timeout", b"stall_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "detach", b"detach", "on_failure", b"on_failure", "stall_timeout", b"stall_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1028,6 +1229,7 @@ class GetStackResponse(_message.Message):
     LOCKED_BY_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
     REVISIONS_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     locked_by: _builtins.str
     """Who is changing the stack, so that a new run would be refused; empty = nobody."""
     running: _builtins.bool
@@ -1036,20 +1238,73 @@ class GetStackResponse(_message.Message):
     def revisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredRevision]:
         """The newest first."""
 
+    @_builtins.property
+    def release(self) -> Global___Release:
+        """The newest release."""
+
     def __init__(
         self,
         *,
         locked_by: _builtins.str = ...,
         running: _builtins.bool = ...,
         revisions: _abc.Iterable[Global___StoredRevision] | None = ...,
+        release: Global___Release | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["locked_by", b"locked_by", "revisions", b"revisions", "running", b"running"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["locked_by", b"locked_by", "release", b"release", "revisions", b"revisions", "running", b"running"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetStackResponse: _TypeAlias = GetStackResponse  # noqa: Y015
+
+@_typing.final
+class DecideReleaseRequest(_message.Message):
+    """Ends the hold of a stack's release, or its canaries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ABORT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    abort: _builtins.bool
+    """Roll the release back; otherwise it continues."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        abort: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DecideReleaseRequest: _TypeAlias = DecideReleaseRequest  # noqa: Y015
+
+@_typing.final
+class DecideReleaseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    KNOWN_EVENTS_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.str
+    known_events: _builtins.int
+    """The number of events that the run had before."""
+    def __init__(
+        self,
+        *,
+        run_id: _builtins.str = ...,
+        known_events: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_events", b"known_events", "run_id", b"run_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DecideReleaseResponse: _TypeAlias = DecideReleaseResponse  # noqa: Y015
 
 @_typing.final
 class WatchStackRunRequest(_message.Message):

@@ -1,0 +1,94 @@
+"""The state machine of a stack's release, and its state in words. Pure.
+
+The leader observes the release's services (manager/controllers/stacks/verdict.py), and stores the state that
+`next_state` gives. docs/reference/stack-releases.md has the same table.
+"""
+
+from enum import Enum
+from typing import TypeAlias
+
+from flota.v1.stack_pb2 import Release
+
+State: TypeAlias = "Release.State.ValueType"
+
+
+class Event(Enum):
+    """What can happen to a release."""
+
+    PROGRESS = "the services make progress"
+    COMMAND = "a release command or job runs"
+    CANARY = "a canary runs"
+    NO_PROGRESS = "the services make no progress"
+    HOLD = "a user has to decide"
+    PROMOTE = "a user promotes it"
+    ROLL_BACK = "it fails or is aborted, and rolls back"
+    FAIL = "it fails, and does not roll back"
+    CONVERGE = "the services are stable"
+    DETACH = "a detached deploy has made all changes"
+    NEW_COMMIT = "a newer commit arrives"
+    NEW_DEPLOY = "a user deploys, rolls back or removes the stack"
+
+
+_WHILE_ACTIVE = {
+    Event.PROGRESS: Release.STATE_DEPLOYING,
+    Event.COMMAND: Release.STATE_COMMAND,
+    Event.CANARY: Release.STATE_CANARY,
+    Event.NO_PROGRESS: Release.STATE_STUCK,
+    Event.HOLD: Release.STATE_HELD,
+    Event.ROLL_BACK: Release.STATE_ROLLING_BACK,
+    Event.FAIL: Release.STATE_FAILED,
+    Event.CONVERGE: Release.STATE_COMPLETED,
+    Event.DETACH: Release.STATE_DETACHED,
+    Event.NEW_DEPLOY: Release.STATE_SUPERSEDED,
+}
+_SUPERSEDE = {Event.NEW_COMMIT: Release.STATE_SUPERSEDED}
+_PROMOTE = {Event.PROMOTE: Release.STATE_DEPLOYING}
+
+# A state without a row is final. An event that a row lacks has to wait, or is refused.
+TRANSITIONS: dict[State, dict[Event, State]] = {
+    Release.STATE_DEPLOYING: _WHILE_ACTIVE,
+    Release.STATE_COMMAND: _WHILE_ACTIVE,
+    Release.STATE_CANARY: _WHILE_ACTIVE | _SUPERSEDE | _PROMOTE,
+    Release.STATE_STUCK: _WHILE_ACTIVE | _SUPERSEDE,
+    Release.STATE_HELD: _WHILE_ACTIVE | _SUPERSEDE | _PROMOTE,
+    Release.STATE_ROLLING_BACK: {
+        Event.CONVERGE: Release.STATE_ROLLED_BACK,
+        Event.FAIL: Release.STATE_ROLLBACK_FAILED,
+        Event.NEW_COMMIT: Release.STATE_SUPERSEDED,
+        Event.NEW_DEPLOY: Release.STATE_SUPERSEDED,
+    },
+}
+
+
+def next_state(state: State, event: Event) -> "State | None":
+    """The state after `event`; None if the event is not possible in `state`."""
+    return TRANSITIONS.get(state, {}).get(event)
+
+
+def is_active(release: Release) -> bool:
+    """Whether the release has begun and has not ended."""
+    return release.state in TRANSITIONS
+
+
+def yields_to_commit(release: Release) -> bool:
+    """Whether a newer commit can be deployed now."""
+    return not is_active(release) or next_state(release.state, Event.NEW_COMMIT) is not None
+
+
+def state_name(state: State) -> str:
+    """A state as users see it, such as "rolling back"."""
+    return Release.State.Name(state).removeprefix("STATE_").lower().replace("_", " ")
+
+
+def mix_of(release: Release) -> str:
+    """Which services keep the version of a failed release, and why; empty if none does."""
+    left = [f"{member.name} ({member.left})" for member in release.members if member.left]
+    return f"the stack runs a mix of versions; not rolled back: {', '.join(left)}" if left else ""
+
+
+def summary(release: Release) -> str:
+    """Why a release is held or has failed, and what became of its rollback."""
+    rollback = f"the rollback failed: {release.rollback_failure}" if release.rollback_failure else ""
+    if release.state == Release.STATE_ROLLED_BACK and any(member.restored for member in release.members):
+        rollback = "the release was rolled back"
+    return "; ".join(filter(None, [release.reason, rollback, mix_of(release)]))
