@@ -22,6 +22,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
 from flota.worker.runtime import mounts
+from flota.worker.volumes import space
 from flota.worker.volumes.store import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
 from flota.worker.volumes.transfer import fallback, journal, sessions
 
@@ -151,6 +152,7 @@ class Copies:
             undo = RetireVolumeRequest(name=name, home_id=request.home_id, epoch=request.new_epoch - 1, undo=True)
             await self.retire(undo)
         async with self._copy_alone(name), self.volumes.lock(name):
+            await asyncio.to_thread(space.release_for_promotion, self.volumes.directory / copy_name(name))
             there, copy = self._plain(name), self._plain(copy_name(name), as_copy=True)
             if copy is None and there is not None and (there.epoch, there.serial) in (state, new_state):
                 copy, there = there, None
@@ -199,6 +201,9 @@ class Copies:
             volume = replace(volume, copy_of=request.home_id, epoch=request.epoch, serial=serial)
             await asyncio.to_thread(self.volumes.write, volume)
             await self._rename(volume, copy_name(name))
+            # A volume often leaves its node because the disk is full. That must not fail the move.
+            with suppress(OSError):
+                await asyncio.to_thread(space.hold_for_promotion, self.volumes.directory / copy_name(name))
 
     async def discard_fallback(self, name: str) -> None:
         """For a volume whose home this node is: free the room of the copy that it has taken the place of."""

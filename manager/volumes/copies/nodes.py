@@ -7,6 +7,7 @@ from typing import Protocol
 
 from flota.base.background import cancel
 from flota.manager.nodecalls import NodeCalls
+from flota.manager.volumes.room import transfer_shortage
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
 from flota.v1.volume_moves import newest_state, recorded_serial
@@ -78,7 +79,8 @@ class CalledNodes:
                 raise FailedPrecondition(obstacle)
         for node_id in node_ids:
             try:
-                _check_room(source, await self.measure(node_id, names))
+                if why := transfer_shortage("the copy", source, await self.measure(node_id, names)):
+                    raise FailedPrecondition(why)
                 target = RoundRequest.Target(node_id=node_id)
                 for home in homes:
                     first = await self._receive(home, source.volumes[home.name], node_id, len(homes) > 1, stack)
@@ -123,12 +125,6 @@ class CalledNodes:
         """See CopyNodes."""
         request = SetAsideRequest(name=home.name, epoch=former.epoch)
         await self._calls.ask(former.node_id, f"{_ROUNDS}SetAside", request, SetAsideResponse)
-
-
-def _check_room(source: MeasureVolumesResponse, there: MeasureVolumesResponse) -> None:
-    needed = sum(use.bytes for use in source.volumes.values()) - sum(use.bytes for use in there.copies.values())
-    if needed > there.free_bytes:
-        raise FailedPrecondition(f"too little room for the copy: it needs {needed / 1e6:,.0f} MB more")
 
 
 class _CalledLink:

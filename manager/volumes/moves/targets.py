@@ -10,7 +10,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import external_bindings
 from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.readers import is_global_reader
-from flota.specs.syntax.units import format_size
+from flota.manager.volumes.room import transfer_shortage
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.volume_moves import is_moving, newest_state, recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
@@ -120,13 +120,7 @@ def lack(source: MeasureVolumesResponse, target: MeasureVolumesResponse, promise
         for user in use.users:
             if not is_global_reader(tables.tasks.get(user), [name], tables):
                 return f"it has another volume {name}, which container {user[:12]} uses"
-    size = sum(use.bytes for use in source.volumes.values()) - sum(use.bytes for use in target.copies.values())
-    files = sum(use.files for use in source.volumes.values()) - sum(use.files for use in target.copies.values())
-    if size > (free := max(0, target.free_bytes - promised)):
-        return f"too little room: {format_size(size)} are needed, {format_size(free)} can be used"
-    if files > target.free_files:
-        return f"too little room: {files} inodes are needed, {target.free_files} are free"
-    return ""
+    return transfer_shortage("the move", source, target, promised)
 
 
 def kept_for_promotion(group: Group, node_id: str, target: MeasureVolumesResponse) -> int:

@@ -10,8 +10,9 @@ from flota.manager.metrics.store_gauges import CopyMetrics
 from flota.manager.volumes.homes import first_home
 from flota.manager.volumes.users import writers_of_copies
 from flota.specs.syntax.mounts import parse_mount
+from flota.specs.volumes.room import Size
 from flota.v1.types_pb2 import Driver
-from flota.worker.volumes.transfer import system
+from flota.worker.volumes import space
 from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.volumes.stories import begin_move, deploy, home, promote, with_volume
 from tests.unit.problems import support
@@ -180,7 +181,7 @@ async def test_no_volume_moves_away_from_another_volume_of_its_task_whose_device
 @with_volume("copies=2,every=5s", nodes=2)
 async def test_a_round_that_fits_only_into_the_journal_leaves_the_copy_whole(world, service_id):
     [machine] = machines(world, service_id)
-    with patch.object(system, "room", lambda place: (50_000, 1 << 40)):
+    with patch.object(space, "room", lambda place: Size(50_000, 1 << 40)):
         (machine.volumes.mountpoint("data") / "import").write_bytes(b"x" * 100_000)
         await asyncio.sleep(30)
         assert "too little room" in home(world).copy_trouble

@@ -28,10 +28,11 @@ from flota.manager.volumes.leases import WriterLeases
 from flota.manager.volumes.moves import nodes as move_nodes
 from flota.manager.volumes.moves.loop import Moves
 from flota.rpc.errors import FlotaError, Unavailable
+from flota.specs.volumes.room import Size
 from flota.v1 import volume_rounds_pb2, volume_transfers_pb2
 from flota.v1.types_pb2 import Volume
 from flota.worker.runtime.container import ContainerError
-from flota.worker.volumes import copy_store
+from flota.worker.volumes import copy_store, space
 from flota.worker.volumes.copies import calls as round_calls
 from flota.worker.volumes.leases import Leases
 from flota.worker.volumes.store import Volumes
@@ -250,7 +251,7 @@ class World(Weather):
                 (asyncio, "to_thread", _at_once),
                 (os, "fsync", lambda descriptor: None),
                 (system, "sync_file_system", lambda descriptor: None),
-                (system, "room", lambda place: (1 << 40, 1 << 40)),
+                (space, "room", lambda place: Size(1 << 40, 1 << 40)),
             ):
                 stack.enter_context(patch.object(where, name, other))
             stack.callback(self.promises.close)

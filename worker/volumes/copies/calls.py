@@ -12,6 +12,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
+from flota.worker.volumes import space
 from flota.worker.volumes.copies.snapshots import NoState, Snapshot, Snapshots
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.transfer import sessions
@@ -65,7 +66,9 @@ class RoundCalls:
                 }
                 while request is not None:
                     yield await self._round(request, snapshot, senders)
-                    request = await anext(requests, None)
+                    # Ending the call deletes the snapshot, which gives its space back to the writer.
+                    async with space.watching(snapshot.paths[0], "the local snapshot"):
+                        request = await anext(requests, None)
 
     async def _round(
         self, request: RoundRequest, snapshot: Snapshot, senders: dict[str, list[sessions.Sender]]

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from flota.worker.volumes import space
 from flota.worker.volumes.copies.freeze import Freeze
 from flota.worker.volumes.transfer import helper
 from flota.worker.volumes.transfer.helper import Order
@@ -18,7 +19,10 @@ _MAX_PASSES = 3
 
 def main(next_order: Callable[[], Order]) -> None:
     """The first order names sources and snapshots. Then two orders make a state: its budget, and whom to freeze."""
-    mirrors = [Mirror(Path(source), Path(snapshot)) for source, snapshot in next_order()["volumes"]]
+    volumes = [(Path(source), Path(snapshot)) for source, snapshot in next_order()["volumes"]]
+    mirrors = [Mirror(source, snapshot) for source, snapshot in volumes]
+    sizes, files = zip(*(mirror.needed() for mirror in mirrors), strict=True)
+    space.require(volumes[0][1], "the local snapshot", sum(sizes), sum(files))
     while True:
         budget = next_order()["budget"]
         _catch_up(mirrors, budget)

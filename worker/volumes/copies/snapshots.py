@@ -16,6 +16,7 @@ from flota.worker import metrics
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.watchdogs import Watchdogs
+from flota.worker.volumes.space import NoRoom
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.sessions import Helper
 
@@ -113,6 +114,9 @@ class Snapshots:
             snapshot = Snapshot(self._volumes, names, [place / name for name in names])
         try:
             yield snapshot
+        except NoRoom:
+            await snapshot.close()
+            raise
         finally:
             if snapshot.is_usable and snapshot.names not in self._idle:
                 timer = asyncio.get_running_loop().call_later(_LINGER, self._expire, snapshot.names)

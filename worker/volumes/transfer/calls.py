@@ -24,9 +24,10 @@ from flota.v1.volume_transfers_pb2 import (
 )
 from flota.worker.images.store import ImageStore
 from flota.worker.runtime.container import BadContainer
+from flota.worker.volumes import space
 from flota.worker.volumes.copy_store import Copies, copy_name
 from flota.worker.volumes.store import Volumes
-from flota.worker.volumes.transfer import journal, sessions, system, tree
+from flota.worker.volumes.transfer import journal, sessions, tree
 from flota.worker.volumes.transfer.mirror import has_reflinks
 
 
@@ -53,7 +54,7 @@ class TransferCalls:
 
     def _measure(self, names: list[str]) -> MeasureVolumesResponse:
         directory = self._volumes.directory
-        free_bytes, free_files = system.room(directory if directory.exists() else directory.parent)
+        free_bytes, free_files = space.room(directory)
         answer = MeasureVolumesResponse(free_bytes=free_bytes, free_files=free_files)
         with suppress(OSError):
             answer.has_reflinks = has_reflinks(directory)

@@ -9,10 +9,12 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
+from flota.worker.volumes import space
 from flota.worker.volumes.transfer import journal, system, tree
 from flota.worker.volumes.transfer.mirror import Mirror
 
 _FALLBACK, _UNFINISHED, _DISCARDED = "fallback", "fallback.part", "fallback.old"
+_WHAT = "keeping the copy during the move"
 
 
 def exists(directory: Path) -> bool:
@@ -28,7 +30,8 @@ def keep(directory: Path) -> None:
     discard(directory)
     unfinished = directory / _UNFINISHED
     try:
-        with closing(Mirror(directory / "_data", unfinished / "_data")) as mirror:
+        with closing(Mirror(directory / "_data", unfinished / "_data", _WHAT)) as mirror:
+            space.require(directory, _WHAT, *mirror.needed())
             mirror.run(settle=False)
             mirror.finish()
         journal.record(unfinished, epoch, serial)

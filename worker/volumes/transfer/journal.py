@@ -12,6 +12,7 @@ from pathlib import Path
 
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.stored import json_text, read_json
+from flota.worker.volumes import space
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.frames import Change
@@ -74,12 +75,14 @@ def release(directory: Path, serial: int) -> bool:
             held.rename(directory / JOURNAL)
         else:
             held.unlink()
+            space.release_for_journal(directory)
         sync_directory(directory)
     return (directory / JOURNAL).exists()
 
 
 def staged(directory: Path) -> Iterator[Change]:
-    """The journal's BEGIN, and then its changes without end."""
+    """The journal's BEGIN, and then its changes without end. Frees the space that is held for applying them."""
+    space.release_for_journal(directory)
     with (directory / JOURNAL).open("rb") as file:
         while True:
             yield frames.read(file)

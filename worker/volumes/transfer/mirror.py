@@ -12,19 +12,18 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from flota.worker.volumes.transfer import frames, system
+from flota.specs.volumes.room import Size
+from flota.worker.volumes import space
+from flota.worker.volumes.transfer import frames, tree
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.differ import Differ
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import Entry, Hashes, Index, packed
-from flota.worker.volumes.transfer.tree import TransferError
 
 # ioctl_ficlone(2), and how it says that these two files cannot share extents.
 _FICLONE = 0x40049409
 _NO_REFLINK = (errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOTTY)
-_ROOM_CHECK_EVERY = 8 << 20
-# What a change takes at least.
-_FILE_BYTES = 4096
+_PROBE_BYTES = 4096
 
 
 def _clone(source: int, target: int) -> bool:
@@ -43,7 +42,7 @@ def _clone(source: int, target: int) -> bool:
 def has_reflinks(directory: Path) -> bool:
     """Whether files in the directory can be cloned. Raises OSError."""
     with tempfile.TemporaryFile(dir=directory) as source, tempfile.TemporaryFile(dir=directory) as target:
-        os.write(source.fileno(), bytes(_FILE_BYTES))
+        os.write(source.fileno(), bytes(_PROBE_BYTES))
         return _clone(source.fileno(), target.fileno())
 
 
@@ -71,24 +70,24 @@ class _CloningDiffer(Differ):
 class Mirror:
     """`snapshot` is created, or is empty. Methods raise TransferError, OSError; then it is of no further use."""
 
-    def __init__(self, source: Path, snapshot: Path) -> None:
+    def __init__(self, source: Path, snapshot: Path, what: str = "the local snapshot") -> None:
         snapshot.mkdir(0o700, parents=True, exist_ok=True)
         self.clones = has_reflinks(snapshot) and source.stat().st_dev == snapshot.stat().st_dev
-        self._snapshot = snapshot
+        self._source = source
         self._applier = Applier(snapshot, Index())
         index = Index(self._applier.index.seed)
         self._differ = _CloningDiffer(source, index, self._applier) if self.clones else Differ(source, index)
-        self._unchecked = 0
+        self._meter = space.Meter(snapshot, what)
+
+    def needed(self) -> Size:
+        """The disk space that the first pass takes."""
+        size, files = tree.measure(self._source)
+        return Size(0 if self.clones else size, files)
 
     def run(self, settle: bool) -> None:
         """One pass. If the source is still meanwhile, the snapshot has its state after `finish`."""
         for change in self._differ.changes(settle):
-            self._unchecked += len(change.data) + _FILE_BYTES
-            if self._unchecked >= _ROOM_CHECK_EVERY:
-                self._unchecked = 0
-                # The volume's writer needs the same disk.
-                if not all(system.room(self._snapshot)):
-                    raise TransferError("the disk is too full for a local copy of the volume")
+            self._meter.charge(change)
             self._applier.apply(change)
 
     def finish(self) -> None:

@@ -9,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.v1.volume_moves import MOVE_SERIALS
-from flota.worker.volumes.transfer import fallback, frames, helper, journal, system
+from flota.worker.volumes import space
+from flota.worker.volumes.transfer import fallback, frames, helper, journal
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.connection import Connection
 from flota.worker.volumes.transfer.differ import scan
@@ -22,9 +23,6 @@ from flota.worker.volumes.transfer.tree import TransferError
 PORTS = range(7954, 7962)
 # Seconds to wait for the first port, for any, and for the sender.
 _FIRST_PORT_LIMIT, _PORT_LIMIT, _SENDER_LIMIT = 3.0, 20.0, 60.0
-_ROOM_CHECK_EVERY = 8 << 20
-# What a new file takes at least.
-_FILE_BYTES = 4096
 
 
 def main(next_order: Callable[[], Order]) -> None:
@@ -121,6 +119,7 @@ class Passes:
         had = journal.state(directory)
         if not self._whole or not had[1]:
             journal.record(directory, epoch, 0)
+            space.hold_for_promotion(directory)
             return _apply_pass(self.applier, directory, epoch, changes)
         end = journal.stage(
             directory, epoch, _with_room_to_apply(_in_order(changes, had, epoch), directory), self._held
@@ -154,14 +153,10 @@ def _tell(connection: Connection, index: Index) -> None:
 
 
 def _changes(connection: Connection, directory: Path) -> Iterator[Change]:
-    """Those of one pass, with its END. It fails before the disk is full, which other tasks need too."""
-    unchecked = 0
+    """The changes of one pass, including its END."""
+    meter = space.Meter(directory, "the arriving data")
     while (change := connection.read()).kind != frames.END:
-        unchecked += len(change.data) + _FILE_BYTES
-        if unchecked >= _ROOM_CHECK_EVERY:
-            unchecked = 0
-            if not all(system.room(directory)):
-                raise TransferError("the disk is nearly full")
+        meter.charge(change)
         yield change
     yield change
 
@@ -174,25 +169,18 @@ def _in_order(changes: Iterator[Change], had: tuple[int, int], epoch: int) -> It
 
 
 def _with_room_to_apply(changes: Iterator[Change], directory: Path) -> Iterator[Change]:
-    """Refuse a staged pass before its END unless its data fits on the disk a second time.
+    """Before the END of a staged pass, allocate the space for applying it, or refuse the pass.
 
     A journal must be applied to the end: one that fills the disk would leave the copy without a whole state.
     """
-    needed = 0
+    size = files = 0
     for change in changes:
-        needed += len(change.data)
-        if change.kind == frames.END and needed + _held_bytes(directory.parent) > system.room(directory)[0]:
-            raise TransferError(f"too little room to apply {needed / 1e6:,.0f} MB of changes to the copy")
+        cost = space.cost(change)
+        size, files = size + cost.bytes, files + cost.files
+        if change.kind == frames.END:
+            space.require(directory, "applying the changes to the copy", size, files)
+            space.hold_for_promotion(directory, size)
         yield change
-
-
-def _held_bytes(volumes: Path) -> int:
-    """The size of the held passes of all copies, which have yet to be applied."""
-    total = 0
-    for held in volumes.glob("*.copy/held-*"):
-        with suppress(FileNotFoundError):
-            total += held.stat().st_size
-    return total
 
 
 def _apply_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator[Change] | None) -> Change:

@@ -12,8 +12,6 @@ _SYNC_FILE_RANGE_WRITE = 2
 # statfs(2): TMPFS_MAGIC, RAMFS_MAGIC.
 _IN_MEMORY = (0x01021994, 0x858458F6)
 _ZEROS = bytes(1 << 20)
-# A transfer leaves this much of the target's disk free: a twentieth, at most 1 GiB.
-_RESERVE_SHARE, _LARGEST_RESERVE = 20, 1 << 30
 
 
 def _check(result: int) -> None:
@@ -49,11 +47,3 @@ def is_in_memory(descriptor: int) -> bool:
     status = (ctypes.c_long * 32)()
     _check(_libc.fstatfs(descriptor, status))
     return status[0] & 0xFFFFFFFF in _IN_MEMORY
-
-
-def room(place: "int | os.PathLike[str]") -> tuple[int, int]:
-    """The bytes and the files that transfers may still use on a file system."""
-    disk = os.statvfs(place)
-    reserve = min(disk.f_blocks * disk.f_frsize // _RESERVE_SHARE, _LARGEST_RESERVE)
-    # btrfs has no fixed number of inodes, and reports none.
-    return max(0, disk.f_bavail * disk.f_frsize - reserve), disk.f_favail if disk.f_files else 1 << 62

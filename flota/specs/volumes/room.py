@@ -1,0 +1,22 @@
+"""Compares the disk space that work on a volume needs with the space that it may use. Pure."""
+
+from typing import NamedTuple
+
+from flota.specs.syntax.units import format_size
+
+
+class Size(NamedTuple):
+    """An amount of disk space: bytes and inodes."""
+
+    bytes: int
+    files: int = 0
+
+
+def shortage(what: str, needed: Size, free: Size) -> str:
+    """The message for users if `needed` does not fit into `free`; empty if it fits."""
+    if needed.bytes > free.bytes:
+        available = format_size(max(free.bytes, 0))
+        return f"too little room for {what}: {format_size(needed.bytes)} needed, {available} available"
+    if needed.files > free.files:
+        return f"too little room for {what}: {needed.files} inodes needed, {free.files} available"
+    return ""

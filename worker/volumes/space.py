@@ -1,0 +1,121 @@
+"""Decides whether the volumes' disk has room for flota's own work: snapshots, copies, moves and restores.
+
+That work never uses the disk's reserve, which is left for the tasks. Call `require` before the work begins. Other
+writers use the same disk meanwhile, so also charge each write to a `Meter`, or run the work inside `watching`.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+from flota.base.background import cancel
+from flota.specs.volumes.room import Size, shortage
+from flota.worker.volumes.transfer import frames
+from flota.worker.volumes.transfer.frames import Change
+from flota.worker.volumes.transfer.tree import TransferError
+
+# The reserve is a twentieth of the disk's bytes and inodes, up to these limits.
+_RESERVE_SHARE, _MAX_RESERVE = 20, Size(1 << 30, 10_000)
+_BLOCK = 4096
+# The most that a Meter lets pass before it reads the free space again.
+_MAX_UNCHECKED = Size(8 << 20, 2000)
+_POLL_INTERVAL = 0.5
+# A file in a copy's directory that keeps the space for the copy's promotion allocated.
+_HELD = "promotion-space"
+_PROMOTION_BYTES = 512 << 10
+
+
+class NoRoom(TransferError):
+    """The work would use the disk's reserve. The message is for users."""
+
+
+def room(place: Path) -> Size:
+    """What flota may still use on the file system that has, or will have, `place`. Raises OSError."""
+    disk = os.statvfs(next(path for path in (place, *place.parents) if path.exists()))
+    reserve = min(disk.f_blocks * disk.f_frsize // _RESERVE_SHARE, _MAX_RESERVE.bytes)
+    # btrfs has no fixed number of inodes, and reports none.
+    free_files = disk.f_favail - min(disk.f_files // _RESERVE_SHARE, _MAX_RESERVE.files) if disk.f_files else 1 << 62
+    return Size(max(0, disk.f_bavail * disk.f_frsize - reserve), max(0, free_files))
+
+
+def require(place: Path, what: str, size: int, files: int = 0) -> None:
+    """Check that `size` bytes and `files` inodes fit; `what` names them in the error. Raises NoRoom, OSError."""
+    if why := shortage(what, Size(size, files), room(place)):
+        raise NoRoom(why)
+
+
+@asynccontextmanager
+async def watching(place: Path, what: str) -> AsyncIterator[None]:
+    """Cancel the block and raise NoRoom when only the reserve is left, whoever has used the space."""
+
+    async def poll(scope: asyncio.Timeout) -> None:
+        while all(room(place)):  # noqa: ASYNC110 - the kernel has no event for this
+            await asyncio.sleep(_POLL_INTERVAL)
+        scope.reschedule(0)
+
+    try:
+        async with asyncio.timeout(None) as scope:
+            polling = asyncio.create_task(poll(scope), name=f"free space for {what}")
+            try:
+                yield
+            finally:
+                await cancel(polling)
+    except TimeoutError:
+        if not scope.expired():
+            raise
+        raise NoRoom(_nearly_full(what)) from None
+
+
+def cost(change: Change) -> Size:
+    """An upper estimate of the space that applying the change takes."""
+    blocks = -(-len(change.data) // _BLOCK)
+    return Size(blocks * _BLOCK, int(change.kind in (frames.PUT, frames.CREATE)))
+
+
+class Meter:
+    """Stops a stream of changes before it reaches the reserve."""
+
+    def __init__(self, place: Path, what: str) -> None:
+        self._place, self._what = place, what
+        self._bytes = self._files = 0
+
+    def charge(self, change: Change) -> None:
+        """Call it before the change is written. Raises NoRoom, OSError."""
+        size, files = cost(change)
+        if size > self._bytes or files > self._files:
+            free = room(self._place)
+            if size > free.bytes or files > free.files:
+                raise NoRoom(_nearly_full(self._what))
+            self._bytes, self._files = map(min, free, _MAX_UNCHECKED)
+        self._bytes -= size
+        self._files -= files
+
+
+def hold_for_promotion(copy: Path, journal_bytes: int = 0) -> None:
+    """Allocate the space that promoting the copy needs, including `journal_bytes` to apply its journal.
+
+    The copy can then be promoted even after another writer has filled the disk. Raises OSError.
+    """
+    descriptor = os.open(copy / _HELD, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        os.ftruncate(descriptor, _PROMOTION_BYTES + journal_bytes)
+        os.posix_fallocate(descriptor, 0, _PROMOTION_BYTES + journal_bytes)
+    finally:
+        os.close(descriptor)
+
+
+def release_for_journal(copy: Path) -> None:
+    """Free the space that is held for applying the copy's journal. Raises OSError."""
+    with suppress(FileNotFoundError):
+        os.truncate(copy / _HELD, _PROMOTION_BYTES)
+
+
+def release_for_promotion(copy: Path) -> None:
+    """Free all space that is held for the copy. Raises OSError."""
+    (copy / _HELD).unlink(missing_ok=True)
+
+
+def _nearly_full(what: str) -> str:
+    return f"too little room for {what}: the disk is nearly full, and the rest is reserved for tasks"
