@@ -15,7 +15,7 @@ from flota.stacks.plan import Plan, Step
 from flota.stacks.records import MAX_BYTES, pack, without_credentials
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.stack_pb2 import StackChange, StackEvent, StackRevision
+from flota.v1.stack_pb2 import FieldPaths, StackChange, StackEvent, StackRevision
 from flota.v1.types_pb2 import Dependency
 
 CREATE, UPDATE, REMOVE = StackChange.ACTION_CREATE, StackChange.ACTION_UPDATE, StackChange.ACTION_REMOVE
@@ -44,9 +44,10 @@ def deploy_changes(
             changes.append(_object_change(step))
     by_name = {step.name: step for step in plan.steps if step.kind == "service"}
     services = [by_name[spec.annotations.name] for spec in stack.services]
-    changes += _service_changes(services, detach)
+    changes += _service_changes([step for step in services if not step.untouched], detach)
     revision = StackRevision(stack=plan.stack, source=source, deployed_by=deployed_by, networks=stack.networks)
-    revision.services.extend(without_credentials(step.spec for step in services if isinstance(step.spec, ServiceSpec)))
+    revision.services.extend(without_credentials(step.declared for step in services if step.declared is not None))
+    revision.warnings.extend(stack.stored_warnings)
     record = StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision))
     if len(record.revision) + _REVISION_HEAD >= MAX_BYTES:
         record.ClearField("revision")
@@ -90,6 +91,7 @@ def _write(action: StackChange.Action.ValueType, step: Step, message: str, count
         object_id=step.object_id,
         message=message,
         counts_as=f"{step.kind} {counts_as}",
+        fields=None if step.fields is None else FieldPaths(paths=sorted(step.fields)),
         **content,
     )
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from flota.stacks.errors import one_line
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackSpec
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 # Limits of a stack that the leader deploys: the log of its run must fit in a Raft entry, and the stack in one request.
 MAX_OBJECTS = 2000
 MAX_BYTES = 15 << 20
+_MAX_WARNINGS, _MAX_WARNING = 50, 500
 
 
 @dataclass
@@ -46,6 +48,11 @@ class Stack:
         """Whether the client has to execute its deploy."""
         return len(self.specs) > MAX_OBJECTS or sum(spec.ByteSize() for spec in self.specs) > MAX_BYTES
 
+    @property
+    def stored_warnings(self) -> list[str]:
+        """The warnings as a revision keeps them: single lines, limited in number and length."""
+        return [one_line(text[:_MAX_WARNING]) for text in self.warnings[:_MAX_WARNINGS]]
+
     def build_of(self, spec: ServiceSpec) -> Build | None:
         """Return the build that makes a service's image, if there is one."""
         service = spec.annotations.name.removeprefix(f"{self.name}_")
@@ -55,7 +62,9 @@ class Stack:
     def from_message(cls, name: str, spec: StackSpec) -> Stack:
         """The stack that a client has sent."""
         external = [(each.kind, each.name) for each in spec.external]
-        return cls(name, list(spec.services), list(spec.networks), list(spec.secrets), list(spec.configs), external)
+        stack = cls(name, list(spec.services), list(spec.networks), list(spec.secrets), list(spec.configs), external)
+        stack.warnings += spec.warnings
+        return stack
 
     def to_message(self) -> StackSpec:
         """The part that the managers need."""
@@ -66,6 +75,7 @@ class Stack:
             secrets=self.secrets,
             configs=self.configs,
             external=external,
+            warnings=self.stored_warnings,
         )
 
 

@@ -21,6 +21,7 @@ from flota.specs.schedules import asks_for_runs
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import comparable, is_another
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
+from flota.stacks.difference import Baseline, by_names
 from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.adapting import adapted, network_differences
 from flota.stacks.translation.back import mounts_of, network_tree, service_tree, short_name, unsupported, volume_tree
@@ -74,6 +75,15 @@ class Step:
     # The spec to write, and the id of the existing object. Neither is shown.
     spec: ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec | None = field(default=None, compare=False, repr=False)
     object_id: str = field(default="", compare=False)
+    # Of a service: the spec that the revision records. It lacks the changes by hand that `spec` keeps.
+    declared: ServiceSpec | None = field(default=None, compare=False, repr=False)
+    # Of a service in a followed stack: the fields that are written. None = the whole spec.
+    fields: frozenset[str] | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def untouched(self) -> bool:
+        """Whether this is a service of the files that the deploy neither writes nor waits for."""
+        return self.declared is not None and self.spec is None
 
 
 @dataclass(frozen=True)
@@ -145,10 +155,11 @@ def plan(
     keep_objects: bool = False,
     resolve_image: str = "always",
     same_secret: Callable[[Secret, SecretSpec], bool] = lambda secret, spec: True,
+    since: Baseline | None = None,
 ) -> Plan:
     """Plan the deploy of `stack`. `same_secret` compares a secret's content with that of a spec.
 
-    With `keep_objects`, pruning removes only services.
+    With `keep_objects`, pruning removes only services. With `since`, only the difference from it is applied.
     """
     steps: list[Step] = []
     secrets: dict[str, str] = {}
@@ -167,16 +178,28 @@ def plan(
         steps.append(_file("config", config, there.configs, chosen, _content(config, there.configs, chosen)))
     for service in sorted(stack.services, key=lambda spec: spec.annotations.name):
         spec = with_versions(service, secrets, configs)
-        existing = there.services.get(spec.annotations.name)
-        spec = spec if existing is None else adapted(spec, existing.spec, resolve_image)
+        name, existing = spec.annotations.name, there.services.get(spec.annotations.name)
+        declared, fields = spec if existing is None else adapted(spec, existing.spec, resolve_image), None
+        if since is None:
+            spec = declared
+        else:
+            # The next commit is compared with the image name in this one's file.
+            declared.annotations.labels.update(spec.annotations.labels)
+            update = since.update_of(declared, None if existing is None else by_names(existing.spec, network_names))
+            if update is None:
+                steps.append(Step("service", name, "same", declared=declared))
+                continue
+            spec, fields = update
         step = _service(spec, there, stack.name, network_names)
-        steps.append(replace(step, spec=spec, object_id="" if existing is None else existing.id))
+        object_id = "" if existing is None else existing.id
+        steps.append(replace(step, spec=spec, object_id=object_id, declared=declared, fields=fields))
 
     def wanted(specs: Iterable[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]) -> set[str]:
         return external | {spec.annotations.name for spec in specs}
 
+    removable = {name for name in there.services if since is None or since.may_remove(name)}
     left = (
-        ("service", set(there.services) - wanted(stack.services)),
+        ("service", removable - wanted(stack.services)),
         ("network", set(there.networks) - wanted(stack.networks)),
         ("secret", set(unwanted(there.secrets, wanted(stack.secrets))) - set(keep_secrets)),
         ("config", set(unwanted(there.configs, wanted(stack.configs)))),
@@ -253,11 +276,9 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
     existing = there.services.get(name)
     if existing is None:
         return Step("service", name, "create", _compared({}, _told(asked, stack)))
-    old, new = with_defaults(existing.spec), with_defaults(asked)
-    for attachment in old.task.networks:
-        attachment.target = names.get(attachment.target, attachment.target)
-    _forget_ids(old)
-    new.task.container.registry_auth = ""
+    old, new = with_defaults(by_names(existing.spec, names)), with_defaults(asked)
+    # Credentials are never shown.
+    old.task.container.registry_auth = new.task.container.registry_auth = ""
     if (old.WhichOneof("mode") or "") != (new.WhichOneof("mode") or ""):
         change = Change("deploy.mode", _mode(old), _mode(new))
         return Step("service", name, "refuse", (change,), note="the mode of a service cannot change: remove it first")
@@ -285,15 +306,6 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
 
 def _mode(spec: ServiceSpec) -> str:
     return (spec.WhichOneof("mode") or "replicated").replace("_", "-")
-
-
-def _forget_ids(spec: ServiceSpec) -> None:
-    """References are compared by name; credentials are never shown."""
-    spec.task.container.registry_auth = ""
-    for secret in spec.task.container.secrets:
-        secret.secret_id = ""
-    for config in spec.task.container.configs:
-        config.config_id = ""
 
 
 def _restarts(old: ServiceSpec, new: ServiceSpec) -> bool:

@@ -36,10 +36,13 @@ class BuildOutput:
         """Adopt the output of a failed build, unless another build has failed first."""
         self._tail = self._tail or other._tail
 
-    def lines(self) -> list[str]:
-        tail = bytes(self._tail)
+    def redacted(self, text: bytes) -> str:
+        """`text` without the hidden values."""
         for secret in sorted(self._hidden, key=len, reverse=True):
-            tail = tail.replace(secret, b"***")
-        lines = _COLOURS.sub("", tail.decode(errors="replace")).expandtabs().splitlines()
+            text = text.replace(secret, b"***")
+        return text.decode(errors="replace")
+
+    def lines(self) -> list[str]:
+        lines = _COLOURS.sub("", self.redacted(bytes(self._tail))).expandtabs().splitlines()
         shown = ("".join(filter(str.isprintable, line)).rstrip()[:_MAX_LINE] for line in lines)
         return [line for line in shown if line][-_LINES:]

@@ -1,7 +1,8 @@
-"""Makes a stack of a commit. Files come from its checkout alone, and variables from its `.env`."""
+"""Makes a stack of a commit. Files come from its checkout alone, variables from `stack follow` and its `.env`."""
 
 import json
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
 import grpc
@@ -13,8 +14,10 @@ from flota.checkout.output import BuildOutput
 from flota.client.errors import ClientError
 from flota.client.registry_auth import credentials_for
 from flota.stacks import sops
+from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import read_text, reading_through
 from flota.stacks.compose.loading import Source, load
+from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES
 from flota.stacks.errors import ComposeError, one_line
 from flota.stacks.model import Stack
 from flota.stacks.translation.stack import translate
@@ -23,6 +26,8 @@ from flota.v1.types_pb2 import Mount
 
 # What says nothing about the commit.
 _PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED)
+# The number of unset variables that an error names.
+_MAX_NAMED = 8
 
 
 async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
@@ -35,7 +40,7 @@ async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
         _keep_logins(request.registry_logins, private)
         await checkout.fetch(spec.branch)
         await checkout.fill()
-        stack = _load(request, checkout, output)
+        stack = _load(request, checkout, output, answer)
         answer.built.update(await build_all(stack, checkout, request, output))
         for service in stack.services:
             service.task.container.registry_auth = credentials_for(service.task.container.image)
@@ -61,7 +66,41 @@ def _keep_logins(config: bytes, home: Path) -> None:
     (home / "config.json").write_text(json.dumps(logins))
 
 
-def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput) -> Stack:
+def _variables(request: ReadCommitRequest, output: BuildOutput) -> dict[str, str]:
+    """The variables that `stack follow` has given. Raises GitError: the secret is at fault, not the commit."""
+    given, secret = dict(request.spec.variables), request.spec.variables_secret
+    try:
+        read = read_variables(request.variables_file.decode(), secret, given)
+    except (ComposeError, UnicodeDecodeError) as error:
+        # The error's own message may quote a value.
+        place = f" in line {error.line}" if isinstance(error, ComposeError) else ""
+        raise GitError(f"secret {secret} is invalid{place}: lines of KEY=VALUE in UTF-8 are needed") from None
+    values = {name: value for name, value in read.items() if value is not None}
+    output.hide(*(value.encode() for value in values.values()))
+    return values | given
+
+
+def _files(request: ReadCommitRequest, checkout: Checkout) -> tuple[list[str], list[str]]:
+    """The paths of the Compose files, and warnings about their choice. Raises ComposeError."""
+    if request.spec.paths:
+        return [str(checkout.top / path) for path in request.spec.paths], []
+    found = [name for name in (*DEFAULT_FILES, *OVERRIDE_FILES) if os.path.lexists(checkout.top / name)]
+    if not found or found[0] not in DEFAULT_FILES:
+        raise ComposeError(f"the repository has none of {', '.join(DEFAULT_FILES)}: name a file with --path")
+    warnings = [f"{name} is ignored: {found[0]} is read; name others with --path" for name in found[1:]]
+    return [str(checkout.top / found[0])], warnings
+
+
+def _check_variables(request: ReadCommitRequest, unset: Mapping[str, str]) -> None:
+    """Refuse unset variables, because nobody reads a warning before the empty value is deployed."""
+    refused = sorted(set(unset) - set(request.allowed_unset))
+    if request.checks_variables and refused:
+        places = "; ".join(f"{unset[name]}: the variable {name} is not set" for name in refused[:_MAX_NAMED])
+        more = f"; and {len(refused) - _MAX_NAMED} more" if len(refused) > _MAX_NAMED else ""
+        raise ClientError(f"{places}{more} (set it with `stack follow --env` or `--env-secret`, or give a default)")
+
+
+def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, answer: ReadCommitResponse) -> Stack:
     encrypted: set[str] = set()
 
     def opened(path: str, data: bytes) -> bytes:
@@ -71,18 +110,28 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput) -
             output.hide_values(plain)
         return plain
 
-    paths = [str(checkout.top / path) for path in request.spec.paths]
+    def public(text: str) -> str:
+        return output.redacted(text.replace(f"{checkout.top}/", "").encode(errors="replace"))
+
+    variables = _variables(request, output)
+    paths, warnings = _files(request, checkout)
     with reading_through(lambda path: str(checkout.inside(path)), opened):
         try:
             sources = [Source(path, read_text(path)) for path in paths]
-            project = load(sources, os.path.dirname(paths[0]), {}, name=request.name)
+            project = load(sources, os.path.dirname(paths[0]), variables, name=request.name)
+            answer.unset_variables.update(
+                {name: f"{os.path.relpath(at.file, checkout.top)}:{at.line}" for name, at in project.unset.items()}
+            )
+            _check_variables(request, answer.unset_variables)
             stack = translate(project, request.name, building=True)
         except ComposeError as error:
             if os.path.basename(error.file) not in encrypted:
-                raise
+                message = output.redacted(error.message.encode(errors="replace"))
+                raise ComposeError(message, error.file, error.line, error.key) from None
             # Viewers and notifications get the message, which may quote a value.
             hidden = "the decrypted text is invalid here; `flota stack config` on a decrypted copy says why"
             raise ComposeError(hidden, error.file, error.line, error.key) from None
+    stack.warnings = [public(text) for text in (*warnings, *stack.warnings)]
     if not stack.services:
         raise ComposeError("it has no services; to remove the stack: flota stack rm", paths[0])
     own = (str(checkout.folder), request.private_folder)

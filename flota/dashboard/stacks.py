@@ -99,6 +99,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
                     "source": each.revision.source,
                     "summary": each.revision.summary,
                     "outcome": each.outcome,
+                    "warnings": list(each.revision.warnings),
                 }
                 for each in revisions
             ],

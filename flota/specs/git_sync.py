@@ -1,6 +1,6 @@
 """The state of a followed stack in words: for lists, events, metrics and notifications. Pure."""
 
-from flota.v1.following_pb2 import FollowStatus
+from flota.v1.following_pb2 import FollowSpec, FollowStatus
 
 
 def state_of(status: FollowStatus) -> tuple[str, str]:
@@ -8,13 +8,24 @@ def state_of(status: FollowStatus) -> tuple[str, str]:
     failure = f"commit {short(status.failed_commit)} failed: {status.failure}" if status.failed_commit else ""
     if status.run.id:
         return ("rolling back", failure) if status.run.goes_back else ("deploying", "")
+    if status.suspended:
+        return "suspended", failure
     if status.error:
         return "error", status.error
     if failure:
         return "failed", failure
+    rolled_back = f"a user has rolled back {', '.join(sorted(status.rolled_back))}" if status.rolled_back else ""
     if status.drift:
-        return "drifted", "; ".join(filter(None, [*status.drift, status.failure]))
+        return "drifted", "; ".join(filter(None, [*status.drift, rolled_back, status.failure]))
+    if rolled_back:
+        return "rolled back", rolled_back
     return "synced" if status.commit and not status.outdated else "pending", ""
+
+
+def secrets_of(spec: FollowSpec) -> list[str]:
+    """The names of the secrets that following needs."""
+    names = (spec.git_secret, spec.age_secret, spec.webhook_secret, spec.registry_secret, spec.variables_secret)
+    return [name for name in names if name]
 
 
 def short(commit: str) -> str:

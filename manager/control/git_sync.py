@@ -56,6 +56,11 @@ class GitSync(ControlBase):
         stack = await self._operate(lambda tx, op: git_sync.sync(tx, op, request.name))
         return api.SyncStackResponse(stack=self._shown(stack))
 
+    async def SuspendStack(self, request: api.SuspendStackRequest, context: Any) -> api.SuspendStackResponse:
+        """Raises FailedPrecondition, NotFound, PermissionDenied."""
+        stack = await self._operate(lambda tx, op: git_sync.suspend(tx, op, request.name, request.suspended))
+        return api.SuspendStackResponse(stack=self._shown(stack))
+
     async def ListFollowedStacks(
         self, request: api.ListFollowedStacksRequest, context: Any
     ) -> api.ListFollowedStacksResponse:
@@ -79,7 +84,8 @@ class GitSync(ControlBase):
     def _shown(self, stack: api.FollowedStack) -> api.FollowedStack:
         shown = copy.deepcopy(stack)
         shown.owner.serial = ""
-        # The digest of a build's inputs covers its secrets.
+        # These digests cover secrets.
+        shown.status.ClearField("content")
         shown.status.ClearField("built")
         if shown.status.HasField("run"):
             shown.status.run.ClearField("built")

@@ -7,6 +7,7 @@ from flota.manager.access.redaction import shown_service
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.operations import Operation, runs, services
 from flota.manager.operations.address_capacity import too_small
+from flota.manager.operations.git_sync import note_service_rollback
 from flota.manager.operations.lookup import find, matching
 from flota.manager.operations.revisions import rollback_warnings
 from flota.manager.operations.routes import resolution_warnings, route_warnings
@@ -159,7 +160,10 @@ class Services(ControlBase):
 def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRequest) -> Service:
     """UpdateService is both an update and a rollback."""
     if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS:
-        return services.roll_back_service(tx, op, request.service_id, request.rollback_to, request.version)
+        before = find(tx.services, "service", request.service_id)
+        service = services.roll_back_service(tx, op, request.service_id, request.rollback_to, request.version)
+        note_service_rollback(tx, before.spec, service.spec)
+        return service
     spec = spec_of("service", request)
     _keep_replicas(find(tx.services, "service", request.service_id), spec)
     return services.update_service(tx, op, request.service_id, spec, request.version, request.as_given)

@@ -1,14 +1,20 @@
 """Begin, change and end the following of a repository, inside a transaction."""
 
 import copy
+from collections.abc import MutableMapping
 
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack, may_read_secret
 from flota.manager.operations.operation import Operation
-from flota.manager.store import Transaction
-from flota.rpc.errors import NotFound, PermissionDenied
+from flota.manager.store import Store, Transaction
+from flota.rpc.errors import FailedPrecondition, NotFound, PermissionDenied
+from flota.specs.git_sync import secrets_of
+from flota.specs.ownership import STACK
+from flota.stacks.difference import Fields, by_names, differing_fields
 from flota.v1 import features
 from flota.v1.following_pb2 import FollowedStack, FollowSpec
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.stack_pb2 import FieldPaths
 
 
 def secret_data(tx: Transaction, op: Operation, name: str) -> bytes:
@@ -31,7 +37,9 @@ def check_may_follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec
     op.record("FollowStack", name)
     tx.check_feature(features.FOLLOWED_STACKS)
     check_stack(op.caller_in(tx), name)
-    for secret in (spec.git_secret, spec.age_secret, spec.webhook_secret, spec.registry_secret):
+    if spec.variables or spec.variables_secret or not spec.paths:
+        tx.check_feature(features.FOLLOW_VARIABLES)
+    for secret in secrets_of(spec):
         secret_data(tx, op, secret)
 
 
@@ -49,12 +57,64 @@ def follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec) -> Follo
 
 
 def sync(tx: Transaction, op: Operation, name: str) -> FollowedStack:
-    """Have the leader look now, and try again what has failed. Raises NotFound, PermissionDenied."""
+    """Have the leader apply the whole newest commit now. Raises FailedPrecondition, NotFound, PermissionDenied."""
     stack = copy.deepcopy(_stored(tx, op, "SyncStack", name))
+    if stack.status.suspended:
+        raise FailedPrecondition(f"stack {name} is suspended: run `flota stack resume {name}` first")
     _ask(stack)
     stack.status.outdated = True
+    stack.status.applies_all = features.supports(tx.cluster, features.COMMIT_DIFFERENCES)
     tx.update(stack)
     return stack
+
+
+def suspend(tx: Transaction, op: Operation, name: str, suspended: bool) -> FollowedStack:
+    """Suspend the following, or resume it and poll at once. Raises FailedPrecondition, NotFound, PermissionDenied."""
+    stack = copy.deepcopy(_stored(tx, op, "SuspendStack" if suspended else "ResumeStack", name))
+    tx.check_feature(features.SUSPENDED_STACKS)
+    stack.status.suspended = suspended
+    if not suspended:
+        stack.status.asked += 1
+    tx.update(stack)
+    return stack
+
+
+def declared_form(tables: Store | Transaction, stored: ServiceSpec) -> ServiceSpec:
+    """A stored spec in the form that revisions have, with names instead of ids."""
+    networks = filter(None, (tables.networks.get(one.target) for one in stored.task.networks))
+    return by_names(stored, {network.id: network.spec.annotations.name for network in networks})
+
+
+def note_commit(tx: Transaction, name: str, fields: Fields) -> None:
+    """Remember the fields that a commit's run is about to write, by service."""
+    if (stored := tx.followed_stacks.by_name(name)) is not None:
+        stack = copy.deepcopy(stored)
+        _add(stack.status.unfinished, fields)
+        tx.update(stack)
+
+
+def note_rollback(tx: Transaction, name: str, fields: Fields) -> None:
+    """Remember the fields that a user rolls back, by service, if the stack is followed."""
+    stored = tx.followed_stacks.by_name(name)
+    if stored is not None and fields and features.supports(tx.cluster, features.COMMIT_DIFFERENCES):
+        stack = copy.deepcopy(stored)
+        _add(stack.status.rolled_back, fields)
+        stack.status.drift_checked = ""
+        tx.update(stack)
+
+
+def note_service_rollback(tx: Transaction, before: ServiceSpec, after: ServiceSpec) -> None:
+    """`note_rollback` for a single service, given its stored specs."""
+    name = after.annotations.labels.get(STACK, "")
+    if tx.followed_stacks.by_name(name) is None:
+        return
+    if fields := differing_fields(declared_form(tx, before), declared_form(tx, after)):
+        note_rollback(tx, name, {after.annotations.name: fields})
+
+
+def _add(stored: MutableMapping[str, FieldPaths], fields: Fields) -> None:
+    for service, paths in fields.items():
+        stored[service].paths[:] = sorted({*stored[service].paths, *paths})
 
 
 def unfollow(tx: Transaction, op: Operation, name: str) -> None:

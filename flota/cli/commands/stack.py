@@ -10,6 +10,8 @@ _LAZY = {
     "deploy": Lazy("flota.cli.commands.stack_deploy", "deploy", "Deploy a stack, or bring it up to date"),
     "follow": Lazy("flota.cli.commands.stack_follow", "follow", "Deploy each new commit of a git branch"),
     "sync": Lazy("flota.cli.commands.stack_follow", "sync", "Deploy the newest commit of a followed branch now"),
+    "suspend": Lazy("flota.cli.commands.stack_follow", "suspend", "Deploy no commits until the stack is resumed"),
+    "resume": Lazy("flota.cli.commands.stack_follow", "resume", "Follow the branch of a suspended stack again"),
     "unfollow": Lazy("flota.cli.commands.stack_follow", "unfollow", "Deploy no more commits"),
     "ls": Lazy("flota.cli.commands.stack_ls", "ls", "List stacks"),
     "services": Lazy("flota.cli.commands.stack_ls", "services", "List the services of a stack"),

@@ -1,4 +1,4 @@
-"""`flota stack follow`, `sync` and `unfollow`: deploys from git."""
+"""`flota stack follow`, `sync`, `suspend`, `resume` and `unfollow`: deploys from git."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import detach_option
+from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.service.options import Decorator
 from flota.cli.session import Session, talks
@@ -28,7 +29,18 @@ def _secret(flag: str, text: str) -> Decorator:
 )
 @click.option("--git", "url", metavar="URL", required=True, help="The repository.")
 @click.option("--branch", metavar="NAME", default="main", show_default=True, help="The branch to deploy.")
-@click.option("--path", "paths", metavar="FILE", multiple=True, help="Compose file in the repository (compose.yml).")
+@click.option(
+    "--path", "paths", metavar="FILE", multiple=True, help="Compose file in the repository (default: as in Compose)."
+)
+@click.option("-e", "--env", "variables", metavar="KEY=VALUE", multiple=True, help="Variable of the Compose files.")
+@click.option(
+    "--env-secret",
+    "variables_secret",
+    metavar="SECRET",
+    default="",
+    help="Secret with variables of the Compose files, as KEY=VALUE lines.",
+    shell_complete=completion.secrets,
+)
 @click.option("--every", metavar="DURATION", help="Time between polls of the branch (1m).")
 @_secret("--git-secret", "Secret with TOKEN or USER:TOKEN, or with a private key for SSH.")
 @click.option("--known-hosts", type=click.File(), help="Keys of the SSH server (default: the one that it shows now).")
@@ -51,16 +63,25 @@ async def follow(
     from flota.client.stacks.git_sync import until_polled
     from flota.specs.dashboard import host_of
     from flota.specs.syntax.units import duration_message, parse_duration
+    from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest
     from flota.v1.following_pb2 import FollowSpec, FollowStackRequest
 
-    fields["paths"] = fields["paths"] or ["compose.yml"]
+    if invalid := [one for one in fields["variables"] if "=" not in one]:
+        raise BadFlag(f"invalid --env {invalid[0]!r}: KEY=VALUE is needed")
+    fields["variables"] = dict(one.split("=", 1) for one in fields["variables"])
+    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+    if not features.supports(cluster, features.FOLLOW_VARIABLES):
+        # A leader of an earlier release would ignore the variables.
+        if fields["variables"] or fields["variables_secret"]:
+            raise CommandFailed(features.refusal(cluster, features.FOLLOW_VARIABLES, "a variable of a followed stack"))
+        fields["paths"] = fields["paths"] or ["compose.yml"]
     spec = FollowSpec(known_hosts=known_hosts.read() if known_hosts else "", **fields)
     if every is not None:
         spec.every.CopyFrom(duration_message(read_flag("every", parse_duration, every)))
     answer = await session.control.FollowStack(FollowStackRequest(name=name, spec=spec))
     click.echo(f"Stack {name} follows branch {spec.branch} of {spec.url}")
-    if spec.webhook_secret and (host := host_of((await session.control.GetCluster(GetClusterRequest())).cluster)):
+    if spec.webhook_secret and (host := host_of(cluster)):
         click.echo(f"Its webhook is https://{host}/hooks/stacks/{name}")
     if not detach:
         await until_polled(session, answer.stack, click.echo)
@@ -76,6 +97,35 @@ async def sync(session: Session, name: str, detach: bool) -> None:
     from flota.v1.following_pb2 import SyncStackRequest
 
     answer = await session.control.SyncStack(SyncStackRequest(name=name))
+    if not detach:
+        await until_polled(session, answer.stack, click.echo)
+
+
+@click.command(cls=Command, examples=["flota stack suspend shop"])
+@_stack
+@talks
+async def suspend(session: Session, name: str) -> None:
+    """Deploy no commits as STACK, and undo no changes by hand, until `flota stack resume`.
+
+    A deploy that has begun continues.
+    """
+    from flota.v1.following_pb2 import SuspendStackRequest
+
+    answer = await session.control.SuspendStack(SuspendStackRequest(name=name, suspended=True))
+    running = "; the deploy that has begun continues" if answer.stack.status.run.id else ""
+    click.echo(f"Stack {name} is suspended{running}")
+
+
+@click.command(cls=Command, examples=["flota stack resume shop"])
+@detach_option
+@_stack
+@talks
+async def resume(session: Session, name: str, detach: bool) -> None:
+    """Follow the branch of a suspended STACK again, and deploy what its commits have changed meanwhile."""
+    from flota.client.stacks.git_sync import until_polled
+    from flota.v1.following_pb2 import SuspendStackRequest
+
+    answer = await session.control.SuspendStack(SuspendStackRequest(name=name, suspended=False))
     if not detach:
         await until_polled(session, answer.stack, click.echo)
 

@@ -56,7 +56,10 @@ async def history(session: Session, name: str, form: str | None, no_trunc: bool,
         Column("Outcome", "OUTCOME"),
     )
     rows = [_row(kept, no_trunc) for kept in revisions]
-    print_rows(columns, rows, form, quiet, {"Services": "SERVICES"}, key="Revision")
+    print_rows(columns, rows, form, quiet, {"Services": "SERVICES", "Warnings": "WARNINGS"}, key="Revision")
+    if form is None and not quiet:
+        for warning in revisions[0].revision.warnings:
+            session.warn(f"revision {revisions[0].revision.revision}: {warning}")
 
 
 def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
@@ -75,6 +78,7 @@ def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
         "Changes": revision.summary,
         "Outcome": short(kept.outcome),
         "Services": str(len(revision.services)),
+        "Warnings": "; ".join(revision.warnings),
     }
 
 

@@ -10,17 +10,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from flota.cli.failures import BadFlag, CommandFailed
+from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES
 
 if TYPE_CHECKING:
     from flota.stacks.compose.loading import Project, Source
     from flota.stacks.model import Stack
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-# Default file names in the current folder.
-_USUAL_FILES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
-# Docker Compose adds these.
-_OVERRIDES = tuple(name.replace("compose.", "compose.override.") for name in _USUAL_FILES)
 
 
 def file_options(function: F) -> F:
@@ -33,7 +29,7 @@ def file_options(function: F) -> F:
                 "files",
                 multiple=True,
                 metavar="FILE",
-                help=f"Compose file; several are merged, - is standard input (default: {_USUAL_FILES[0]} here).",
+                help=f"Compose file; several are merged, - is standard input (default: {DEFAULT_FILES[0]} here).",
             ),
             click.option(
                 "--env-file", "env_files", multiple=True, metavar="FILE", help="Variables (default: .env beside FILE)."
@@ -130,12 +126,12 @@ def load_stack(
 
 
 def _usual() -> list[str]:
-    found = next((name for name in _USUAL_FILES if os.path.isfile(name)), None)
+    found = next((name for name in DEFAULT_FILES if os.path.isfile(name)), None)
     if found is None:
-        raise BadFlag(f"name a Compose file (-c FILE): there is no {_USUAL_FILES[0]} in this folder")
+        raise BadFlag(f"name a Compose file (-c FILE): there is no {DEFAULT_FILES[0]} in this folder")
     if os.environ.get("COMPOSE_FILE"):
         click.echo(f"Warning: COMPOSE_FILE is ignored: {found} is read; name others with -c", err=True)
-    for other in _OVERRIDES:
+    for other in OVERRIDE_FILES:
         if os.path.isfile(other):
             click.echo(
                 f"Warning: {other} is ignored, since it is usually for development: -c {found} -c {other}", err=True

@@ -14,7 +14,7 @@ from flota.client.compat.deploy_lock import who
 from flota.client.errors import Missing
 from flota.client.image_pins import pin_all
 from flota.client.registry_auth import credentials_for
-from flota.client.stacks.git_sync import followed
+from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
 from flota.client.stacks.progress import RunWatcher, submit
 from flota.client.stacks.reporting import Options, Reporter
@@ -56,6 +56,8 @@ async def deploy(
     """Deploy `stack`, and wait until it has converged unless detached."""
     reporter = reporter or Reporter()
     await _check_external(session, stack, "is declared as external")
+    if (from_git := (await followed(session)).get(stack.name)) is not None:
+        reporter.warn(deploy_warning(from_git))
     prepare = _preparer(session, stack, options, reporter)
 
     async def call() -> str:

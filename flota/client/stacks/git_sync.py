@@ -32,6 +32,8 @@ def shown(stack: FollowedStack | None) -> dict[str, str]:
     if stack is None:
         return dict.fromkeys(("Commit", "State", "Looked", "Note"), "")
     status, (state, problem) = stack.status, state_of(stack.status)
+    if not problem and (count := len(status.warnings)):
+        problem = f"{count} warning{'s' * (count > 1)}: flota stack history {stack.name}"
     polled = since(status.looked_at) if status.HasField("looked_at") else "never"
     return {"Commit": short(status.commit), "State": state, "Looked": polled, "Note": problem}
 
@@ -42,6 +44,15 @@ def in_one_line(stack: FollowedStack) -> str:
     commit = f"commit {facts['Commit']}" if facts["Commit"] else "no commit yet"
     state = ": ".join(filter(None, [facts["State"], facts["Note"]]))
     return f"{commit} of branch {stack.spec.branch} of {stack.spec.url}; last look: {facts['Looked'].lower()}; {state}"
+
+
+def deploy_warning(stack: FollowedStack) -> str:
+    """What happens to a deploy by hand of a followed stack."""
+    name, follows = stack.name, f"stack {stack.name} follows branch {stack.spec.branch} of {stack.spec.url}"
+    undone = "this deploy is undone" if stack.spec.undo_drift else "commits overwrite the fields that they change"
+    if stack.status.suspended:
+        return f"{follows} and is suspended: after `flota stack resume {name}`, {undone}"
+    return f"{follows}: {undone}; `flota stack suspend {name}` prevents that"
 
 
 def _indented(status: FollowStatus) -> list[str]:
@@ -67,8 +78,13 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if status.run.id and status.run.id != said:
             said = status.run.id
             say(f"Deploying commit {short(status.run.commit)}" if status.run.commit else "Rolling back")
+        if status.suspended and not status.run.id:
+            return say(f"Stack {asked.name} is suspended: `flota stack resume {asked.name}` deploys its newest commit")
         if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:
             if state in ("error", "failed"):
                 raise NotConverged("\n".join([f"stack {asked.name}: {problem}", *_indented(status)]))
-            return say(f"Stack {asked.name} runs commit {short(status.commit)}")
+            for warning in status.warnings:
+                session.warn(warning)
+            exception = f", but {problem}" if problem else ""
+            return say(f"Stack {asked.name} runs commit {short(status.commit)}{exception}")
         await asyncio.sleep(_POLL_INTERVAL)

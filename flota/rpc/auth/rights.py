@@ -33,6 +33,7 @@ Control/PauseUpdate Control/ResumeUpdate Control/PromoteUpdate
 Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
 Control/ApplyStack Control/RollbackStack Control/RemoveStack Control/FollowStack Control/UnfollowStack Control/SyncStack
+Control/SuspendStack
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
 Backups/BackUp Backups/ListBackups

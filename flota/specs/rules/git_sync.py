@@ -13,6 +13,8 @@ _SCHEMES = ("https", "http", "ssh", "git")
 _SHORT_SSH = re.compile(r"([\w.][\w.-]*@)?(\w[\w.-]*|\[[0-9a-fA-F:]+\]):(?![:-])\S+", re.ASCII)
 # git-check-ref-format(1)
 _BAD_BRANCH = re.compile(r"[\x00-\x20\x7f~^:?*\[\\]|\.\.|@\{|//|^[-/.]|/\.|[/.]$|\.lock(/|$)")
+_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_MAX_VARIABLES = 64 << 10
 _LONGEST, _MAX_PATHS, _MAX_KNOWN_HOSTS = 1000, 20, 64 << 10
 
 
@@ -22,11 +24,16 @@ def check_follow(spec: FollowSpec) -> None:
         raise SpecError.of("url", "repository", re.sub(r"//[^/@]*@", "//", spec.url), allowed)
     if not spec.branch or len(spec.branch) > _LONGEST or _BAD_BRANCH.search(spec.branch):
         raise SpecError.of("branch", "branch", spec.branch, "the name of a branch is needed")
-    if not 1 <= len(spec.paths) <= _MAX_PATHS:
-        raise SpecError.of("paths", "number of paths", len(spec.paths), f"allowed is 1 to {_MAX_PATHS}")
+    if len(spec.paths) > _MAX_PATHS:
+        raise SpecError.of("paths", "number of paths", len(spec.paths), f"at most {_MAX_PATHS} are allowed")
     for path in spec.paths:
         if posixpath.normpath(path).split("/")[0] in ("", ".", "..") or "\0" in path or len(path) > _LONGEST:
             raise SpecError.of("paths", "path", path, "a file from the top of the repository is needed")
+    for name in spec.variables:
+        if not _VARIABLE.fullmatch(name):
+            raise SpecError.of("variables", "variable", name, "allowed are letters, digits and _, with no digit first")
+    if sum(len(name) + len(value) for name, value in spec.variables.items()) > _MAX_VARIABLES:
+        raise SpecError("variables", f"the variables are larger than {_MAX_VARIABLES >> 10} KiB: use --env-secret")
     check_duration("every", "every", spec.every)
     if spec.HasField("every") and nanoseconds_of(spec.every) < NANO:
         raise SpecError.of("every", "every", format_duration(nanoseconds_of(spec.every)), "at least 1s is needed")

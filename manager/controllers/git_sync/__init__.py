@@ -1,4 +1,4 @@
 """Stacks that follow a git repository, and services that follow an image's tag (docs/reference/git.md).
 
-decisions.py is pure; git_sync/syncer.py acts for one stack, with repository.py; loop.py keeps a follower for each.
+decisions.py and commits.py are pure. syncer.py acts for one stack, using repository.py. loop.py owns the syncers.
 """

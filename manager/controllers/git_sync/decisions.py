@@ -2,7 +2,7 @@
 
 import copy
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from enum import Enum, auto
 
 from flota.base.backoff import doubled
@@ -36,6 +36,8 @@ class Step(Enum):
 def decide(status: FollowStatus, run: StackRun | None, is_due: bool) -> Step:
     """`run` is that of the status, if it exists."""
     if not status.run.id:
+        if status.suspended:
+            return Step.WAIT
         return Step.POLL if is_due or status.asked != status.answered else Step.WAIT
     if run is None:
         return Step.ROLL_BACK if status.run.goes_back else Step.CONCLUDE
@@ -50,7 +52,7 @@ def pause(spec: FollowSpec, errors: int) -> float:
 
 def is_to_deploy(status: FollowStatus, head: str, *, has_lost_image: bool = False) -> bool:
     """Whether to deploy the branch's commit. The running one is deployed again after a failure or a lost image."""
-    again = status.outdated or bool(status.failed_commit) or has_lost_image
+    again = status.outdated or status.applies_all or bool(status.failed_commit) or has_lost_image
     return head != status.failed_commit and (head != status.commit or again)
 
 
@@ -68,28 +70,43 @@ def failed(status: FollowStatus, commit: str, why: str, build_output: Iterable[s
     return changed
 
 
+def refused(status: FollowStatus, commit: str, why: str, build_output: Iterable[str] = ()) -> FollowStatus:
+    """The status after a commit has failed before any service was changed."""
+    changed = failed(status, commit, why, build_output)
+    changed.content, changed.applies_all = "", False
+    return changed
+
+
+def completed(status: FollowStatus, revision: int) -> FollowStatus:
+    """The status after the run of a commit has succeeded and recorded `revision`."""
+    changed = copy.deepcopy(status)
+    for field in ("run", "built", "unfinished", "drift", "build_output"):
+        changed.ClearField(field)
+    changed.commit, changed.revision = status.run.commit, revision
+    changed.failed_commit = changed.failure = changed.error = changed.drift_checked = ""
+    changed.built.update(status.run.built)
+    changed.kept[:] = status.run.kept
+    return changed
+
+
 def concluded(status: FollowStatus, run: StackRun | None, revision: int, rollback_id: str, now: float) -> FollowStatus:
     """After the status' run, which made `revision`. `rollback_id` is empty if somebody else has the stack in hand."""
     own, changed = status.run, copy.deepcopy(status)
     changed.ClearField("run")
     if run is None:
         # A leader failed between the decision and the run: the commit is read again.
-        changed.asked, changed.outdated = status.asked + 1, True
+        changed.asked, changed.content = status.asked + 1, ""
+        changed.outdated = True
     elif own.goes_back:
         changed.drift_checked = ""
         if run.failure:
             changed.failure = f"{status.failure}; going back failed: {run.failure}".lstrip("; ")[:_MAX_TEXT]
-        elif own.revision == status.revision:
-            changed.revision = revision or status.revision
     elif run.failure:
         changed = failed(status, own.commit, run.failure)
         if own.revision and rollback_id:
             changed.run.CopyFrom(FollowStatus.Run(id=rollback_id, revision=own.revision, goes_back=True, kept=own.kept))
     else:
-        changed = FollowStatus(looked_at=status.looked_at, asked=status.asked, answered=status.answered)
-        changed.commit, changed.revision, changed.outdated = own.commit, revision, status.outdated
-        changed.built.update(own.built)
-        changed.kept.extend(own.kept)
+        changed = completed(status, revision)
     if run is not None and changed.failed_commit:
         changed.failed_at.CopyFrom(timestamp(now))
     elif status.HasField("failed_at"):
@@ -98,19 +115,21 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, rollbac
 
 
 def versions(services: Iterable[Service]) -> str:
-    """Differs when any of the services has got another spec, has come or has gone."""
-    return hashlib.sha256(repr(sorted((one.id, one.spec_version.index) for one in services)).encode()).hexdigest()[:16]
+    """A digest that changes when a service is created, changed, removed, paused or resumed."""
+    states = sorted((one.id, one.spec_version.index, one.update_status.paused_by_user) for one in services)
+    return hashlib.sha256(repr(states).encode()).hexdigest()[:16]
 
 
-def drift_of(plan: Plan) -> list[str]:
-    """What differs from a revision, by the plan that would restore it."""
+def drift_of(plan: Plan, paused: Collection[str] = ()) -> list[str]:
+    """What differs from a revision, given the plan that would restore it and the services whose update is paused."""
     lines = []
     for step in plan.changes:
         if step.action != "change":
             word = {"create": "was removed", "remove": "was added"}.get(step.action, f"differs: {step.note}")
             lines.append(f"{step.kind} {step.name} {word}"[:_MAX_TEXT])
         elif keys := [one.key for one in step.changes if one.is_of_compose]:
-            lines.append(f"{step.kind} {step.name} has another {', '.join(keys)}"[:_MAX_TEXT])
+            note = " (its update is paused)" if step.name in paused else ""
+            lines.append(f"{step.kind} {step.name} has another {', '.join(keys)}{note}"[:_MAX_TEXT])
     return lines[:_MAX_DRIFT]
 
 

@@ -7,6 +7,7 @@ import asyncio
 import copy
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 
 import structlog
 
@@ -14,19 +15,21 @@ from flota.base.git import GitError
 from flota.manager.access.owners import caller_of
 from flota.manager.access.permissions import check_stack, is_admin
 from flota.manager.clock import seconds, timestamp
-from flota.manager.controllers.git_sync import decisions
+from flota.manager.controllers.git_sync import commits, decisions
 from flota.manager.controllers.git_sync.decisions import Step
 from flota.manager.controllers.git_sync.repository import Repositories
 from flota.manager.controllers.stacks import history, lock
 from flota.manager.controllers.stacks.accepting import Submission
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.operations import Operation, Operations
-from flota.manager.operations.git_sync import secret_data
+from flota.manager.operations.git_sync import declared_form, secret_data
 from flota.manager.operations.registries import is_allowed
 from flota.manager.store import StoreError, Transaction
 from flota.rpc.errors import DeadlineExceeded, FlotaError, NotFound, OutOfSequence, ResourceExhausted, Unavailable
 from flota.specs.git_sync import short
-from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest
+from flota.stacks.difference import Baseline
+from flota.v1 import features
+from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
 from flota.v1.ids import new_id
 from flota.v1.stack_pb2 import DeployInput, RunOptions, StackRun, StackSpec
 
@@ -43,7 +46,7 @@ _PASSING = (Unavailable, OutOfSequence, DeadlineExceeded, ResourceExhausted, Sto
 
 
 class _Superseded(Exception):
-    """A user has changed or removed the stack's git source."""
+    """A user has changed, suspended or removed the stack's git source."""
 
 
 class StackSyncer:
@@ -95,8 +98,10 @@ class StackSyncer:
                 await self._roll_back(stack)
             case Step.CONCLUDE:
                 await self._conclude(stack)
+                # Find the changes by hand that the run has left, and the commits that came meanwhile.
+                self.poll_within(0)
             case Step.WAIT:
-                return None if run is not None else self._due - self._clock.now()
+                return None if run is not None or stack.status.suspended else self._due - self._clock.now()
         return 0.0
 
     async def _poll(self, stack: FollowedStack) -> None:
@@ -112,6 +117,8 @@ class StackSyncer:
                 usable = {key: image for key, image in built.items() if not self._is_lost(image.rpartition("@")[2])}
                 if decisions.is_to_deploy(stack.status, head, has_lost_image=len(usable) < len(built)):
                     await self._deploy(stack, op, credentials, usable)
+                elif head == stack.status.commit and self._compares and not stack.status.checks_variables:
+                    await self._adopt(stack, op, credentials, usable)
                 elif stack.status.commit:
                     await self._check_drift(stack, op)
         except _PASSING:
@@ -131,25 +138,63 @@ class StackSyncer:
             changed.looked_at.CopyFrom(timestamp(self.looked_at))
         return changed
 
-    async def _deploy(self, stack: FollowedStack, op: Operation, credentials: bytes, built: dict[str, str]) -> None:
-        tx, spec = self._store.trial(), stack.spec
+    @property
+    def _compares(self) -> bool:
+        """Whether all managers deploy only what a commit changes. Until then, a commit applies the whole file."""
+        return features.supports(self._store.trial().cluster, features.COMMIT_DIFFERENCES)
+
+    async def _read(
+        self, stack: FollowedStack, op: Operation, credentials: bytes, built: dict[str, str]
+    ) -> ReadCommitResponse:
+        """Read the branch's newest commit. Raises GitError for a failure that says nothing about the commit."""
+        tx, spec, status = self._store.trial(), stack.spec, stack.status
         request = ReadCommitRequest(name=stack.name, spec=spec, git_credentials=credentials, built=built)
         request.age_identities = secret_data(tx, op, spec.age_secret)
         request.registry_logins = secret_data(tx, op, spec.registry_secret)
+        request.variables_file = secret_data(tx, op, spec.variables_secret)
         request.is_admin = is_admin(op.caller_in(tx))
+        request.checks_variables = status.checks_variables or not status.commit
+        request.allowed_unset.extend(status.unset_variables)
         read = await self._repositories.read(request)
         if read.may_pass:
             raise GitError(read.error)
+        return read
+
+    async def _adopt(self, stack: FollowedStack, op: Operation, credentials: bytes, built: dict[str, str]) -> None:
+        """Read the commit that an earlier release has deployed, to learn which variables it runs without."""
+        read = await self._read(stack, op, credentials, built)
+        if read.commit != stack.status.commit:
+            self.poll_within(0)
+            return
+        await self._write(stack, lambda status: commits.after_reading(status, read))
+
+    async def _deploy(self, stack: FollowedStack, op: Operation, credentials: bytes, built: dict[str, str]) -> None:
+        read, spec, compares = await self._read(stack, op, credentials, built), stack.spec, self._compares
         if read.error:
             await self._write(
-                stack, lambda status: decisions.failed(status, read.commit, read.error, read.build_output)
+                stack, lambda status: decisions.refused(status, read.commit, read.error, read.build_output)
+            )
+            return
+        content = await asyncio.to_thread(commits.content_of, read) if compares else ""
+        if compares and content == stack.status.content and not (stack.status.outdated or stack.status.applies_all):
+            await self._write(
+                stack, lambda status: commits.with_same_content(commits.after_reading(status, read), read.commit)
             )
             return
         await self._resolve(read.stack, op)
         before = decisions.good_revision(history.revisions(self._store, stack.name))
         run = FollowStatus.Run(id=op.new_id(), commit=read.commit, revision=before, built=read.built)
         run.kept.extend(one.spec.annotations.name for one in self._store.services.by("stack", stack.name))
-        await self._write(stack, lambda status: _with_run(status, run, outdated=False))
+
+        def decided(status: FollowStatus) -> FollowStatus:
+            if status.suspended:
+                raise _Superseded
+            changed = _with_run(commits.after_reading(status, read) if compares else status, run, outdated=False)
+            # A `stack sync` that came while the commit was read still has to be served.
+            changed.content, changed.applies_all = content, status.applies_all and not stack.status.applies_all
+            return changed
+
+        await self._write(stack, decided)
         given = DeployInput(spec=read.stack, prune=spec.prune)
         try:
             await self._submit(stack, op, run, given, f"commit {short(read.commit)} of {spec.branch}")
@@ -157,7 +202,17 @@ class StackSyncer:
             raise
         except FlotaError as error:
             refusal = str(error)
-            await self._write(stack, lambda status: decisions.failed(status, read.commit, refusal))
+            await self._write(stack, lambda status: decisions.refused(status, read.commit, refusal))
+
+    async def _baseline(self, stack: FollowedStack, *, restores: bool = False) -> Baseline | None:
+        """What the files are compared with now; None if the whole file is applied."""
+        if not self._compares:
+            return None
+        current = copy.deepcopy(self._current(self._store.trial(), stack))
+        # These are cleared when the run is decided.
+        current.status.applies_all, current.status.outdated = stack.status.applies_all, stack.status.outdated
+        past, services = history.revisions(self._store, stack.name), self._store.services.by("stack", stack.name)
+        return await asyncio.to_thread(commits.baseline, current, past, list(services), restores=restores)
 
     async def _resolve(self, stack: StackSpec, op: Operation) -> None:
         """Resolve the images whose names have changed; a missing one is retried later. Raises GitError."""
@@ -185,6 +240,10 @@ class StackSyncer:
         call = "ApplyStack" if given.HasField("spec") else "RollbackStack"
         submission = Submission(self._store, op, self._followers, call, stack.name, run.id, options, stack.id, run.kept)
         while True:
+            if not run.goes_back and self._current(self._store.trial(), stack).status.suspended:
+                raise _Superseded
+            if not run.goes_back or run.undoes_drift:
+                submission.since = await self._baseline(stack, restores=run.undoes_drift)
             try:
                 return await submission.deploy(given, source)
             except OutOfSequence:
@@ -226,24 +285,42 @@ class StackSyncer:
             not run.finished for run in self._store.stack_runs.by("stack", stack.name)
         ):
             return
+        since = await self._baseline(stack, restores=True)
+        paused: tuple[str, ...] = ()
+        ended: list[str] = []
+        if since is not None:
+            services = self._store.services.by("stack", stack.name)
+            live = {one.spec.annotations.name: declared_form(self._store, one.spec) for one in services}
+            ended = await asyncio.to_thread(commits.ended_rollbacks, since, live)
+            # A paused update is not undone, but the change that began it is shown.
+            paused, since = tuple(since.paused), replace(since, paused=())
         try:
-            planned = await make_plan(
-                self._store, op, stack.name, DeployInput(revision=status.revision), kept=status.kept
-            )
+            given = DeployInput(revision=status.revision)
+            planned = await make_plan(self._store, op, stack.name, given, kept=status.kept, since=since)
         except NotFound:
             drift, can_undo = [f"revision {status.revision}, which the commit made, is no longer kept"], False
         else:
-            drift, can_undo = decisions.drift_of(planned.plan), True
+            drift, can_undo = decisions.drift_of(planned.plan, paused), True
         # Undo each manual change once. If that fails, it is not tried again.
         undoes = stack.spec.undo_drift and drift and drift != list(status.drift)
         run = (
-            FollowStatus.Run(id=op.new_id(), revision=status.revision, goes_back=True, kept=status.kept)
+            FollowStatus.Run(
+                id=op.new_id(),
+                revision=status.revision,
+                goes_back=True,
+                kept=status.kept,
+                undoes_drift=since is not None,
+            )
             if undoes and can_undo
             else None
         )
 
         def change(status: FollowStatus) -> FollowStatus:
+            if status.suspended or status.rolled_back != stack.status.rolled_back:
+                raise _Superseded
             changed = _with_run(status, run, outdated=status.outdated or bool(undoes and not can_undo))
+            for name in ended:
+                changed.rolled_back.pop(name, None)
             changed.drift[:], changed.drift_checked = drift, versions
             return changed
 

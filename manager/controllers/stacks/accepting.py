@@ -6,7 +6,7 @@ as it was planned. Batches without a run have no effect, and the loop removes th
 
 import asyncio
 import copy
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -14,22 +14,26 @@ from functools import partial
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import history, lock
-from flota.manager.controllers.stacks.planning import first_refusal, make_plan, state_of, versions_of
+from flota.manager.controllers.stacks.planning import Planned, first_refusal, make_plan, state_of, versions_of
 from flota.manager.controllers.stacks.writes import add_proofs
-from flota.manager.operations import Operation
+from flota.manager.operations import Operation, git_sync
 from flota.manager.operations.operation import commit
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, OutOfSequence, Unavailable
 from flota.stacks import records
 from flota.stacks.changes import add_fingerprints, deploy_changes, not_deployed, removal_changes, service_names
+from flota.stacks.difference import Baseline, differing_fields
 from flota.stacks.errors import one_line
 from flota.stacks.model import StackState
+from flota.stacks.plan import Step
 from flota.v1 import features
 from flota.v1.stack_pb2 import DeployInput, RunOptions, Stack, StackBatch, StackChange, StackEvent, StackRun
 
 # The limit of a batch, unless one change alone is larger; a Raft entry may have 1.5 MB.
 _BATCH_BYTES = 1 << 20
 _MAX_TEXT = 1000
+# Changes the status of the followed stack with the given name.
+_Note = Callable[[Transaction, str], None]
 
 
 @dataclass
@@ -48,6 +52,7 @@ class Submission:
     followed_id: str = ""
     # See `make_plan`.
     kept: Collection[str] | None = None
+    since: Baseline | None = None
 
     async def deploy(
         self, given: DeployInput, source: str, plan_digest: str = "", logins: Mapping[str, str] | None = None
@@ -56,7 +61,7 @@ class Submission:
         run = await self._new_run()
         if run is None:
             return
-        planned = await make_plan(self.store, self.op, self.name, given, logins, self.kept)
+        planned = await make_plan(self.store, self.op, self.name, given, logins, self.kept, self.since)
         if plan_digest and plan_digest != planned.plan.digest:
             raise FailedPrecondition(f"the plan has changed since it was shown; {self._nothing_changed}")
 
@@ -74,7 +79,29 @@ class Submission:
             return made
 
         run.events.extend(StackEvent(kind=StackEvent.KIND_WARNING, text=text) for text in planned.warnings)
-        await self._accept(run, planned.state, await asyncio.to_thread(work))
+        changes = await asyncio.to_thread(work)
+        await self._accept(run, planned.state, changes, await self._note_for_following(planned))
+
+    async def _note_for_following(self, planned: Planned) -> _Note | None:
+        """What a followed stack has to remember of this run: a commit's changes, or a user's rollback."""
+        is_commit = self.since is not None and not self.since.restores
+        is_rollback = self.call == "RollbackStack" and not self.followed_id
+        if not (is_commit or is_rollback) or self.store.followed_stacks.by_name(self.name) is None:
+            return None
+        steps = [step for step in planned.plan.steps if step.kind == "service"]
+        if is_commit:
+            written = {one.name: one.fields or () for one in steps if one.spec is not None or one.action == "remove"}
+            return partial(git_sync.note_commit, fields=written)
+        live = {name: git_sync.declared_form(self.store, one.spec) for name, one in planned.state.services.items()}
+
+        def fields_of(step: Step) -> Collection[str]:
+            if step.declared is None or step.name not in live:
+                return ()
+            return differing_fields(live[step.name], step.declared)
+
+        changed = [step for step in steps if step.action != "same"]
+        fields = await asyncio.to_thread(lambda: {step.name: fields_of(step) for step in changed})
+        return partial(git_sync.note_rollback, fields=fields)
 
     async def remove(self) -> None:
         """Accept the removal of the stack."""
@@ -108,7 +135,9 @@ class Submission:
         if holder := lock.locked_by(tx, self.name, self.followers, self.op.now()):
             raise OutOfSequence(f"{holder} is deploying stack {self.name}")
 
-    async def _accept(self, run: StackRun, state: StackState, changes: Sequence[StackChange]) -> None:
+    async def _accept(
+        self, run: StackRun, state: StackState, changes: Sequence[StackChange], note: _Note | None = None
+    ) -> None:
         if (refusal := await first_refusal(self.op, changes)) is not None:
             self._check_unchanged(await self.op.trial(), state)
             raise type(refusal.error)(f"{refusal.kind} {refusal.name}: {refusal.reason}; {self._nothing_changed}")
@@ -119,7 +148,7 @@ class Submission:
                 batch = StackBatch(id=self.op.new_id(), run_id=run.id, changes=part)
                 run.batch_ids.append(batch.id)
                 await commit(self.store, partial(Transaction.create, thing=batch))
-            if await self.op.commit(lambda tx: self._begin(tx, copy.deepcopy(run), state)):
+            if await self.op.commit(lambda tx: self._begin(tx, copy.deepcopy(run), state, note)):
                 return
         except Unavailable:
             # The run may have been created.
@@ -133,7 +162,7 @@ class Submission:
         if tx.stack_runs.get(self.run_id) is None and versions_of(state_of(tx, self.name)) != versions_of(state):
             raise OutOfSequence(f"stack {self.name} was changed while the plan was made")
 
-    def _begin(self, tx: Transaction, run: StackRun, state: StackState) -> bool:
+    def _begin(self, tx: Transaction, run: StackRun, state: StackState, note: _Note | None) -> bool:
         """Create the run; False if another attempt of this request has done so."""
         if tx.stack_runs.get(run.id) is not None:
             return False
@@ -146,6 +175,8 @@ class Submission:
         if followed is not None:
             # The next commit would bring a removed stack back.
             (tx.remove if self.call == "RemoveStack" else tx.require)(followed)
+            if note is not None:
+                note(tx, self.name)
         for id in run.batch_ids:
             if (batch := tx.stack_batches.get(id)) is None:
                 raise OutOfSequence(f"the plan of stack {self.name} has expired")

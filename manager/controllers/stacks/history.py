@@ -96,10 +96,15 @@ def set_outcome(tx: Transaction, run: StackRun, outcome: str) -> None:
 
 
 def drop_oldest(tx: Transaction, name: str, keep: int = KEPT) -> None:
-    """Remove all but the newest `keep` revisions, and an incomplete one that is not the newest."""
+    """Remove all but the newest `keep` revisions, and an incomplete one that is not the newest.
+
+    The revision of a followed stack's running commit stays: the next commit is compared with it.
+    """
     past = revisions(tx, name)
     numbers = [each.number for each in past if not each.incomplete or each is past[0]]
     kept = set(numbers[:keep])
+    if keep and (followed := tx.followed_stacks.by_name(name)) is not None:
+        kept.add(followed.status.revision)
     for stored in tx.stack_revisions.by("stack", name):
         if stored.number not in kept:
             tx.remove(stored)

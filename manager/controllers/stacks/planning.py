@@ -17,7 +17,9 @@ from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.errors import BadValue
+from flota.specs.git_sync import secrets_of
 from flota.stacks.changes import WRITES, with_hint
+from flota.stacks.difference import Baseline
 from flota.stacks.fingerprint import LABEL
 from flota.stacks.model import MAX_OBJECTS, Stack, StackState
 from flota.stacks.plan import Plan, plan
@@ -85,11 +87,12 @@ async def make_plan(
     given: DeployInput,
     logins: Mapping[str, str] | None = None,
     kept: Collection[str] | None = None,
+    since: Baseline | None = None,
 ) -> Planned:
     """`logins` are the registry credentials of a rollback, by service. Raises InvalidArgument, NotFound.
 
     `kept` is for a rollback that no user has asked for: it removes none of these services, and a service that follows
-    its image keeps its digest.
+    its image keeps its digest. `since` is for a followed stack: only the difference from it is applied.
     """
     resolve_image = given.resolve_image or "always"
     if resolve_image not in _RESOLVE_IMAGE:
@@ -124,10 +127,7 @@ async def make_plan(
     )
 
     # A followed stack's credentials are in no Compose file, and their content cannot be read back.
-    sources = [followed.spec for followed in store.followed_stacks]
-    in_use = {
-        name for one in sources for name in (one.git_secret, one.age_secret, one.webhook_secret, one.registry_secret)
-    }
+    in_use = {name for followed in store.followed_stacks for name in secrets_of(followed.spec)}
 
     def work() -> Plan:
         seen.tasks = {key: sum(map(is_wanted, filter(is_replica, own))) for key, own in tasks.items()}
@@ -140,6 +140,7 @@ async def make_plan(
             keep_objects=rollback,
             resolve_image=resolve_image,
             same_secret=same_secret,
+            since=since,
         )
 
     return Planned(stack, state, await asyncio.to_thread(work), warnings)

@@ -4,10 +4,12 @@ import copy
 from collections.abc import Iterable
 
 from flota.manager.operations import Operation, files, networks, services
+from flota.manager.operations.git_sync import declared_form
 from flota.manager.operations.signatures import Proofs, Wanted
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.stacks.changes import CREATE, REMOVE, UPDATE
+from flota.stacks.difference import differing_fields, merged
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StackChange
 
@@ -55,7 +57,15 @@ def _update_service(tx: Transaction, op: Operation, change: StackChange) -> Serv
     stored = tx.services.get(change.object_id)
     if stored is None:
         raise NotFound("it was removed during the deploy")
-    spec = copy.deepcopy(change.service)
+    if change.HasField("fields"):
+        # A user may have changed the service since the plan was made, for example during a release command.
+        live = declared_form(tx, stored.spec)
+        spec = merged(live, change.service, change.fields.paths)
+        if stored.update_status.paused_by_user and not differing_fields(live, spec):
+            # Writing the same spec would resume the update.
+            return stored
+    else:
+        spec = copy.deepcopy(change.service)
     # Undoing a `service update --force` that came after the plan would restart the tasks once more.
     spec.task.force_update = stored.spec.task.force_update
     return services.update_service(tx, op, stored.id, spec, goes_back=change.goes_back)

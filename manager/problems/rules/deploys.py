@@ -49,6 +49,15 @@ SOURCE_UNREADABLE = Code(
     delay=900,
     short_id=True,
 )
+VARIABLE_UNSET = Code(
+    "variable-unset",
+    "deploy",
+    WARNING,
+    meaning="A followed stack runs with an empty value for a variable that is not set. An earlier release deployed it; "
+    "any other unset variable fails its commit.",
+    remedy="Run `flota stack follow` again with `--env` or `--env-secret`, or give the variable a default in the file.",
+    short_id=True,
+)
 
 
 @each_service
@@ -93,6 +102,10 @@ def followed_stacks(view: View) -> Findings:
             yield COMMIT_FAILED.problem(subject, text, "flota stack ls", episode=status.failed_commit)
         elif status.run.id or status.outdated:
             yield COMMIT_FAILED.undecided(subject)
+        if status.unset_variables:
+            places = ", ".join(f"{name} ({place})" for name, place in sorted(status.unset_variables.items())[:8])
+            text = f"stack {stack.name} runs with empty values for variables that are not set: {places}"
+            yield VARIABLE_UNSET.problem(subject, text, "flota stack follow --help", part="variables")
         if status.error:
             text = f"stack {stack.name} cannot follow its repository: {status.error}"
             yield SOURCE_UNREADABLE.problem(subject, text, f"flota stack sync {stack.name}", part="look")

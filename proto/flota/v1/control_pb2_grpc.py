@@ -275,6 +275,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_following__pb2.SyncStackRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_following__pb2.SyncStackResponse.FromString,
                 _registered_method=True)
+        self.SuspendStack = channel.unary_unary(
+                '/flota.v1.Control/SuspendStack',
+                request_serializer=flota_dot_v1_dot_following__pb2.SuspendStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_following__pb2.SuspendStackResponse.FromString,
+                _registered_method=True)
         self.ListFollowedStacks = channel.unary_unary(
                 '/flota.v1.Control/ListFollowedStacks',
                 request_serializer=flota_dot_v1_dot_following__pb2.ListFollowedStacksRequest.SerializeToString,
@@ -633,6 +638,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SuspendStack(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListFollowedStacks(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -950,6 +961,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.SyncStack,
                     request_deserializer=flota_dot_v1_dot_following__pb2.SyncStackRequest.FromString,
                     response_serializer=flota_dot_v1_dot_following__pb2.SyncStackResponse.SerializeToString,
+            ),
+            'SuspendStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.SuspendStack,
+                    request_deserializer=flota_dot_v1_dot_following__pb2.SuspendStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_following__pb2.SuspendStackResponse.SerializeToString,
             ),
             'ListFollowedStacks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListFollowedStacks,
@@ -2286,6 +2302,33 @@ class Control:
             '/flota.v1.Control/SyncStack',
             flota_dot_v1_dot_following__pb2.SyncStackRequest.SerializeToString,
             flota_dot_v1_dot_following__pb2.SyncStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SuspendStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/SuspendStack',
+            flota_dot_v1_dot_following__pb2.SuspendStackRequest.SerializeToString,
+            flota_dot_v1_dot_following__pb2.SuspendStackResponse.FromString,
             options,
             channel_credentials,
             insecure,

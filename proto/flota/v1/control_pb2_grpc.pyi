@@ -90,6 +90,7 @@ class ControlStub:
     FollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]
     UnfollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]
     SyncStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.SyncStackResponse]
+    SuspendStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.SuspendStackRequest, _following_pb2.SuspendStackResponse]
     ListFollowedStacks: _grpc.UnaryUnaryMultiCallable[_following_pb2.ListFollowedStacksRequest, _following_pb2.ListFollowedStacksResponse]
     StackWebhook: _grpc.UnaryUnaryMultiCallable[_following_pb2.StackWebhookRequest, _following_pb2.StackWebhookResponse]
     CreateNotifier: _grpc.UnaryUnaryMultiCallable[_notifications_pb2.CreateNotifierRequest, _notifications_pb2.CreateNotifierResponse]
@@ -162,6 +163,7 @@ class ControlAsyncStub(ControlStub):
     FollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]  # type: ignore[assignment]
     UnfollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]  # type: ignore[assignment]
     SyncStack: _aio.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.SyncStackResponse]  # type: ignore[assignment]
+    SuspendStack: _aio.UnaryUnaryMultiCallable[_following_pb2.SuspendStackRequest, _following_pb2.SuspendStackResponse]  # type: ignore[assignment]
     ListFollowedStacks: _aio.UnaryUnaryMultiCallable[_following_pb2.ListFollowedStacksRequest, _following_pb2.ListFollowedStacksResponse]  # type: ignore[assignment]
     StackWebhook: _aio.UnaryUnaryMultiCallable[_following_pb2.StackWebhookRequest, _following_pb2.StackWebhookResponse]  # type: ignore[assignment]
     CreateNotifier: _aio.UnaryUnaryMultiCallable[_notifications_pb2.CreateNotifierRequest, _notifications_pb2.CreateNotifierResponse]  # type: ignore[assignment]
@@ -513,6 +515,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _following_pb2.SyncStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_following_pb2.SyncStackResponse, _abc.Awaitable[_following_pb2.SyncStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def SuspendStack(
+        self,
+        request: _following_pb2.SuspendStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_following_pb2.SuspendStackResponse, _abc.Awaitable[_following_pb2.SuspendStackResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListFollowedStacks(

@@ -29,6 +29,26 @@ class FollowSpec(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class VariablesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     URL_FIELD_NUMBER: _builtins.int
     BRANCH_FIELD_NUMBER: _builtins.int
     PATHS_FIELD_NUMBER: _builtins.int
@@ -40,6 +60,8 @@ class FollowSpec(_message.Message):
     KNOWN_HOSTS_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
     UNDO_DRIFT_FIELD_NUMBER: _builtins.int
+    VARIABLES_FIELD_NUMBER: _builtins.int
+    VARIABLES_SECRET_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     branch: _builtins.str
     git_secret: _builtins.str
@@ -54,13 +76,19 @@ class FollowSpec(_message.Message):
     """Lines of ssh's known_hosts; without them the key that the server shows first is kept."""
     prune: _builtins.bool
     undo_drift: _builtins.bool
+    variables_secret: _builtins.str
+    """An env file."""
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Compose files, from the top of the repository; later ones override earlier ones."""
+        """Compose files, from the top of the repository; later ones override earlier ones. Empty = Compose's default names."""
 
     @_builtins.property
     def every(self) -> _duration_pb2.Duration:
         """Unset = a minute."""
+
+    @_builtins.property
+    def variables(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Variables of the Compose files. They override those of `variables_secret`, which override the repository's `.env`."""
 
     def __init__(
         self,
@@ -76,10 +104,12 @@ class FollowSpec(_message.Message):
         known_hosts: _builtins.str = ...,
         prune: _builtins.bool = ...,
         undo_drift: _builtins.bool = ...,
+        variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        variables_secret: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["every", b"every"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_secret", b"age_secret", "branch", b"branch", "every", b"every", "git_secret", b"git_secret", "known_hosts", b"known_hosts", "paths", b"paths", "prune", b"prune", "registry_secret", b"registry_secret", "undo_drift", b"undo_drift", "url", b"url", "webhook_secret", b"webhook_secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_secret", b"age_secret", "branch", b"branch", "every", b"every", "git_secret", b"git_secret", "known_hosts", b"known_hosts", "paths", b"paths", "prune", b"prune", "registry_secret", b"registry_secret", "undo_drift", b"undo_drift", "url", b"url", "variables", b"variables", "variables_secret", b"variables_secret", "webhook_secret", b"webhook_secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -121,11 +151,14 @@ class FollowStatus(_message.Message):
         GOES_BACK_FIELD_NUMBER: _builtins.int
         BUILT_FIELD_NUMBER: _builtins.int
         KEPT_FIELD_NUMBER: _builtins.int
+        UNDOES_DRIFT_FIELD_NUMBER: _builtins.int
         id: _builtins.str
         commit: _builtins.str
         revision: _builtins.int
         """The revision to go back to if it fails, or that it goes back to; 0 = none."""
         goes_back: _builtins.bool
+        undoes_drift: _builtins.bool
+        """It goes back only in the fields that were changed by hand."""
         @_builtins.property
         def built(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
         @_builtins.property
@@ -141,15 +174,78 @@ class FollowStatus(_message.Message):
             goes_back: _builtins.bool = ...,
             built: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
             kept: _abc.Iterable[_builtins.str] | None = ...,
+            undoes_drift: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "id", b"id", "kept", b"kept", "revision", b"revision"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "id", b"id", "kept", b"kept", "revision", b"revision", "undoes_drift", b"undoes_drift"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
     class BuiltEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class UnfinishedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _stack_pb2.FieldPaths: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _stack_pb2.FieldPaths | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class RolledBackEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _stack_pb2.FieldPaths: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _stack_pb2.FieldPaths | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class UnsetVariablesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
@@ -184,6 +280,14 @@ class FollowStatus(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     FAILED_AT_FIELD_NUMBER: _builtins.int
     BUILD_OUTPUT_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    UNFINISHED_FIELD_NUMBER: _builtins.int
+    ROLLED_BACK_FIELD_NUMBER: _builtins.int
+    APPLIES_ALL_FIELD_NUMBER: _builtins.int
+    CHECKS_VARIABLES_FIELD_NUMBER: _builtins.int
+    UNSET_VARIABLES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     error: _builtins.str
     """Why the last look led to nothing that should have happened. It is tried again."""
     commit: _builtins.str
@@ -198,6 +302,14 @@ class FollowStatus(_message.Message):
     answered: _builtins.int
     outdated: _builtins.bool
     """The spec has changed: `commit` is read again."""
+    suspended: _builtins.bool
+    """No commit is deployed and no drift is undone until a user resumes the stack."""
+    content: _builtins.str
+    """Digest of the stack in the commit that was deployed last, successfully or not. Not shown to clients."""
+    applies_all: _builtins.bool
+    """`stack sync` has asked for the whole file, including the fields that were changed by hand."""
+    checks_variables: _builtins.bool
+    """Whether an unset variable fails a commit. False until a stack of an earlier release has been read once."""
     @_builtins.property
     def looked_at(self) -> _timestamp_pb2.Timestamp:
         """When the repository last answered. Stored every ten minutes; lists have the leader's own knowledge."""
@@ -224,6 +336,22 @@ class FollowStatus(_message.Message):
     def build_output(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The last lines of the build by which `failed_commit` failed."""
 
+    @_builtins.property
+    def unfinished(self) -> _containers.MessageMap[_builtins.str, _stack_pb2.FieldPaths]:
+        """By service: the fields that commits after `commit` have changed. Cleared when a commit completes."""
+
+    @_builtins.property
+    def rolled_back(self) -> _containers.MessageMap[_builtins.str, _stack_pb2.FieldPaths]:
+        """By service: the fields that a user has rolled back. They are no drift."""
+
+    @_builtins.property
+    def unset_variables(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The unset variables that the stack already ran with then, and their FILE:LINE. They do not fail a commit."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The warnings from reading the newest commit."""
+
     def __init__(
         self,
         *,
@@ -243,10 +371,18 @@ class FollowStatus(_message.Message):
         kept: _abc.Iterable[_builtins.str] | None = ...,
         failed_at: _timestamp_pb2.Timestamp | None = ...,
         build_output: _abc.Iterable[_builtins.str] | None = ...,
+        suspended: _builtins.bool = ...,
+        content: _builtins.str = ...,
+        unfinished: _abc.Mapping[_builtins.str, _stack_pb2.FieldPaths] | None = ...,
+        rolled_back: _abc.Mapping[_builtins.str, _stack_pb2.FieldPaths] | None = ...,
+        applies_all: _builtins.bool = ...,
+        checks_variables: _builtins.bool = ...,
+        unset_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "looked_at", b"looked_at", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "asked", b"asked", "build_output", b"build_output", "built", b"built", "commit", b"commit", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "outdated", b"outdated", "revision", b"revision", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "outdated", b"outdated", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -450,6 +586,51 @@ class SyncStackResponse(_message.Message):
 Global___SyncStackResponse: _TypeAlias = SyncStackResponse  # noqa: Y015
 
 @_typing.final
+class SuspendStackRequest(_message.Message):
+    """Suspends or resumes the following. A deploy that has begun continues."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    suspended: _builtins.bool
+    """False resumes it."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        suspended: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "suspended", b"suspended"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SuspendStackRequest: _TypeAlias = SuspendStackRequest  # noqa: Y015
+
+@_typing.final
+class SuspendStackResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STACK_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def stack(self) -> Global___FollowedStack: ...
+    def __init__(
+        self,
+        *,
+        stack: Global___FollowedStack | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["stack", b"stack"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SuspendStackResponse: _TypeAlias = SuspendStackResponse  # noqa: Y015
+
+@_typing.final
 class StackWebhookRequest(_message.Message):
     """A webhook's request, as it came. It only makes the leader look; a wrong signature is NOT_FOUND, as a wrong name is."""
 
@@ -531,6 +712,9 @@ class ReadCommitRequest(_message.Message):
     FOLDER_FIELD_NUMBER: _builtins.int
     PRIVATE_FOLDER_FIELD_NUMBER: _builtins.int
     SOCKET_FIELD_NUMBER: _builtins.int
+    VARIABLES_FILE_FIELD_NUMBER: _builtins.int
+    CHECKS_VARIABLES_FIELD_NUMBER: _builtins.int
+    ALLOWED_UNSET_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     git_credentials: _builtins.bytes
     """The contents of the spec's secrets."""
@@ -542,10 +726,16 @@ class ReadCommitRequest(_message.Message):
     """An empty folder on disk, and one in memory; the daemon's socket."""
     private_folder: _builtins.str
     socket: _builtins.str
+    variables_file: _builtins.bytes
+    """The content of the spec's `variables_secret`."""
+    checks_variables: _builtins.bool
+    """Whether an unset variable is an error, unless it is in `allowed_unset`."""
     @_builtins.property
     def spec(self) -> Global___FollowSpec: ...
     @_builtins.property
     def built(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def allowed_unset(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -559,10 +749,13 @@ class ReadCommitRequest(_message.Message):
         folder: _builtins.str = ...,
         private_folder: _builtins.str = ...,
         socket: _builtins.str = ...,
+        variables_file: _builtins.bytes = ...,
+        checks_variables: _builtins.bool = ...,
+        allowed_unset: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "built", b"built", "folder", b"folder", "git_credentials", b"git_credentials", "is_admin", b"is_admin", "name", b"name", "private_folder", b"private_folder", "registry_logins", b"registry_logins", "socket", b"socket", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "folder", b"folder", "git_credentials", b"git_credentials", "is_admin", b"is_admin", "name", b"name", "private_folder", b"private_folder", "registry_logins", b"registry_logins", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -592,12 +785,33 @@ class ReadCommitResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UnsetVariablesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     COMMIT_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
     BUILT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     MAY_PASS_FIELD_NUMBER: _builtins.int
     BUILD_OUTPUT_FIELD_NUMBER: _builtins.int
+    UNSET_VARIABLES_FIELD_NUMBER: _builtins.int
     commit: _builtins.str
     """Empty if nothing could be fetched."""
     error: _builtins.str
@@ -611,6 +825,10 @@ class ReadCommitResponse(_message.Message):
     def build_output(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The last lines of a build that failed."""
 
+    @_builtins.property
+    def unset_variables(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The variables that are used but not set, and their FILE:LINE."""
+
     def __init__(
         self,
         *,
@@ -620,10 +838,11 @@ class ReadCommitResponse(_message.Message):
         error: _builtins.str = ...,
         may_pass: _builtins.bool = ...,
         build_output: _abc.Iterable[_builtins.str] | None = ...,
+        unset_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stack", b"stack"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["build_output", b"build_output", "built", b"built", "commit", b"commit", "error", b"error", "may_pass", b"may_pass", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["build_output", b"build_output", "built", b"built", "commit", b"commit", "error", b"error", "may_pass", b"may_pass", "stack", b"stack", "unset_variables", b"unset_variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

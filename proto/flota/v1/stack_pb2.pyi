@@ -77,6 +77,7 @@ class StackSpec(_message.Message):
     SECRETS_FIELD_NUMBER: _builtins.int
     CONFIGS_FIELD_NUMBER: _builtins.int
     EXTERNAL_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """In the order of their deployment."""
@@ -91,6 +92,10 @@ class StackSpec(_message.Message):
     def external(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackSpec.External]:
         """Objects that the stack uses but does not define; pruning keeps them."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The warnings from reading the files; they are stored with the revision."""
+
     def __init__(
         self,
         *,
@@ -99,10 +104,11 @@ class StackSpec(_message.Message):
         secrets: _abc.Iterable[_specs_pb2.SecretSpec] | None = ...,
         configs: _abc.Iterable[_specs_pb2.ConfigSpec] | None = ...,
         external: _abc.Iterable[Global___StackSpec.External] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "external", b"external", "networks", b"networks", "secrets", b"secrets", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "external", b"external", "networks", b"networks", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -299,6 +305,7 @@ class StackRevision(_message.Message):
     SUMMARY_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     NETWORKS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
     revision: _builtins.int
     """1 is the first."""
@@ -316,6 +323,10 @@ class StackRevision(_message.Message):
 
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.NetworkSpec]: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in StackSpec."""
+
     def __init__(
         self,
         *,
@@ -327,14 +338,37 @@ class StackRevision(_message.Message):
         summary: _builtins.str = ...,
         services: _abc.Iterable[_specs_pb2.ServiceSpec] | None = ...,
         networks: _abc.Iterable[_specs_pb2.NetworkSpec] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deployed_at", b"deployed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "networks", b"networks", "revision", b"revision", "services", b"services", "source", b"source", "stack", b"stack", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "networks", b"networks", "revision", b"revision", "services", b"services", "source", b"source", "stack", b"stack", "summary", b"summary", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StackRevision: _TypeAlias = StackRevision  # noqa: Y015
+
+@_typing.final
+class FieldPaths(_message.Message):
+    """FieldPaths names fields of a service's spec, as flota.stacks.difference does."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATHS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["paths", b"paths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FieldPaths: _TypeAlias = FieldPaths  # noqa: Y015
 
 @_typing.final
 class StoredRevision(_message.Message):
@@ -587,6 +621,7 @@ class StackChange(_message.Message):
     SERVICE_NAMES_FIELD_NUMBER: _builtins.int
     BARRIER_FIELD_NUMBER: _builtins.int
     PLANNED_VERSION_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
     action: Global___StackChange.Action.ValueType
     kind: _builtins.str
     name: _builtins.str
@@ -626,6 +661,10 @@ class StackChange(_message.Message):
 
     @_builtins.property
     def service_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def fields(self) -> Global___FieldPaths:
+        """If set, an update takes only these fields from `service`; the others keep the values that they have by then."""
+
     def __init__(
         self,
         *,
@@ -649,10 +688,11 @@ class StackChange(_message.Message):
         service_names: _abc.Iterable[_builtins.str] | None = ...,
         barrier: _releases_pb2.Gate.Stage.ValueType = ...,
         planned_version: _builtins.int = ...,
+        fields: Global___FieldPaths | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content", b"content", "network", b"network", "revision", b"revision", "secret", b"secret", "service", b"service"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content", b"content", "fields", b"fields", "network", b"network", "revision", b"revision", "secret", b"secret", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "barrier", b"barrier", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "goes_back", b"goes_back", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "planned_version", b"planned_version", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "service_names", b"service_names", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "barrier", b"barrier", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "fields", b"fields", "goes_back", b"goes_back", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "planned_version", b"planned_version", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "service_names", b"service_names", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["service", "network", "secret", "config", "revision"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015

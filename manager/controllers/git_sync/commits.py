@@ -1,0 +1,93 @@
+"""What a commit is compared with, and how reading it changes a followed stack's status. Pure."""
+
+import copy
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+
+from flota.stacks.difference import Baseline, changed_fields, is_any_different
+from flota.stacks.records import CONVERGED, unpack
+from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitResponse
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.stack_pb2 import StoredRevision
+
+
+def content_of(read: ReadCommitResponse) -> str:
+    """A digest that is equal for two commits that describe the same stack with the same built images."""
+    content = copy.deepcopy(read.stack)
+    # Warnings have line numbers, which a comment changes.
+    content.ClearField("warnings")
+    for spec in content.services:
+        spec.task.container.registry_auth = ""
+    images = repr(sorted(read.built.items())).encode()
+    return hashlib.sha256(content.SerializeToString(deterministic=True) + images).hexdigest()
+
+
+def after_reading(status: FollowStatus, read: ReadCommitResponse) -> FollowStatus:
+    """The status with the commit's warnings. From now on, only the variables that are unset in it may stay unset."""
+    changed = copy.deepcopy(status)
+    changed.checks_variables = True
+    changed.ClearField("unset_variables")
+    changed.unset_variables.update(read.unset_variables)
+    changed.warnings[:] = read.stack.warnings
+    return changed
+
+
+def with_same_content(status: FollowStatus, commit: str) -> FollowStatus:
+    """A commit that changes nothing of the stack shares the outcome of the one before it."""
+    changed = copy.deepcopy(status)
+    if status.run.commit:
+        changed.run.commit = commit
+    elif status.failed_commit:
+        changed.failed_commit = commit
+    else:
+        changed.commit = commit
+    return changed
+
+
+def baseline(
+    stack: FollowedStack, past: Sequence[StoredRevision], services: Iterable[Service], *, restores: bool = False
+) -> Baseline:
+    """What to compare the files with. `past` has the newest revision first. Slow.
+
+    Until a commit has completed, that is the last revision that was deployed by hand.
+    """
+    status = stack.status
+    unfinished = {name: set(fields.paths) for name, fields in status.unfinished.items()}
+    base = next((one for one in past if one.number == status.revision), None)
+    later: list[StoredRevision] = []
+    if base is None and past:
+        base = next((one for one in past if one.outcome in ("", CONVERGED) and not one.incomplete), past[-1])
+        later = [one for one in past if one.number > base.number]
+    specs = _specs(base)
+    for revision in later:
+        for name, spec in _specs(revision).items():
+            if name in specs and (fields := changed_fields(specs[name], spec)):
+                unfinished.setdefault(name, set()).update(fields)
+    if status.applies_all and not restores:
+        return Baseline(specs, unfinished, undoes_drift=True)
+    return Baseline(
+        specs,
+        unfinished,
+        rolled_back={name: list(fields.paths) for name, fields in status.rolled_back.items()},
+        undoes_drift=stack.spec.undo_drift,
+        paused={one.spec.annotations.name for one in services if one.update_status.paused_by_user},
+        prunes_all=status.outdated,
+        restores=restores,
+    )
+
+
+def ended_rollbacks(since: Baseline, live: Mapping[str, ServiceSpec]) -> list[str]:
+    """The services that a user has rolled back, and that agree with the running commit again."""
+
+    def differs(name: str) -> bool:
+        if name not in since.services or name not in live:
+            return (name in since.services) != (name in live)
+        return is_any_different(since.services[name], live[name], since.rolled_back[name])
+
+    return [name for name in since.rolled_back if not differs(name)]
+
+
+def _specs(stored: StoredRevision | None) -> dict[str, ServiceSpec]:
+    revision = unpack(stored.content) if stored is not None else None
+    return {spec.annotations.name: spec for spec in revision.services} if revision is not None else {}

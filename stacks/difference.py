@@ -1,0 +1,272 @@
+"""The three-way difference of a commit: previous revision, new revision and live service. Pure.
+
+A field is named by its path in the spec, such as `task/container/env/PORT`. Items of lists are identified by a key, so
+a commit and a user can change different variables, mounts or routes of one service without overwriting each other.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from google.protobuf.json_format import MessageToDict, ParseDict
+
+from flota.specs.defaults import mode_of, with_defaults
+from flota.stacks.translation.names import IMAGE
+from flota.v1.specs_pb2 import ServiceSpec
+
+Tree = dict[str, Any]
+Fields = Mapping[str, Collection[str]]
+
+# One field for the name in the file, the digest that it resolved to, and the platforms of that digest.
+_IMAGE = "image"
+
+
+def _by(*names: str) -> Callable[[Tree], str]:
+    return lambda item: ",".join(json.dumps(item[name], sort_keys=True) for name in names if name in item)
+
+
+def _file_name(reference: Tree) -> str:
+    return str(reference.get("file", {}).get("name", ""))
+
+
+# The key of an item in each list. Other lists, such as a command, are single values.
+_ITEM_KEYS: dict[str, Callable[[Any], str]] = {
+    "task/container/env": lambda variable: variable.partition("=")[0],
+    "task/container/mounts": _by("target"),
+    "task/container/devices": _by("target"),
+    "task/container/ulimits": _by("name"),
+    "task/container/secrets": _file_name,
+    "task/container/configs": _file_name,
+    "task/container/groups": str,
+    "task/container/hosts": str,
+    "task/container/capability_add": str,
+    "task/container/capability_drop": str,
+    "task/placement/constraints": str,
+    "task/networks": _by("target"),
+    "endpoint/ports": _by("target_port", "protocol"),
+    "routes": _by("host", "path", "auth_only"),
+    "depends_on": _by("service"),
+    "backups": _by("path", "to"),
+}
+# Messages and maps that mean the same when they are absent and when they are empty. Parents come first.
+_GROUPS = (
+    "annotations/labels",
+    "task/container/labels",
+    "task/container/sysctls",
+    "task/container/dns",
+    "task/placement",
+    "task/resources",
+    "task/resources/limits",
+    "task/resources/reservations",
+    "endpoint",
+)
+# Messages whose fields exclude or depend on each other.
+_INDIVISIBLE = ("lost_after", "task/log_driver")
+
+
+class Update(NamedTuple):
+    """The spec that a service gets, and the fields that are taken from it."""
+
+    spec: ServiceSpec
+    fields: frozenset[str]
+
+
+@dataclass(frozen=True)
+class Baseline:
+    """What a followed stack's files are compared with. All mappings are by the name of the service."""
+
+    # The specs of the last commit that completed.
+    services: Mapping[str, ServiceSpec]
+    # The fields that later commits changed without completing. They may have either value now.
+    unfinished: Fields = field(default_factory=dict)
+    # The fields that a user has rolled back.
+    rolled_back: Fields = field(default_factory=dict)
+    # Whether changes by hand are overwritten, except in the services of `paused`.
+    undoes_drift: bool = False
+    paused: Collection[str] = ()
+    # Whether pruning also removes services that no commit has declared.
+    prunes_all: bool = False
+    # Whether the plan restores `services` instead of deploying a commit.
+    restores: bool = False
+
+    def update_of(self, new: ServiceSpec, live: ServiceSpec | None) -> Update | None:
+        """What happens to a service of the files; None if it is left alone. `live` comes from `by_names`."""
+        return self._restored(new, live) if self.restores else self._released(new, live)
+
+    def may_remove(self, name: str) -> bool:
+        """Whether pruning removes a service that the files lack."""
+        if self.restores:
+            return name not in self.unfinished and name not in self.rolled_back
+        if name in self.services or name in self.unfinished:
+            return True
+        return (self.prunes_all or self.undoes_drift) and name not in self.rolled_back
+
+    def _released(self, new: ServiceSpec, live: ServiceSpec | None) -> Update | None:
+        name = new.annotations.name
+        previous, rolled_back = self.services.get(name), frozenset(self.rolled_back.get(name, ()))
+        fields = frozenset(self.unfinished.get(name, ()))
+        if previous is not None:
+            fields |= changed_fields(previous, new)
+        elif live is not None:
+            fields |= {path for path in differing_fields(live, new) if not _is_set_by_hand(path)}
+        is_changed = bool(fields) or previous is None or name in self.unfinished
+        if live is None:
+            is_restored = self.undoes_drift and name not in self.rolled_back
+            return Update(new, fields) if is_changed or is_restored else None
+        if any(_overlaps(path, rolled_back) for path in fields):
+            # The commit replaces the version that was rejected; half of a rollback would be a version nobody wrote.
+            fields, rolled_back = fields | rolled_back, frozenset()
+        if self.undoes_drift and name not in self.paused:
+            fields |= {path for path in differing_fields(live, new) if not _overlaps(path, rolled_back)}
+        has_new_login = new.task.container.registry_auth not in ("", live.task.container.registry_auth)
+        is_updated = is_changed or fields or (has_new_login and name not in self.paused)
+        return Update(merged(live, new, fields), fields) if is_updated else None
+
+    def _restored(self, new: ServiceSpec, live: ServiceSpec | None) -> Update | None:
+        name = new.annotations.name
+        if live is None:
+            return Update(new, frozenset()) if self.may_remove(name) else None
+        no_drift = {*self.unfinished.get(name, ()), *self.rolled_back.get(name, ())}
+        fields = frozenset(path for path in differing_fields(live, new) if not _overlaps(path, no_drift))
+        return Update(merged(live, new, fields), fields) if fields and name not in self.paused else None
+
+
+def by_names(stored: ServiceSpec, network_names: Mapping[str, str]) -> ServiceSpec:
+    """A copy of a stored spec that refers to networks, secrets and configs by name, as files do."""
+    spec = copy.deepcopy(stored)
+    for attachment in spec.task.networks:
+        attachment.target = network_names.get(attachment.target, attachment.target)
+    for secret in spec.task.container.secrets:
+        secret.secret_id = ""
+    for config in spec.task.container.configs:
+        config.config_id = ""
+    return spec
+
+
+def changed_fields(old: ServiceSpec, new: ServiceSpec) -> frozenset[str]:
+    """The fields that differ between two revisions. A new digest under the same image name is no change."""
+    fields = differing_fields(old, new)
+    is_same_name = old.annotations.labels.get(IMAGE) == new.annotations.labels.get(IMAGE)
+    return fields - {_IMAGE} if is_same_name else fields
+
+
+def differing_fields(first: ServiceSpec, second: ServiceSpec) -> frozenset[str]:
+    """The fields in which two specs differ."""
+    return frozenset(_differing(_tree(first), _tree(second), ""))
+
+
+def is_any_different(first: ServiceSpec, second: ServiceSpec, fields: Collection[str]) -> bool:
+    """Whether two specs differ in one of `fields`."""
+    return any(_overlaps(path, fields) for path in differing_fields(first, second))
+
+
+def merged(live: ServiceSpec, new: ServiceSpec, fields: Collection[str]) -> ServiceSpec:
+    """`live` with the values that `new` has in `fields`, and with the registry login of `new`."""
+    if fields and mode_of(live) != mode_of(new):
+        # The update is refused, with a message about the mode.
+        return copy.deepcopy(new)
+    if fields:
+        spec = _spec(_merged(_tree(live), _tree(new), "", fields), live)
+        platforms = (new if _IMAGE in fields else live).task.placement.platforms
+        if platforms:
+            spec.task.placement.platforms.extend(platforms)
+        if not differing_fields(spec, new) and list(platforms) == list(new.task.placement.platforms):
+            # Keep the file's own form, so that `stack diff` finds no difference in the order of a list.
+            spec = copy.deepcopy(new)
+    else:
+        spec = copy.deepcopy(live)
+    spec.task.force_update = live.task.force_update
+    spec.task.container.registry_auth = new.task.container.registry_auth
+    return spec
+
+
+def _is_set_by_hand(path: str) -> bool:
+    return path == "stopped" or (path.startswith("routes/") and path.endswith("/maintenance"))
+
+
+def _overlaps(path: str, fields: Collection[str]) -> bool:
+    """Whether one of `fields` is `path`, contains it, or is part of it."""
+    return any(f"{one}/".startswith(f"{path}/") or path.startswith(f"{one}/") for one in fields)
+
+
+def _child(path: str, key: str) -> str:
+    step = key.replace("%", "%25").replace("/", "%2F")
+    return f"{path}/{step}" if path else step
+
+
+def _differing(old: Any, new: Any, path: str) -> set[str]:
+    if old == new:
+        return set()
+    if not isinstance(old, dict) or not isinstance(new, dict) or path in _INDIVISIBLE:
+        return {path}
+    return {one for key in {*old, *new} for one in _differing(old.get(key), new.get(key), _child(path, key))}
+
+
+def _merged(live: Any, new: Any, path: str, fields: Collection[str]) -> Any:
+    """None stands for an absent value."""
+    if path and not _overlaps(path, fields):
+        return live
+    if path in fields or not isinstance(live, dict) or not isinstance(new, dict):
+        return new
+    values = {key: _merged(live.get(key), new.get(key), _child(path, key), fields) for key in new | live}
+    return {key: value for key, value in values.items() if value is not None}
+
+
+def _parent(tree: Tree, path: str) -> tuple[Tree, str]:
+    *parents, key = path.split("/")
+    for parent in parents:
+        tree = tree.setdefault(parent, {})
+    return tree, key
+
+
+def _value(tree: Any, path: str) -> Any:
+    for key in path.split("/"):
+        tree = None if tree is None else tree.get(key)
+    return tree
+
+
+def _tree(given: ServiceSpec) -> Tree:
+    """A spec as nested mappings, without the values that no file declares."""
+    spec = with_defaults(given)
+    image = (spec.annotations.labels.pop(IMAGE, None), spec.task.container.image)
+    spec.task.force_update = 0
+    spec.task.container.image = spec.task.container.registry_auth = ""
+    spec.task.placement.ClearField("platforms")
+    tree: Tree = MessageToDict(spec, preserving_proto_field_name=True) | {_IMAGE: image}
+    for path in _GROUPS:
+        parent, key = _parent(tree, path)
+        parent.setdefault(key, {})
+    for path, key_of in _ITEM_KEYS.items():
+        parent, key = _parent(tree, path)
+        items: Tree = {}
+        seen: Counter[str] = Counter()
+        for item in parent.get(key, ()):
+            seen[name := key_of(item)] += 1
+            items[name if seen[name] == 1 else f"{name}#{seen[name]}"] = item
+        parent[key] = items
+    return tree
+
+
+def _spec(tree: Tree, live: ServiceSpec) -> ServiceSpec:
+    """The inverse of `_tree`; changes `tree`. An empty group is present only if it is in `live`."""
+    original = MessageToDict(live, preserving_proto_field_name=True)
+    name, image = tree.pop(_IMAGE)
+    for path in _ITEM_KEYS:
+        parent, key = _parent(tree, path)
+        if items := list(parent.pop(key).values()):
+            parent[key] = items
+    empty = {path for path in _GROUPS if _value(original, path) == {}}
+    for path in reversed(_GROUPS):
+        parent, key = _parent(tree, path)
+        if not parent[key] and path not in empty:
+            del parent[key]
+    spec = ParseDict(tree, ServiceSpec())
+    spec.task.container.image = image
+    if name is not None:
+        spec.annotations.labels[IMAGE] = name
+    return spec
