@@ -91,8 +91,11 @@ def _files(request: ReadCommitRequest, checkout: Checkout) -> tuple[list[str], l
     return [str(checkout.top / found[0])], warnings
 
 
-def _check_variables(request: ReadCommitRequest, unset: Mapping[str, str]) -> None:
-    """Refuse unset variables, because nobody reads a warning before the empty value is deployed."""
+def check_variables(request: ReadCommitRequest, unset: Mapping[str, str]) -> None:
+    """Refuse unset variables, because nobody reads a warning before the empty value is deployed.
+
+    Raises ClientError.
+    """
     refused = sorted(set(unset) - set(request.allowed_unset))
     if request.checks_variables and refused:
         places = "; ".join(f"{unset[name]}: the variable {name} is not set" for name in refused[:_MAX_NAMED])
@@ -122,7 +125,7 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
             answer.unset_variables.update(
                 {name: f"{os.path.relpath(at.file, checkout.top)}:{at.line}" for name, at in project.unset.items()}
             )
-            _check_variables(request, answer.unset_variables)
+            check_variables(request, answer.unset_variables)
             stack = translate(project, request.name, building=True)
         except ComposeError as error:
             if os.path.basename(error.file) not in encrypted:

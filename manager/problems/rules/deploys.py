@@ -53,7 +53,7 @@ VARIABLE_UNSET = Code(
     "variable-unset",
     "deploy",
     WARNING,
-    meaning="A followed stack runs with an empty value for a variable that is not set. An earlier release deployed it; "
+    meaning="A followed stack runs with an empty value for a variable that is not set. It already did before 0.3.0; "
     "any other unset variable fails its commit.",
     remedy="Run `flota stack follow` again with `--env` or `--env-secret`, or give the variable a default in the file.",
     short_id=True,

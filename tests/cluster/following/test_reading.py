@@ -42,14 +42,17 @@ def read(tmp_path: Path, monkeypatch):
 
         do_POST = do_GET
 
-    def commit_and_read(files, login=b"ci:token\n", submodule=""):
+    def commit_and_read(files, login=b"ci:token\n", submodule="", secret=b"", **fields):
         repository = Repository(tmp_path / "shop")
         repository.commit(files)
         if submodule:
             repository.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},{submodule}")
             repository.git("commit", "--quiet", "--message=submodule")
-        spec = FollowSpec(url=f"http://127.0.0.1:{server.server_port}/shop", branch="main", paths=["compose.yml"])
+        spec = FollowSpec(
+            url=f"http://127.0.0.1:{server.server_port}/shop", branch="main", **{"paths": ["compose.yml"]} | fields
+        )
         request = ReadCommitRequest(name="shop", spec=spec, git_credentials=login, age_identities=str(KEY).encode())
+        request.checks_variables, request.variables_file = True, secret
         for field in ("folder", "private_folder"):
             (tmp_path / field).mkdir()
             setattr(request, field, str(tmp_path / field))
@@ -81,6 +84,10 @@ def read(tmp_path: Path, monkeypatch):
         ({"compose.yml": WEB % "", ".env": Path("../none")}, "leads out of the repository"),
         ({"compose.yml": WEB % "volumes: ['./html:/html']"}, "mounts html, which no node has"),
         ({"compose.yml": WEB % "secrets: [a]" + "secrets: {a: {environment: PATH}}"}, "PATH is not set"),
+        ({"compose.yml": "\n" + WEB % "user: $WHO"}, "compose.yml:2: the variable WHO is not set"),
+        ({"compose.yml": WEB % "env_file: a.env", "a.env": "\n\nA=$B"}, "a.env:3: the variable B is not set"),
+        ({"compose.yml": WEB % "", ".env": "A=$B"}, ".env:1: the variable B is not set"),
+        ({"compose.yml": "include: [a/b.yml]", "a/b.yml": WEB % "user: $WHO"}, "a/b.yml:1: the variable WHO"),
     ],
 )
 def test_a_commit_that_would_do_harm_is_refused(read, files, why):
@@ -155,3 +162,22 @@ def test_values_come_back_and_a_changed_file_or_another_key_is_refused(tmp_path:
         decrypted(data, name, str(pyrage.x25519.Identity.generate()).encode())
     with pytest.raises(ValueError, match="changed after"):
         decrypted(data.replace(b" c:", b" k:").replace(b'"c":', b'"k":'), name, str(KEY).encode())
+
+
+def test_variables_of_the_flag_override_the_secret_which_overrides_the_repository(read):
+    files = {"compose.yml": WEB % "user: '$A $B $C ${D:-default}'", ".env": "A=file\nB=file\nC=file\n"}
+    answer = read(files, secret=b"A=secret\nB=secret\n", variables={"A": "flag"})
+    assert answer.stack.services[0].task.container.user == "flag secret file default"
+
+
+@pytest.mark.parametrize("secret", [b"N=sesame\n", b"N=1\nopen sesame\n"])
+def test_no_error_quotes_the_secret_with_variables(read, secret):
+    answer = read({"compose.yml": WEB % "deploy: {replicas: $N}"}, secret=secret)
+    assert (bool(answer.error), "sesame" in str(answer)) == (True, False), answer
+
+
+def test_without_a_path_the_file_is_the_one_that_compose_prefers_and_warnings_are_kept(read):
+    files = {"docker-compose.yaml": WEB % "container_name: a", "docker-compose.yml": "", "compose.override.yml": ""}
+    warnings = "\n".join(read(files, paths=[]).stack.warnings)
+    for expected in ("docker-compose.yml is ignored", "compose.override.yml is ignored", "container_name"):
+        assert expected in warnings

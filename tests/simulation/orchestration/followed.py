@@ -5,9 +5,13 @@ import hashlib
 from contextlib import asynccontextmanager
 
 from flota.base.git import GitError
+from flota.checkout.reading import check_variables
+from flota.client.errors import ClientError
+from flota.manager.access.owners import caller_of
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.image_updates import FollowedImages
 from flota.manager.controllers.stacks import history, lock
+from flota.manager.controllers.stacks.accepting import Submission
 from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.operations import git_sync
 from flota.specs.git_sync import state_of
@@ -17,6 +21,8 @@ from flota.stacks.records import unpack
 from flota.stacks.translation.stack import translate
 from flota.v1.following_pb2 import FollowSpec, ReadCommitResponse
 from flota.v1.local_pb2 import ResolveImageResponse
+from flota.v1.stack_pb2 import RunOptions
+from flota.v1.users_pb2 import Owner
 from tests.simulation.orchestration.scheduled import Jobs
 from tests.simulation.orchestration.world import Faults
 
@@ -56,13 +62,20 @@ class Servers:
         commit, self.reads = self.branch, self.reads + 1
         await asyncio.sleep(1)
         try:
-            project = load([Source("compose.yml", self.commits[commit])], "/none", {}, name=request.name)
+            project = load([Source("compose.yml", self.commits[commit])], "/none", request.spec.variables, name="shop")
+            unset = {name: f"{place.file}:{place.line}" for name, place in project.unset.items()}
+            check_variables(request, unset)
             if "inputs" not in request.built:
                 self.built.append(digest(f"build {len(self.built)}"))
             built = {"inputs": request.built.get("inputs") or f"app@{self.built[-1]}"}
-            return ReadCommitResponse(commit=commit, stack=translate(project, request.name).to_message(), built=built)
-        except ComposeError as error:
+            stack = translate(project, request.name).to_message()
+            return ReadCommitResponse(commit=commit, stack=stack, built=built, unset_variables=unset)
+        except (ComposeError, ClientError) as error:
             return ReadCommitResponse(commit=commit, error=str(error))
+
+    @staticmethod
+    def stack_of(text):
+        return translate(load([Source("compose.yml", text)], "/none", {}, name="shop"), "shop").to_message()
 
     async def resolve(self, reference, registry_auth):
         self.asked += 1
@@ -111,6 +124,13 @@ class Followed(Jobs):
         self.servers.push(text)
         await self.do(git_sync.follow, "shop", FollowSpec(url="git://git.test/shop", branch="main", **fields))
         await asyncio.sleep(200)
+
+    async def submit(self, call, given, **options):
+        """`stack deploy` or `stack rollback` by a user, without waiting for the run."""
+        with self.operations.begin(caller_of(Owner())) as op:
+            followers = lock.Followers(self.store, self.clock)
+            submission = Submission(self.store, op, followers, call, "shop", op.new_id(), RunOptions(**options))
+            await submission.deploy(given, "by hand")
 
     async def push(self, text):
         commit = self.servers.push(text)

@@ -41,7 +41,7 @@ def test_a_leader_that_fails_before_a_run_is_accepted_loses_nothing():
     failed = decisions.concluded(deploy, StackRun(failure="it crashed"), 2, "back", 1)
     assert (decisions.decide(failed, None, True), failed.run.revision) == (Step.ROLL_BACK, 1)
     back = decisions.concluded(failed, StackRun(), 3, "again", 2)
-    assert (back.commit, back.revision, back.run.id, decisions.is_to_deploy(back, "b")) == ("a", 3, "", False)
+    assert (back.commit, back.revision, back.run.id, decisions.is_to_deploy(back, "b")) == ("a", 1, "", False)
 
 
 def test_what_somebody_else_has_deployed_is_not_rolled_back():

@@ -1,0 +1,163 @@
+"""What a commit changes in a followed stack, and what it leaves alone."""
+
+import asyncio
+import copy
+
+import pytest
+
+from flota.manager.control.services import update_as_requested
+from flota.manager.operations import git_sync, services
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.control_pb2 import UpdateServiceRequest
+from flota.v1.following_pb2 import FollowSpec
+from flota.v1.stack_pb2 import DeployInput
+from tests.simulation.orchestration.followed import followed
+from tests.simulation.orchestration.scheduled import change_cluster
+from tests.simulation.scenes import on_virtual_time
+from tests.unit.problems.support import found
+
+
+def shop(version, more="", db="1"):
+    web = f'web: {{image: "app:1", environment: [V={version}], {more}}}'
+    return f'services: {{{web}, db: {{image: "db:16", environment: [V={db}]}}}}'
+
+
+@on_virtual_time
+async def test_changes_by_hand_stay_until_a_commit_changes_their_field_or_a_user_syncs():
+    async with followed() as world:
+        await world.follow(shop(1), prune=True)
+        await world.edit("stopped: true", "shop_db")
+        await world.edit("replicated { replicas: 3 }", "shop_web")
+        await world.add('annotations { labels { key: "com.docker.stack.namespace" value: "shop" } }', "shop_debug")
+        await world.push(shop(1) + " # a comment")
+        assert (world.state, len(world.deploys())) == (("drifted", "c2"), 1)
+        await world.push(shop(2, db="2"))
+        assert (world.container().env, world.container("db").env) == (["V=2"], ["V=2"])
+        assert [len(world.task_ids(name)) for name in ("web", "db", "debug")] == [3, 0, 1]
+        await world.push(shop(2, "deploy: {replicas: 2}", db="2"))
+        assert (world.state, len(world.task_ids("web")), world.task_ids("db")) == (("drifted", "c4"), 2, set())
+        await world.do(git_sync.sync, "shop")
+        await asyncio.sleep(200)
+        assert (world.state, len(world.task_ids("db")), world.service("shop_debug")) == (("synced", "c4"), 1, None)
+
+
+@on_virtual_time
+async def test_an_unrelated_commit_does_not_repeat_a_failed_one():
+    async with followed() as world:
+        await world.follow(shop(1))
+        await world.push(shop("bad"))
+        tasks, deploys = world.task_ids("web"), world.deploys()
+        await world.push(shop("bad") + " # a comment")
+        assert (world.state, world.status.failed_commit) == (("failed", "c1"), "c3")
+        assert (world.task_ids("web"), world.deploys()) == (tasks, deploys)
+
+
+@on_virtual_time
+async def test_the_running_commits_revision_outlasts_many_failed_ones():
+    async with followed() as world:
+        await world.follow(shop(1))
+        for number in range(11):
+            await world.push(shop("bad", f"user: '{number}'"))
+        await world.edit("replicated { replicas: 3 }", "shop_web")
+        await world.push(shop(2))
+        assert (world.container().env, world.container().user, len(world.task_ids("web"))) == (["V=2"], "", 3)
+
+
+@pytest.mark.parametrize("whole_stack", [False, True])
+@on_virtual_time
+async def test_a_users_rollback_is_no_drift(whole_stack):
+    async with followed() as world:
+        await world.follow(shop(1), undo_drift=True)
+        await world.push(shop(2))
+        if whole_stack:
+            await world.submit("RollbackStack", DeployInput(revision=1))
+        else:
+            request = UpdateServiceRequest(service_id="shop_web", version=world.service("shop_web").meta.version)
+            request.rollback = UpdateServiceRequest.ROLLBACK_PREVIOUS
+            await world.do(update_as_requested, request)
+        await asyncio.sleep(200)
+        await world.edit("replicated { replicas: 3 }", "shop_web")
+        await asyncio.sleep(200)
+        await world.push(shop(2, db="2"))
+        assert (world.state, world.container().env, len(world.task_ids("web"))) == (("rolled back", "c3"), ["V=1"], 1)
+        await world.push(shop(3, db="2"))
+        assert (world.state, world.container().env) == (("synced", "c4"), ["V=3"])
+
+
+@pytest.mark.parametrize("undo_drift", [False, True])
+@on_virtual_time
+async def test_a_paused_update_stays_paused(undo_drift):
+    async with followed() as world:
+        slow = "deploy: {replicas: 2, update_config: {delay: 10m}}"
+        await world.follow(shop(1, slow), undo_drift=undo_drift)
+        await world.edit('task { container { user: "app" } }', "shop_web")
+        await world.do(services.pause_update, "shop_web")
+        await world.edit("replicated { replicas: 2 }", "shop_db")
+        await asyncio.sleep(200)
+        await world.push(shop(1, slow, db="2"))
+        assert (world.state, world.container("db").env) == (("drifted", "c2"), ["V=2"])
+        assert (world.service("shop_web").update_status.paused_by_user, world.container().user) == (True, "app")
+
+
+@on_virtual_time
+async def test_a_suspended_stack_keeps_a_deploy_by_hand_until_it_is_resumed():
+    async with followed() as world:
+        await world.follow(shop(1), undo_drift=True)
+        await world.do(git_sync.suspend, "shop", True)
+        await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(shop("hotfix"))))
+        await world.change_leader()
+        await world.push(shop(1, db="2"))
+        assert (world.state, world.container().env, world.container("db").env) == (
+            ("suspended", "c1"),
+            ["V=hotfix"],
+            ["V=1"],
+        )
+        with pytest.raises(FailedPrecondition, match="flota stack resume shop"):
+            await world.do(git_sync.sync, "shop")
+        await world.do(git_sync.suspend, "shop", False)
+        await asyncio.sleep(60)
+        assert (world.state, world.container().env, world.container("db").env) == (("synced", "c2"), ["V=1"], ["V=2"])
+
+
+@on_virtual_time
+async def test_following_a_stack_that_was_deployed_by_hand_starts_nothing_that_is_stopped():
+    async with followed() as world:
+        await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(shop(1))))
+        await asyncio.sleep(100)
+        await world.edit("stopped: true", "shop_db")
+        await world.follow(shop(2))
+        assert (world.state, world.container().env, world.task_ids("db")) == (("drifted", "c1"), ["V=2"], set())
+
+
+@on_virtual_time
+async def test_a_variable_that_was_unset_before_the_upgrade_is_a_problem_and_a_new_one_fails_the_commit():
+    async with followed() as world:
+        await world.follow(shop(1))
+        # What release 0.2.0 leaves behind: it deploys such a commit, and stores nothing about variables.
+        world.servers.commits["c1"] = shop("1$OLD")
+        stack = copy.deepcopy(world.store.followed_stacks.by_name("shop"))
+        stack.status.checks_variables, stack.status.content = False, ""
+        await world.store.update(lambda tx: tx.update(stack))
+        await asyncio.sleep(200)
+        (problem,) = await found(world.store, world.clock.now(), "variable-unset")
+        assert (problem.text.endswith("OLD (compose.yml:1)"), len(world.deploys())) == (True, 1)
+        await world.push(shop("2$OLD"))
+        assert world.state == ("synced", "c2")
+        await world.push(shop("3$OLD$NEW"))
+        assert (world.state, "NEW" in world.status.failure) == (("failed", "c2"), True)
+        spec = FollowSpec(url="git://git.test/shop", branch="main", variables={"OLD": "a", "NEW": "b"})
+        await world.do(git_sync.follow, "shop", spec)
+        await asyncio.sleep(200)
+        assert (world.container().env, await found(world.store, world.clock.now(), "variable-unset")) == (["V=3ab"], [])
+
+
+@on_virtual_time
+async def test_nothing_new_is_stored_while_a_manager_of_the_last_release_may_lead():
+    async with followed() as world:
+        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
+        await world.follow(shop(1), paths=["compose.yml"])
+        await world.push(shop(2))
+        assert world.state == ("synced", "c2")
+        assert [field.name for field, _ in world.status.ListFields() if field.number >= 30] == []
+        with pytest.raises(FailedPrecondition, match="feature level 5"):
+            await world.do(git_sync.suspend, "shop", True)
