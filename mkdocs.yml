@@ -58,6 +58,7 @@ nav:
       - Data:
           - guides/databases.md
           - guides/backups.md
+          - guides/recovery.md
           - guides/volume-failover.md
           - guides/move-volumes.md
       - Operate:
@@ -98,6 +99,7 @@ nav:
           - reference/volumes.md
           - reference/volume-copies.md
           - reference/backups.md
+          - reference/recovery.md
       - Cluster:
           - reference/installation.md
           - reference/upgrades.md

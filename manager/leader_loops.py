@@ -3,8 +3,8 @@
 A loop holds nothing that the store does not: after a restart or a change of leader it begins by reading the store.
 """
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from typing import Protocol
@@ -36,6 +36,7 @@ from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rebalance.loop import Rebalancer
 from flota.manager.problems.loop import Problems
 from flota.manager.raft.node import RaftNode
+from flota.manager.recovery.suspension import until_resumed
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import Store
 from flota.manager.volumes.backups.jobs import BackupJobs
@@ -63,6 +64,8 @@ class LoopGroup:
     name: str
     make: Callable[[], Sequence[LeaderLoop]]
     is_essential: bool = False
+    # Awaited before each start.
+    until_allowed: Callable[[], Awaitable[None]] | None = None
 
 
 @dataclass(frozen=True)
@@ -80,6 +83,8 @@ class ManagerParts:
     problems: Problems
     # Other loops that also answer RPCs. They live as long as the process, and reset their state when `run` ends.
     servicers: Sequence[LeaderLoop]
+    # The same, for loops that act on the outside.
+    external_servicers: Sequence[LeaderLoop] = ()
 
 
 def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[LoopGroup]:
@@ -92,13 +97,17 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         orchestrator = Orchestrator(store, clock, rng, equipment, lambda one: rollback_refusal(store.trial(), one))
         return [allocator, orchestrator, scheduler, *([parts.dispatcher] if parts else [])]
 
+    def external(group: LoopGroup) -> LoopGroup:
+        """For a loop that acts on the outside or on a schedule: it waits for a recovery, and never runs in a drill."""
+        return replace(group, until_allowed=partial(until_resumed, store))
+
     groups = [
         LoopGroup("scheduling", scheduling, is_essential=True),
         _alone(lambda: ConstraintEnforcer(store, clock)),
         _alone(lambda: Orphans(store, clock)),
         _alone(lambda: Homes(store, clock)),
         _alone(lambda: TaskReaper(store, clock)),
-        _alone(lambda: Schedules(operations)),
+        external(_alone(lambda: Schedules(operations))),
         _alone(lambda: Rebalancer(store, clock, rng)),
     ]
     if parts is None:
@@ -110,17 +119,18 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         _reused(parts.control),
         _reused(parts.problems),
         *map(_reused, parts.servicers),
+        *(external(_reused(loop)) for loop in parts.external_servicers),
         _alone(lambda: ImageReplicator(store, dispatcher.image_holders, partial(keep_image, node_calls))),
         _alone(lambda: Prefetcher(store, clock, node_calls, dispatcher.credentials)),
         _alone(lambda: StackController(operations, parts.control.warnings)),
-        _alone(lambda: FollowedImages(operations)),
+        external(_alone(lambda: FollowedImages(operations))),
         _alone(lambda: Features(store, lambda: raft.members, parts.level_of, parts.node_id)),
         _alone(lambda: UnjoinedNodeReaper(store, raft, clock, lambda: raft.members)),
-        _alone(lambda: BackupLoop(parts.backups)),
+        external(_alone(lambda: BackupLoop(parts.backups))),
         _alone(lambda: RootRotator(store)),
-        _alone(lambda: Notifications(store, clock, parts.problems)),
-        _alone(lambda: Deliveries(store, clock)),
-        _alone(lambda: CertificateLoop(operations, parts.node_id)),
+        external(_alone(lambda: Notifications(store, clock, parts.problems))),
+        external(_alone(lambda: Deliveries(store, clock))),
+        external(_alone(lambda: CertificateLoop(operations, parts.node_id))),
         _alone(lambda: RoleManager(store, raft, parts.node_id, dispatcher.knows_managers)),
     ]
 

@@ -70,6 +70,8 @@ class LeaderSupervisor:
 
     async def _run(self, group: LoopGroup) -> None:
         """Returns only by an exception."""
+        if group.until_allowed is not None:
+            await group.until_allowed()
         async with TaskGroup() as tasks:
             for loop in group.make():
                 if isinstance(loop, KeyedController):

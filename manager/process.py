@@ -52,9 +52,11 @@ from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.node import RaftNode
 from flota.manager.raft.transport import RaftTransport
+from flota.manager.recovery.calls import RecoveryCalls
 from flota.manager.routing import LeaderRouter
 from flota.manager.store import Store, WatchClosed
 from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
@@ -158,7 +160,8 @@ class Manager:
         self._problems = self._control.problems = Problems(self.store, clock, facts)
         REGISTRY.register(ProblemMetrics(self._problems))
         swarm_file = partial(self._control.CreateBackup, CreateBackupRequest(), None)
-        self._backups = BackupJobs(self.store, clock, self._node_calls, config.node_id, swarm_file)
+        images = ImageBackups(self.store, self._node_calls, self._dispatcher.image_holders)
+        self._backups = BackupJobs(self.store, clock, self._node_calls, config.node_id, swarm_file, images)
         transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
         self._moves = Moves(self.store, clock, transfers, rng)
         state, run = Path(config.raft_directory).parent, Path(config.socket).parent
@@ -259,7 +262,10 @@ class Manager:
         tasks_pb2_grpc.add_NodeCallsServicer_to_server(self._node_calls, server)
         tasks_pb2_grpc.add_TasksServicer_to_server(TaskCalls(self.store, self._node_calls), server)
         audit_pb2_grpc.add_AuditServicer_to_server(self._audit, server)
-        backups_pb2_grpc.add_BackupsServicer_to_server(BackupCalls(self._backups, self._operations), server)
+        backups = BackupCalls(self._backups, self._operations)
+        backups_pb2_grpc.add_BackupsServicer_to_server(backups, server)
+        recoveries = RecoveryCalls(self._operations, backups, self._node_calls)
+        backups_pb2_grpc.add_RecoveriesServicer_to_server(recoveries, server)
         users = Users(self.store, note=self._audit.note, managers=lambda: (one.address for one in self._members()))
         users_pb2_grpc.add_UsersServicer_to_server(users, server)
         sessions_pb2_grpc.add_SessionsServicer_to_server(Sessions(self.store, note=self._audit.note), server)
@@ -350,7 +356,6 @@ class Manager:
             backups=self._backups,
             problems=self._problems,
             servicers=[
-                self._floating_addresses,
                 self._leases,
                 self._copies,
                 self._sleeping_services,
@@ -358,8 +363,8 @@ class Manager:
                 self._log_broker,
                 self._moves,
                 self._audit,
-                self._followed,
             ],
+            external_servicers=[self._floating_addresses, self._followed],
         )
         return loop_groups(self._operations, parts)
 

@@ -5,11 +5,11 @@ file's name is that file. No registry is in reach, so the tutorial's image is ma
 """
 
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 from adding import expect, laptop_with_key, with_user
 from debian import ROOT, debian_tree, run
+from documents import steps
 from machines import Machine, Machines, Typing
 
 # What the tutorial needs of the official image's entrypoint.
@@ -28,15 +28,6 @@ USER 999
 STOPSIGNAL SIGINT
 ENTRYPOINT ["sh", "/entrypoint"]
 """
-
-
-def steps(text: str) -> Iterator[tuple[str, str]]:
-    """A file's name and its content, or "" and a command line."""
-    for name, language, block in re.findall(r"^(?:`(\S+)`:\n)?```(\w*)\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
-        if name:
-            yield name, block
-        elif language == "sh":
-            yield from (("", line) for line in block.splitlines())
 
 
 def write(machine: Machine, path: str, text: str) -> None:

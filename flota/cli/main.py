@@ -57,6 +57,7 @@ COMMANDS = dict(
         _command("image", "Manage images on this node"),
         _command("system", "Show the disk usage of nodes", "system_df"),
         _command("backup", "Back up the swarm's state, or restore it"),
+        _command("recover", "Recover a lost swarm, with its volumes, from a backup target"),
         _command("upgrade", "Upgrade all nodes, one after the other"),
         _command("context", "Manage contexts: the swarms that this command works with"),
         _command("whoami", "Show who you are to the swarm, and what you may do"),

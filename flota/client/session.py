@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from flota.client.credentials import Credentials
     from flota.client.ssh import Tunnel
     from flota.v1.audit_pb2_grpc import AuditAsyncStub
-    from flota.v1.backups_pb2_grpc import BackupsAsyncStub
+    from flota.v1.backups_pb2_grpc import BackupsAsyncStub, RecoveriesAsyncStub
     from flota.v1.checks_pb2_grpc import NetworkChecksAsyncStub
     from flota.v1.containers_pb2_grpc import ContainersAsyncStub
     from flota.v1.control_pb2_grpc import ControlAsyncStub
@@ -278,6 +278,13 @@ class Session:
         from flota.v1.backups_pb2_grpc import BackupsStub
 
         return BackupsStub(self.channel)
+
+    @functools.cached_property
+    def recoveries(self) -> RecoveriesAsyncStub:
+        """The steps of `flota recover`."""
+        from flota.v1.backups_pb2_grpc import RecoveriesStub
+
+        return RecoveriesStub(self.channel)
 
     @functools.cached_property
     def control(self) -> ControlAsyncStub:

@@ -7,12 +7,14 @@ address of one that they know; all others must join again.
 import asyncio
 import io
 import os
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import structlog
 
 from flota.manager.bootstrap import restored_identity
+from flota.manager.recovery.state import prepare_state
 from flota.node import addresses
 from flota.node.child_config import BootstrapOptions
 from flota.node.join import enter_session, entering, join_instructions
@@ -33,6 +35,8 @@ async def restore(node: Node, parts: AsyncIterator[RestoreRequest]) -> RestoreRe
     key = parse_unlock_key(options.unlock_key) if options.unlock_key else b""
     backup = await asyncio.to_thread(lambda: read_backup(io.BytesIO(data), "the backup"))
     snapshot = await asyncio.to_thread(backup.snapshot, key)
+    if options.HasField("recovery"):
+        snapshot = await asyncio.to_thread(prepare_state, snapshot, options.recovery, time.time())
     cluster = await asyncio.to_thread(_cluster, snapshot)
     # The run directory is memory: nothing that a key protects comes to lie on a disk in clear.
     file = node.paths.run / "restore"

@@ -144,6 +144,7 @@ def socket_server(node: Node) -> grpc.aio.Server:
             ForwardedServices(
                 service_paths(
                     "Backups",
+                    "Recoveries",
                     "Control",
                     "Logs",
                     "NetworkChecks",

@@ -37,6 +37,7 @@ def repository_of(tables: ReadTables, target: BackupTarget, volume: str) -> Back
         password=_secret(tables, target.password_secret).spec.data,
         credentials=_secret(tables, target.credentials_secret).spec.data if target.credentials_secret else b"",
         server_keys=target.server_keys,
+        read_only=any(cluster.recovery.drill for cluster in tables.clusters),
     )
 
 

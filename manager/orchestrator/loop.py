@@ -73,13 +73,13 @@ def decide(service_id: str, world: World) -> Decision:
         return Decision(drop(service, wanted, TaskState.TASK_STATE_SHUTDOWN, world, why, STOP))
     rests = is_scheduled(service) and not service.schedule_status.HasField("active")
     held = dependencies.waits_for(service, world.tables) if service.spec.depends_on and not rests else ""
-    waiting = held if held and _is_held(service, world.tables) else ""
+    waiting = service.recovery_hold.reason or (held if held and _is_held(service, world.tables) else "")
     before = service
     if waiting != service.waits_for:
         service = copy.deepcopy(before)
         service.waits_for = waiting
     undecided = frozenset(map(place_of, aside))
-    if waiting and not dependencies.has_begun(service, world.tables):
+    if service.recovery_hold.reason or (waiting and not dependencies.has_begun(service, world.tables)):
         decision = Decision(runs.retire(service, world) if is_scheduled(service) else [])
         if update_status.is_under_way(service):
             service = update_status.without_tasks(service, world.now)

@@ -9,6 +9,7 @@ from typing import TypeAlias
 from flota.manager.availability import availability, is_restarting
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, note
+from flota.v1 import log_drivers
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_terminal
@@ -51,6 +52,9 @@ def new_task(
         task.log_driver.CopyFrom(task.spec.log_driver)
     elif cluster is not None and cluster.spec.HasField("default_log_driver"):
         task.log_driver.CopyFrom(cluster.spec.default_log_driver)
+    if cluster is not None and cluster.recovery.drill and task.log_driver.name in log_drivers.REMOTE:
+        # A drill's lines must not reach the production swarm's log collector.
+        task.ClearField("log_driver")
     if why:
         note(task, by, why, now)
     return task

@@ -13,7 +13,7 @@ from pathlib import Path
 from flota.lab import Lab
 from tests.cluster.swarm import Swarm
 from tests.needs import TOOLS
-from tests.storm import checks, faults, image, volumes
+from tests.storm import checks, faults, image, recovery, volumes
 from tests.storm.storm import Storm
 
 PARTS = {"services": faults.FAULTS, "volumes": volumes.FAULTS}
@@ -24,7 +24,7 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.storm")
     parser.add_argument("--seed", type=int, default=random.randrange(100_000))
     parser.add_argument("--minutes", type=float, default=5.0, help="how long faults go on, in each part")
-    parser.add_argument("--part", choices=PARTS, help="only this one")
+    parser.add_argument("--part", choices=[*PARTS, "recovery"], help="only this one")
     parser.add_argument("--only", nargs="+", choices=kinds, metavar="FAULT", help=f"some of: {', '.join(kinds)}")
     options = parser.parse_args()
     os.environ["PATH"] += f":{TOOLS['haproxy'].parent}"
@@ -32,8 +32,10 @@ def main():
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     outcomes = []
     for part in [options.part] if options.part else PARTS:
-        if chosen := [fault for fault in PARTS[part] if fault.__name__ in (options.only or kinds)]:
+        if chosen := [fault for fault in PARTS.get(part, ()) if fault.__name__ in (options.only or kinds)]:
             outcomes.append(_run(part, chosen, options.seed, options.minutes))
+    if options.part in (None, "recovery") and not options.only:
+        outcomes.append(recovery.run(Path("build/storm/recovery")))
     if not outcomes:
         parser.error(f"the part {options.part} has none of these faults")
     return 0 if all(outcomes) else 1

@@ -55,7 +55,7 @@ LAYERS = {
         orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
         allocator.addresses allocator.networks
         controllers.acme.dns_command controllers.acme.facts controllers.acme.settings
-        operations changes allocator orchestrator dispatcher nodecalls logbroker volumes controllers
+        operations changes allocator orchestrator dispatcher nodecalls logbroker volumes recovery controllers
         problems controllers.notifications control metrics
         leader_loops leadership process __main__
     """.split(),  # noqa: SIM905

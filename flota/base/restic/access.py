@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 from flota.v1.backups_pb2 import BackupRepository
@@ -67,7 +68,7 @@ def check_access(repository: BackupRepository) -> None:
             raise ResticError("SFTP needs credentials: a private key of SSH, without a passphrase")
         _known_hosts(repository.server_keys)
     if kind == "s3":
-        _s3_environment(repository.credentials)
+        s3_environment(repository.credentials)
         if repository.server_keys and "-----BEGIN CERTIFICATE-----" not in repository.server_keys:
             raise ResticError("the server keys of S3 must be certificates of its authority, as PEM")
 
@@ -79,7 +80,7 @@ def _known_hosts(text: str) -> str:
     return "".join(f"target {key[1]} {key[2]}\n" for key in keys)
 
 
-def _s3_environment(credentials: bytes) -> dict[str, str]:
+def s3_environment(credentials: bytes) -> dict[str, str]:
     """Both keys are required: without them restic would ask the machine's metadata service."""
     found = {}
     for number, line in enumerate(credentials.decode("utf-8-sig", errors="replace").splitlines(), 1):
@@ -93,34 +94,40 @@ def _s3_environment(credentials: bytes) -> dict[str, str]:
     return found
 
 
+def _memory_file(stack: ExitStack, content: bytes) -> str:
+    descriptor = os.memfd_create("restic", os.MFD_CLOEXEC)
+    stack.callback(os.close, descriptor)
+    os.fchmod(descriptor, 0o600)
+    os.write(descriptor, content)
+    # Not inherited, as ssh closes what it inherits.
+    return f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"
+
+
+def ssh_options(repository: BackupRepository, stack: ExitStack) -> list[str]:
+    """The options of ssh and sftp for an SFTP target, valid until `stack` is closed."""
+    key = _memory_file(stack, repository.credentials.replace(b"\r\n", b"\n").strip() + b"\n")
+    known = f"UserKnownHostsFile={_memory_file(stack, _known_hosts(repository.server_keys).encode())}"
+    return ["-F", "none", "-i", key, *(word for option in (known, *_SSH_OPTIONS) for word in ("-o", option))]
+
+
 @contextmanager
 def restic_settings(repository: BackupRepository) -> Iterator[tuple[list[str], dict[str, str]]]:
     """restic's options and environment, valid within the block. Raises ResticError, OSError."""
     check_access(repository)
     address = parse_url(repository.url)
-    below = f"volumes/{repository.volume}" if repository.volume else "swarm"
+    below = "images" if repository.images else f"volumes/{repository.volume}" if repository.volume else "swarm"
     environment = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
     with ExitStack() as stack:
-
-        def file(content: bytes) -> str:
-            descriptor = os.memfd_create("restic", os.MFD_CLOEXEC)
-            stack.callback(os.close, descriptor)
-            os.fchmod(descriptor, 0o600)
-            os.write(descriptor, content)
-            # Not inherited, as ssh closes what it inherits.
-            return f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"
-
+        file = partial(_memory_file, stack)
         options = ["--password-file", file(repository.password)]
         if address.kind == "directory":
             options += ["--repo", f"local:{address.path}/{below}"]
         elif address.kind == "sftp":
-            key = file(repository.credentials.replace(b"\r\n", b"\n").strip() + b"\n")
-            known = f"UserKnownHostsFile={file(_known_hosts(repository.server_keys).encode())}"
-            ssh = f"ssh -F none -i {key} -o {' -o '.join([known, *_SSH_OPTIONS])}"
+            ssh = " ".join(["ssh", *ssh_options(repository, stack)])
             command = f"{ssh} -p {address.port} -l {address.user} {address.host} -s sftp"
             options += ["--repo", f"sftp:target:{address.path}/{below}", "--option", f"sftp.command={command}"]
         else:
             options += ["--repo", f"{repository.url.rstrip('/')}/{below}"]
             options += ["--cacert", file(repository.server_keys.encode())] if repository.server_keys else []
-            environment |= _s3_environment(repository.credentials)
+            environment |= s3_environment(repository.credentials)
         yield options, environment

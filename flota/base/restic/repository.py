@@ -24,7 +24,7 @@ _LONG_TIMEOUT = 24 * 3600.0
 _LOCK_TIMEOUT = timedelta(minutes=6)
 _PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
-_SWARM_FILE = "swarm.backup"
+_SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
 # Part of the error of a backup whose repository failed a check. Workers of 0.2.0 use the same words.
 CHECK_FAILED = "the check of its repository failed"
 
@@ -34,6 +34,7 @@ class Repository:
 
     def __init__(self, access: BackupRepository, cache: Path | None = None) -> None:
         self._access = access
+        self._file = _IMAGE_FILE if access.images else _SWARM_FILE
         self._cache = ["--cache-dir", str(cache), "--cleanup-cache"] if cache is not None else ["--no-cache"]
 
     async def id(self) -> str:
@@ -74,8 +75,7 @@ class Repository:
     async def _is_locked_only_by(self, lost_hosts: Collection[str]) -> bool:
         """Whether there are locks, all of these hosts and none renewed: an unreachable node may still run restic."""
         try:
-            ids = (await self._read("list", "locks")).decode().split()
-            locks = [_parsed(await self._read("cat", "lock", id)) for id in ids]
+            locks = await self._locks()
         except ResticError:
             # A lock that has vanished meanwhile had a running owner.
             return False
@@ -84,6 +84,15 @@ class Repository:
             lock.get("hostname") in lost_hosts and datetime.fromisoformat(lock["time"]) < renewed_after
             for lock in locks
         )
+
+    async def is_in_use(self) -> bool:
+        """Whether the repository has a lock that its owner still renews."""
+        renewed_after = datetime.now(UTC) - _LOCK_TIMEOUT
+        return any(datetime.fromisoformat(lock["time"]) >= renewed_after for lock in await self._locks())
+
+    async def _locks(self) -> list[Any]:
+        ids = (await self._read("list", "locks")).decode().split()
+        return [_parsed(await self._read("cat", "lock", id)) for id in ids]
 
     async def _target_has_any(self, expected: Mapping[str, str]) -> bool:
         for volume, id in expected.items():
@@ -101,13 +110,14 @@ class Repository:
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
         tags += [f"plan={scheduled_by}"] if scheduled_by else []
         tags += [f"set={snapshot.set_id}", f"with={'+'.join(snapshot.other_volumes)}"] if snapshot.set_id else []
+        tags += [f"image={image.snapshot_id}:{image.reference}" for image in snapshot.images]
         command = ["backup", "--json", "--host", snapshot.cluster_id, "--tag", ",".join(tags)]
         if isinstance(source, Path):
             # By name: with "." the directory's own owner and mode would be lost.
             command += ["--one-file-system", "--", source.name]
             streams: dict[str, Any] = {"cwd": source.parent}
         else:
-            command += ["--stdin", "--stdin-filename", _SWARM_FILE]
+            command += ["--stdin", "--stdin-filename", self._file]
             streams = {"stdin": source}
         try:
             summary, warning = await self._run(command, _STALL_TIMEOUT, **streams), ""
@@ -164,8 +174,8 @@ class Repository:
         await self._run([*command, *(["--sparse"] if sparse else []), "--", id], _LONG_TIMEOUT)
 
     async def fetch(self, id: str, descriptor: int) -> None:
-        """Write the swarm's file of a snapshot to `descriptor`."""
-        await self._run(["--no-lock", "dump", "--", id, f"/{_SWARM_FILE}"], _LONG_TIMEOUT, stdout=descriptor)
+        """Write the file of a snapshot of the swarm or of an image to `descriptor`."""
+        await self._run(["--no-lock", "dump", "--", id, f"/{self._file}"], _LONG_TIMEOUT, stdout=descriptor)
 
     async def _read(self, *arguments: str) -> bytes:
         """The whole output of a command that needs no lock."""
@@ -175,6 +185,8 @@ class Repository:
             return output.read()
 
     async def _run(self, arguments: Sequence[str], limit: float, **streams: Any) -> bytes:
+        if self._access.read_only and arguments[0] not in ("--no-lock", "version"):
+            raise ResticError("this swarm is a recovery drill, which does not write to backup targets")
         with restic_settings(self._access) as (options, environment):
             command = ["restic", *options, *self._cache, *arguments]
             return await program.run(command, environment, timeout=limit, **streams)
@@ -220,5 +232,9 @@ def _snapshot(listed: Any) -> BackupSnapshot:
         set_id=tags.get("set", ""),
         other_volumes=filter(None, tags.get("with", "").split("+")),
     )
+    for tag in listed.get("tags") or ():
+        if tag.startswith("image="):
+            snapshot_id, _, reference = tag.removeprefix("image=").partition(":")
+            snapshot.images.add(snapshot_id=snapshot_id, reference=reference)
     snapshot.time.FromDatetime(datetime.fromisoformat(listed["time"]))
     return snapshot

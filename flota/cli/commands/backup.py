@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, TextIO, TypeVar
 
 import click
 
@@ -23,11 +23,13 @@ if TYPE_CHECKING:
     from flota.rpc.backups import Backup
     from flota.v1.local_pb2 import RestoreRequest
 
+F = TypeVar("F", bound=Callable[..., Any])
 _PART = 1 << 20
 _LAZY = {
     "target": Lazy("flota.cli.commands.backup_target", "target", "Manage the places that backups go to"),
     "ls": Lazy("flota.cli.commands.backup_remote", "ls", "List the swarm's backups at a target"),
     "fetch": Lazy("flota.cli.commands.backup_remote", "fetch", "Get a swarm's backup from a target, without a daemon"),
+    "contents": Lazy("flota.cli.commands.backup_remote", "contents", "List what a target holds, without a daemon"),
     "rm": Lazy("flota.cli.commands.backup_remote", "rm", "Delete backups of the swarm at a target"),
 }
 
@@ -103,23 +105,47 @@ def replacing(file: Path) -> Iterator[BinaryIO]:
         )
 
 
+def restore_options(function: F) -> F:
+    """The addresses of the new manager, and the unlock key."""
+    for option in reversed(
+        [
+            click.option("--advertise-addr", metavar="ADDRESS", help="Address for other nodes, as for swarm init."),
+            click.option("--listen-addr", metavar="ADDRESS", help="Address to listen on (0.0.0.0:2377)."),
+            click.option(
+                "--data-path-addr",
+                metavar="ADDRESS",
+                help="Address or interface for overlay traffic (default: the advertised address).",
+            ),
+            click.option(
+                "--unlock-key-file",
+                type=click.File(),
+                help="File with the unlock key of the backup's swarm (- = standard input; default: ask).",
+            ),
+        ]
+    ):
+        function = option(function)
+    return function
+
+
+def checked_options(
+    advertise_addr: str | None, listen_addr: str | None, data_path_addr: str | None
+) -> RestoreRequest.Options:
+    """Raises BadFlag."""
+    from flota.v1.local_pb2 import RestoreRequest
+
+    return RestoreRequest.Options(
+        advertise_address=checked_address("--advertise-addr", advertise_addr),
+        listen_address=checked_address("--listen-addr", listen_addr, add_port=True),
+        data_path_address=data_path_addr or "",
+    )
+
+
 @backup.command(
     "restore",
     cls=Command,
     examples=["flota backup restore swarm-2026-11-27", "flota backup restore --unlock-key-file key swarm-2026-11-27"],
 )
-@click.option("--advertise-addr", metavar="ADDRESS", help="Address for other nodes, as for swarm init.")
-@click.option("--listen-addr", metavar="ADDRESS", help="Address to listen on (0.0.0.0:2377).")
-@click.option(
-    "--data-path-addr",
-    metavar="ADDRESS",
-    help="Address or interface for overlay traffic (default: the advertised address).",
-)
-@click.option(
-    "--unlock-key-file",
-    type=click.File(),
-    help="File with the unlock key of the backup's swarm (- = standard input; default: ask).",
-)
+@restore_options
 @result_format_option
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @talks
@@ -135,19 +161,15 @@ async def restore(
     """Restore the swarm from FILE on this machine, which becomes its only manager. It must not be in a swarm yet.
 
     Make sure that the old managers are gone for good: otherwise two copies of the swarm compete for its workers.
+    If the workers and their volumes are lost too, use `flota recover`.
     """
-    from flota.v1.local_pb2 import RestoreRequest
-
     found = _read(file)
-    options = RestoreRequest.Options(
-        advertise_address=checked_address("--advertise-addr", advertise_addr),
-        listen_address=checked_address("--listen-addr", listen_addr, add_port=True),
-        data_path_address=data_path_addr or "",
-    )
+    options = checked_options(advertise_addr, listen_addr, data_path_addr)
     if found.encrypted:
-        options.unlock_key = unlock_key_file.readline().strip() if unlock_key_file is not None else _asked()
+        options.unlock_key = read_unlock_key(unlock_key_file)
     session.require_one_node()
-    answer = await session.local.Restore(_parts(options, file))
+    with file.open("rb") as input:
+        answer = await session.local.Restore(restore_requests(options, input))
     if form:
         from flota.cli.output.objects import print_object
 
@@ -206,16 +228,19 @@ def _words(made: Backup) -> str:
     return f"{counts}, {format_size(made.size)}{', encrypted' if made.encrypted else ''}"
 
 
-def _asked() -> str:
+def read_unlock_key(file: TextIO | None) -> str:
+    """From the file, or else from the user."""
+    if file is not None:
+        return file.readline().strip()
     if not sys.stdin.isatty():
         return sys.stdin.readline().removeprefix("\ufeff").strip()
     return str(click.prompt("Please enter the unlock key the swarm had then", hide_input=True, err=True)).strip()
 
 
-async def _parts(options: RestoreRequest.Options, file: Path) -> AsyncIterator[RestoreRequest]:
+async def restore_requests(options: RestoreRequest.Options, file: BinaryIO) -> AsyncIterator[RestoreRequest]:
+    """The stream for Local.Restore."""
     from flota.v1.local_pb2 import RestoreRequest
 
     yield RestoreRequest(options=options)
-    with file.open("rb") as input:
-        while data := input.read(_PART):
-            yield RestoreRequest(data=data)
+    while data := file.read(_PART):
+        yield RestoreRequest(data=data)

@@ -1,9 +1,10 @@
-"""`flota backup ls`, `rm` and `fetch`: the swarm's own backups at a target."""
+"""`flota backup ls`, `rm`, `fetch` and `contents`: the swarm's own backups at a target, and what else it holds."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, TextIO
+from typing import TYPE_CHECKING, Any, BinaryIO, TextIO, TypeVar
 
 import click
 
@@ -12,13 +13,44 @@ from flota.cli.commands.backup import replacing
 from flota.cli.commands.backup_target import server_keys_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 from flota.cli.volumes import backups
 
 if TYPE_CHECKING:
     from flota.v1.backups_pb2 import BackupRepository
 
+F = TypeVar("F", bound=Callable[..., Any])
 _MAX_FILE = 1 << 20
+_CONTENTS = ("Kind", "Name", "Backups", "Newest", "Size", "Swarm")
+
+
+def access_options(function: F) -> F:
+    """The options that `access_of` takes."""
+    for option in (
+        server_keys_option,
+        click.option(
+            "--credentials-file", type=click.File("rb"), help="File with the content of the credentials' secret."
+        ),
+        click.option("--password-file", type=click.File("rb"), required=True, help="File with the target's password."),
+    ):
+        function = option(function)
+    return function
+
+
+def access_of(
+    url: str, password_file: BinaryIO, credentials_file: BinaryIO | None, server_keys: TextIO | None
+) -> BackupRepository:
+    """Read-only access to the swarm's repository at a target."""
+    from flota.v1.backups_pb2 import BackupRepository
+
+    return BackupRepository(
+        url=url,
+        password=password_file.read(_MAX_FILE),
+        credentials=credentials_file.read(_MAX_FILE) if credentials_file is not None else b"",
+        server_keys=server_keys.read(_MAX_FILE) if server_keys is not None else "",
+        read_only=True,
+    )
 
 
 @click.command(cls=Command, examples=["flota backup ls --from offsite"])
@@ -53,20 +85,11 @@ async def rm(session: Session, ids: tuple[str, ...], target: str, force: bool) -
         "flota backup fetch --password-file password --credentials-file keys s3:https://s3.example.com/backups swarm",
     ],
 )
-@click.option("--password-file", type=click.File("rb"), required=True, help="File with the target's password.")
-@click.option("--credentials-file", type=click.File("rb"), help="File with the content of the credentials' secret.")
-@server_keys_option
+@access_options
 @click.option("--backup", "id", default="", metavar="ID", help="Backup to fetch (default: the newest).")
 @click.argument("url")
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
-def fetch(
-    url: str,
-    file: Path | None,
-    password_file: BinaryIO,
-    credentials_file: BinaryIO | None,
-    server_keys: TextIO | None,
-    id: str,
-) -> None:
+def fetch(url: str, file: Path | None, id: str, **files: Any) -> None:
     """Get a backup of a swarm from the target at URL, for `flota backup restore FILE`. Needs no daemon.
 
     Without FILE it lists the backups.
@@ -74,18 +97,11 @@ def fetch(
     import asyncio
 
     from flota.base.restic.access import ResticError
-    from flota.v1.backups_pb2 import BackupRepository
 
     if id and file is None:
         raise BadFlag("--backup needs the FILE to write")
-    access = BackupRepository(
-        url=url,
-        password=password_file.read(_MAX_FILE),
-        credentials=credentials_file.read(_MAX_FILE) if credentials_file is not None else b"",
-        server_keys=server_keys.read(_MAX_FILE) if server_keys is not None else "",
-    )
     try:
-        asyncio.run(_fetch(access, id, file))
+        asyncio.run(_fetch(access_of(url, **files), id, file))
     except ResticError as error:
         raise CommandFailed(str(error)) from None
 
@@ -100,3 +116,23 @@ async def _fetch(access: BackupRepository, id: str, file: Path | None) -> None:
         return
     with replacing(file) as output:
         await repository.fetch(choose(snapshots, id).id, output.fileno())
+
+
+@click.command(cls=Command, examples=["flota backup contents --password-file password /mnt/nas/backups"])
+@access_options
+@format_option
+@click.argument("url")
+def contents(url: str, form: str | None, **files: Any) -> None:
+    """List the backups of swarms, volumes and images at the target at URL. Needs no daemon, and writes nothing."""
+    import asyncio
+
+    from flota.base.restic.access import ResticError
+    from flota.cli.recovery.contents import read_contents
+
+    try:
+        found = asyncio.run(read_contents(access_of(url, **files)))
+    except ResticError as error:
+        raise CommandFailed(str(error)) from None
+    print_rows([Column(field, field.upper()) for field in _CONTENTS], found.rows(), form)
+    if found.errors:
+        raise CommandFailed("\n".join(f"cannot read volume {name}: {why}" for name, why in found.errors.items()))

@@ -47,6 +47,7 @@ VolumeCopies/PromoteVolume
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
 NodeDisks/PruneImages NodeDisks/PruneBuildCache
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume
+Recoveries/PlanRecovery Recoveries/RecoverVolume Recoveries/StartRecoveredServices
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
 NodeUpgrades/GetPackage NodeUpgrades/PutPackage NodeUpgrades/CopyPackage
 VolumeMoves/MoveVolume VolumeMoves/CancelVolumeMove

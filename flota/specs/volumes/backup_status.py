@@ -2,7 +2,10 @@
 
 import time
 
-from flota.v1.backups_pb2 import BackupStatus
+from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
+
+# A backup has shrunk if it is empty, or this many times smaller than one of at least _MIN_COMPARED_SIZE bytes.
+_SHRINK_FACTOR, _MIN_COMPARED_SIZE = 10, 1 << 20
 
 
 def subject(status: BackupStatus) -> str:
@@ -29,3 +32,10 @@ def problem(status: BackupStatus) -> str:
         due = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(status.due_at.seconds))
         return f"the backup of {subject(status)} is overdue: it was planned for {due}"
     return ""
+
+
+def has_shrunk(before: BackupSnapshot, after: BackupSnapshot) -> bool:
+    """Whether a backup is empty, or far smaller than an earlier one."""
+    if not after.size_bytes:
+        return before.size_bytes > 0
+    return before.size_bytes >= max(_MIN_COMPARED_SIZE, _SHRINK_FACTOR * after.size_bytes)

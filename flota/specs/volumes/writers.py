@@ -39,6 +39,11 @@ def may_be_local(options: Mapping[str, str]) -> bool:
     return device.startswith(("/", "UUID=", "LABEL=")) and not device.startswith("//")
 
 
+def is_on_server(options: Mapping[str, str]) -> bool:
+    """Whether a volume with these driver options is a network share, whose data outlives the nodes."""
+    return bool(options) and options.get("type") != "tmpfs" and not may_be_local(options)
+
+
 def is_only_writer(spec: ServiceSpec, mount: Mount) -> bool:
     """Whether one task of the service at a time writes to this lasting volume: it has one slot, or a name for each."""
     if mount.read_only or spec.HasField("global") or spec.HasField("global_job"):

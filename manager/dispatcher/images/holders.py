@@ -142,6 +142,10 @@ class ImageHolders:
         """The images that a full name with its tag stands for on the nodes that have it: one for each platform."""
         return {self.find(tag, next(iter(nodes))).id for nodes in self._by_name.get(tag, {}).values()}
 
+    def has_reported(self, node_id: str) -> bool:
+        """Whether the node has told this leader its images."""
+        return node_id in self._told
+
     def serves(self, node_id: str) -> bool:
         """Whether a node could give its images to others."""
         return node_id not in self._told or bool(self._told[node_id].port)

@@ -148,6 +148,21 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         await self._store.update(lambda tx: _take_homes(tx, names, node))
         return answer
 
+    async def restore_on_node(self, location: BackupLocation, snapshot_id: str, name: str) -> None:
+        """Restore one backup, regardless of the volumes of other nodes. Raises what RestoreVolume raises."""
+        target = await self._target(location)
+        node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
+        snapshot = await self._find(node, target, location.volume, lambda found: choose(found, snapshot_id))
+        restore = RestoreSnapshotRequest(repository=repository, snapshot=snapshot, name=name)
+        async with self._jobs.turn(target.name, location.volume):
+            await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
+
+    async def adopt(self, name: str, node: Node, with_home: bool) -> None:
+        """Wait until the node has reported a new volume, and make it the home. Raises Unavailable, AlreadyExists."""
+        await self._until_reported(name, node)
+        if with_home:
+            await self._store.update(lambda tx: _take_homes(tx, [name], node))
+
     async def _find(
         self,
         node: Node,

@@ -21,6 +21,7 @@ from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.backup_targets import find_target, repository_of
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.manager.volumes.backups import statuses
+from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.series import Series, planned, running_task, same_set
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, SaveVolumeRequest
@@ -43,9 +44,10 @@ class BackupJobs:
         nodes: NodeCalls,
         own_node_id: str,
         swarm_file: Callable[[], AsyncIterator[CreateBackupMessage]],
+        images: ImageBackups | None = None,
     ) -> None:
         self.store, self.clock, self.nodes, self.own_node_id = store, clock, nodes, own_node_id
-        self._swarm_file = swarm_file
+        self._swarm_file, self._images = swarm_file, images
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
         self._running: Counter[str] = Counter()
 
@@ -178,6 +180,10 @@ class BackupJobs:
             async for message in self._swarm_file():
                 snapshot.size_bytes += file.write(message.data)
             file.seek(0)
+            if self._images is not None:
+                await self._images.save(request, made)
             await repository.save(file.fileno(), snapshot, request.scheduled_by)
         await repository.tend(request.plan, made, request.scheduled_by, request.check, request.full_check)
+        if self._images is not None:
+            await self._images.tend(request, made)
         return made

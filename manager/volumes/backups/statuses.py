@@ -9,7 +9,8 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.volumes.backups.series import Series
 from flota.specs.cron import parse_cron
 from flota.specs.syntax.units import format_size
-from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, BackupStatus, BackupTarget
+from flota.specs.volumes.backup_status import has_shrunk
+from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupTarget
 
 # Seconds. A backup is late after one period of its schedule, within these bounds.
 _MIN_GRACE, _MAX_GRACE = 60.0, 3600.0
@@ -17,8 +18,6 @@ _FIRST_RETRY, _MAX_RETRY = 60.0, 3600.0
 _CHECK_INTERVAL = 7 * 86400.0
 # A full check downloads the whole repository, so schedules repeat it only this often.
 _FULL_CHECK_INTERVAL = 86400.0
-# A backup has shrunk if it is empty, or this many times smaller than one of at least _MIN_COMPARED_SIZE bytes.
-_SHRINK_FACTOR, _MIN_COMPARED_SIZE = 10, 1 << 20
 _MAX_EXPECTED_REPOSITORIES = 3
 
 
@@ -145,14 +144,8 @@ def _note_size(status: BackupStatus, made: BackUpResponse) -> None:
     status.ClearField("before_shrinking")
     size = made.snapshot.size_bytes
     warning = "" if size else "the backup is empty"
-    if _has_shrunk(before, made.snapshot):
+    if has_shrunk(before, made.snapshot):
         warning = f"the backup has {format_size(size)}, but an earlier one had {format_size(before.size_bytes)}"
         if made.snapshot.scheduled:
             status.before_shrinking.CopyFrom(before)
     made.warning = "; ".join(filter(None, [warning, made.warning]))
-
-
-def _has_shrunk(before: BackupSnapshot, after: BackupSnapshot) -> bool:
-    if not after.size_bytes:
-        return before.size_bytes > 0
-    return before.size_bytes >= max(_MIN_COMPARED_SIZE, _SHRINK_FACTOR * after.size_bytes)

@@ -23,13 +23,14 @@ _sym_db = _symbol_database.Default()
 
 
 from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
+from flota.v1 import recovery_pb2 as flota_dot_v1_dot_recovery__pb2
 from flota.v1 import specs_pb2 as flota_dot_v1_dot_specs__pb2
 from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16\x66lota/v1/backups.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/specs.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc2\x01\n\x0c\x42\x61\x63kupTarget\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0b\n\x03url\x18\x04 \x01(\t\x12\x17\n\x0fpassword_secret\x18\x05 \x01(\t\x12\x1a\n\x12\x63redentials_secret\x18\x06 \x01(\t\x12\x13\n\x0bserver_keys\x18\x07 \x01(\t\x12#\n\x05swarm\x18\x08 \x01(\x0b\x32\x14.flota.v1.BackupPlan\"\xfc\x04\n\x0c\x42\x61\x63kupStatus\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0e\n\x06target\x18\x03 \x01(\t\x12\x0e\n\x06volume\x18\x04 \x01(\t\x12\x14\n\x0conly_node_id\x18\x05 \x01(\t\x12\x0f\n\x07service\x18\x06 \x01(\t\x12\x10\n\x08schedule\x18\x07 \x01(\t\x12*\n\x06\x64ue_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\noverdue_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07overdue\x18\n \x01(\x08\x12&\n\x04last\x18\x0b \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\x12\x0f\n\x07node_id\x18\x0c \x01(\t\x12\x0f\n\x07warning\x18\r \x01(\t\x12\r\n\x05\x65rror\x18\x0e \x01(\t\x12-\n\tfailed_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08\x66\x61ilures\x18\x10 \x01(\r\x12.\n\nchecked_at\x18\x11 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07running\x18\x12 \x01(\x08\x12\x15\n\rrepository_id\x18\x13 \x01(\t\x12\x16\n\x0erepository_url\x18\x14 \x01(\t\x12\x0e\n\x06\x64\x61mage\x18\x15 \x01(\t\x12.\n\ndamaged_at\x18\x16 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x32\n\x10\x62\x65\x66ore_shrinking\x18\x17 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\"\xc6\x01\n\x0e\x42\x61\x63kupSnapshot\x12\n\n\x02id\x18\x01 \x01(\t\x12(\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x0c\n\x04node\x18\x04 \x01(\t\x12\x0e\n\x06origin\x18\x05 \x01(\t\x12\x12\n\nsize_bytes\x18\x06 \x01(\x04\x12\x11\n\tscheduled\x18\x07 \x01(\x08\x12\x0e\n\x06set_id\x18\x08 \x01(\t\x12\x15\n\rother_volumes\x18\t \x03(\t\"@\n\x16SetBackupTargetRequest\x12&\n\x06target\x18\x01 \x01(\x0b\x32\x16.flota.v1.BackupTarget\")\n\x19RemoveBackupTargetRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"D\n\x19ListBackupTargetsResponse\x12\'\n\x07targets\x18\x01 \x03(\x0b\x32\x16.flota.v1.BackupTarget\"F\n\x1aListBackupStatusesResponse\x12(\n\x08statuses\x18\x01 \x03(\x0b\x32\x16.flota.v1.BackupStatus\"A\n\x0e\x42\x61\x63kupLocation\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\x0e\n\x06volume\x18\x02 \x01(\t\x12\x0f\n\x07node_id\x18\x03 \x01(\t\"z\n\rBackUpRequest\x12*\n\x08location\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupLocation\x12%\n\x07options\x18\x02 \x01(\x0b\x32\x14.flota.v1.BackupPlan\x12\x16\n\x0enew_repository\x18\x03 \x01(\x08\"\x99\x02\n\x0e\x42\x61\x63kUpResponse\x12*\n\x08snapshot\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\x12\x0f\n\x07warning\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x0e\n\x06target\x18\x04 \x01(\t\x12\x15\n\rrepository_id\x18\x05 \x01(\t\x12\x15\n\rfully_checked\x18\x06 \x01(\x08\x12\x34\n\x06others\x18\x07 \x03(\x0b\x32$.flota.v1.BackUpResponse.OthersEntry\x1aG\n\x0bOthersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\'\n\x05value\x18\x02 \x01(\x0b\x32\x18.flota.v1.BackUpResponse:\x02\x38\x01\"B\n\x13ListBackupsResponse\x12+\n\tsnapshots\x18\x01 \x03(\x0b\x32\x18.flota.v1.BackupSnapshot\"O\n\x14RemoveBackupsRequest\x12*\n\x08location\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupLocation\x12\x0b\n\x03ids\x18\x02 \x03(\t\"x\n\x14RestoreVolumeRequest\x12*\n\x08location\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupLocation\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\twhole_set\x18\x04 \x01(\x08\"\xdb\x01\n\x15RestoreVolumeResponse\x12*\n\x08snapshot\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\x12\x10\n\x08hostname\x18\x02 \x01(\t\x12;\n\x06others\x18\x03 \x03(\x0b\x32+.flota.v1.RestoreVolumeResponse.OthersEntry\x1aG\n\x0bOthersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\'\n\x05value\x18\x02 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot:\x02\x38\x01\"k\n\x10\x42\x61\x63kupRepository\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06volume\x18\x02 \x01(\t\x12\x10\n\x08password\x18\x03 \x01(\x0c\x12\x13\n\x0b\x63redentials\x18\x04 \x01(\x0c\x12\x13\n\x0bserver_keys\x18\x05 \x01(\t\"x\n\x14\x45xpectedRepositories\x12\x34\n\x03ids\x18\x01 \x03(\x0b\x32\'.flota.v1.ExpectedRepositories.IdsEntry\x1a*\n\x08IdsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xb8\x02\n\x11SaveVolumeRequest\x12.\n\nrepository\x18\x01 \x01(\x0b\x32\x1a.flota.v1.BackupRepository\x12\"\n\x04plan\x18\x02 \x01(\x0b\x32\x14.flota.v1.BackupPlan\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x14\n\x0cscheduled_by\x18\x04 \x01(\t\x12\x0f\n\x07task_id\x18\x05 \x01(\t\x12\r\n\x05\x63heck\x18\x06 \x01(\x08\x12\x12\n\nfull_check\x18\x07 \x01(\x08\x12\x30\n\x08\x65xpected\x18\x08 \x01(\x0b\x32\x1e.flota.v1.ExpectedRepositories\x12+\n\x06others\x18\t \x03(\x0b\x32\x1b.flota.v1.SaveVolumeRequest\x12\x12\n\nlost_hosts\x18\n \x03(\t\"U\n\x16\x46orgetSnapshotsRequest\x12.\n\nrepository\x18\x01 \x01(\x0b\x32\x1a.flota.v1.BackupRepository\x12\x0b\n\x03ids\x18\x02 \x03(\t\"\x82\x01\n\x16RestoreSnapshotRequest\x12.\n\nrepository\x18\x01 \x01(\x0b\x32\x1a.flota.v1.BackupRepository\x12*\n\x08snapshot\x18\x02 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\x12\x0c\n\x04name\x18\x03 \x01(\t2\xcf\x05\n\x07\x42\x61\x63kups\x12W\n\x0fSetBackupTarget\x12 .flota.v1.SetBackupTargetRequest\x1a\x16.flota.v1.BackupTarget\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12]\n\x12RemoveBackupTarget\x12#.flota.v1.RemoveBackupTargetRequest\x1a\x16.google.protobuf.Empty\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\\\n\x11ListBackupTargets\x12\x16.google.protobuf.Empty\x1a#.flota.v1.ListBackupTargetsResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12^\n\x12ListBackupStatuses\x12\x16.google.protobuf.Empty\x1a$.flota.v1.ListBackupStatusesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12G\n\x06\x42\x61\x63kUp\x12\x17.flota.v1.BackUpRequest\x1a\x18.flota.v1.BackUpResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12R\n\x0bListBackups\x12\x18.flota.v1.BackupLocation\x1a\x1d.flota.v1.ListBackupsResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\rRemoveBackups\x12\x1e.flota.v1.RemoveBackupsRequest\x1a\x16.google.protobuf.Empty\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\\\n\rRestoreVolume\x12\x1e.flota.v1.RestoreVolumeRequest\x1a\x1f.flota.v1.RestoreVolumeResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x32\xdc\x02\n\x0bNodeBackups\x12L\n\nSaveVolume\x12\x1b.flota.v1.SaveVolumeRequest\x1a\x18.flota.v1.BackUpResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12S\n\rListSnapshots\x12\x1a.flota.v1.BackupRepository\x1a\x1d.flota.v1.ListBackupsResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12T\n\x0f\x46orgetSnapshots\x12 .flota.v1.ForgetSnapshotsRequest\x1a\x16.google.protobuf.Empty\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12T\n\x0fRestoreSnapshot\x12 .flota.v1.RestoreSnapshotRequest\x1a\x16.google.protobuf.Empty\"\x07\x8a\xc9\x18\x03\n\x01\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16\x66lota/v1/backups.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x17\x66lota/v1/recovery.proto\x1a\x14\x66lota/v1/specs.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc2\x01\n\x0c\x42\x61\x63kupTarget\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0b\n\x03url\x18\x04 \x01(\t\x12\x17\n\x0fpassword_secret\x18\x05 \x01(\t\x12\x1a\n\x12\x63redentials_secret\x18\x06 \x01(\t\x12\x13\n\x0bserver_keys\x18\x07 \x01(\t\x12#\n\x05swarm\x18\x08 \x01(\x0b\x32\x14.flota.v1.BackupPlan\"\xfc\x04\n\x0c\x42\x61\x63kupStatus\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0e\n\x06target\x18\x03 \x01(\t\x12\x0e\n\x06volume\x18\x04 \x01(\t\x12\x14\n\x0conly_node_id\x18\x05 \x01(\t\x12\x0f\n\x07service\x18\x06 \x01(\t\x12\x10\n\x08schedule\x18\x07 \x01(\t\x12*\n\x06\x64ue_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\noverdue_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07overdue\x18\n \x01(\x08\x12&\n\x04last\x18\x0b \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\x12\x0f\n\x07node_id\x18\x0c \x01(\t\x12\x0f\n\x07warning\x18\r \x01(\t\x12\r\n\x05\x65rror\x18\x0e \x01(\t\x12-\n\tfailed_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08\x66\x61ilures\x18\x10 \x01(\r\x12.\n\nchecked_at\x18\x11 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07running\x18\x12 \x01(\x08\x12\x15\n\rrepository_id\x18\x13 \x01(\t\x12\x16\n\x0erepository_url\x18\x14 \x01(\t\x12\x0e\n\x06\x64\x61mage\x18\x15 \x01(\t\x12.\n\ndamaged_at\x18\x16 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x32\n\x10\x62\x65\x66ore_shrinking\x18\x17 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\"\xed\x01\n\x0e\x42\x61\x63kupSnapshot\x12\n\n\x02id\x18\x01 \x01(\t\x12(\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x0c\n\x04node\x18\x04 \x01(\t\x12\x0e\n\x06origin\x18\x05 \x01(\t\x12\x12\n\nsize_bytes\x18\x06 \x01(\x04\x12\x11\n\tscheduled\x18\x07 \x01(\x08\x12\x0e\n\x06set_id\x18\x08 \x01(\t\x12\x15\n\rother_volumes\x18\t \x03(\t\x12%\n\x06images\x18/ \x03(\x0b\x32\x15.flota.v1.BackupImage\"@\n\x16SetBackupTargetRequest\x12&\n\x06target\x18\x01 \x01(\x0b\x32\x16.flota.v1.BackupTarget\")\n\x19RemoveBackupTargetRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"D\n\x19ListBackupTargetsResponse\x12\'\n\x07targets\x18\x01 \x03(\x0b\x32\x16.flota.v1.BackupTarget\"F\n\x1aListBackupStatusesResponse\x12(\n\x08statuses\x18\x01 \x03(\x0b\x32\x16.flota.v1.BackupStatus\"A\n\x0e\x42\x61\x63kupLocation\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\x0e\n\x06volume\x18\x02 \x01(\t\x12\x0f\n\x07node_id\x18\x03 \x01(\t\"z\n\rBackUpRequest\x12*\n\x08location\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupLocation\x12%\n\x07options\x18\x02 \x01(\x0b\x32\x14.flota.v1.BackupPlan\x12\x16\n\x0enew_repository\x18\x03 \x01(\x08\"\x99\x02\n\x0e\x42\x61\x63kUpResponse\x12*\n\x08snapshot\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\x12\x0f\n\x07warning\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x0e\n\x06target\x18\x04 \x01(\t\x12\x15\n\rrepository_id\x18\x05 \x01(\t\x12\x15\n\rfully_checked\x18\x06 \x01(\x08\x12\x34\n\x06others\x18\x07 \x03(\x0b\x32$.flota.v1.BackUpResponse.OthersEntry\x1aG\n\x0bOthersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\'\n\x05value\x18\x02 \x01(\x0b\x32\x18.flota.v1.BackUpResponse:\x02\x38\x01\"B\n\x13ListBackupsResponse\x12+\n\tsnapshots\x18\x01 \x03(\x0b\x32\x18.flota.v1.BackupSnapshot\"O\n\x14RemoveBackupsRequest\x12*\n\x08location\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupLocation\x12\x0b\n\x03ids\x18\x02 \x03(\t\"x\n\x14RestoreVolumeRequest\x12*\n\x08location\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupLocation\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\twhole_set\x18\x04 \x01(\x08\"\xdb\x01\n\x15RestoreVolumeResponse\x12*\n\x08snapshot\x18\x01 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\x12\x10\n\x08hostname\x18\x02 \x01(\t\x12;\n\x06others\x18\x03 \x03(\x0b\x32+.flota.v1.RestoreVolumeResponse.OthersEntry\x1aG\n\x0bOthersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\'\n\x05value\x18\x02 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot:\x02\x38\x01\"\xc0\x02\n\x13PlanRecoveryRequest\x12*\n\x06\x61\x63\x63\x65ss\x18\x01 \x01(\x0b\x32\x1a.flota.v1.BackupRepository\x12\x45\n\x0creplacements\x18\x02 \x03(\x0b\x32/.flota.v1.PlanRecoveryRequest.ReplacementsEntry\x12;\n\x07\x63hoices\x18\x03 \x03(\x0b\x32*.flota.v1.PlanRecoveryRequest.ChoicesEntry\x1a\x33\n\x11ReplacementsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x44\n\x0c\x43hoicesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.flota.v1.LostVolume:\x02\x38\x01\"%\n\x14RecoverVolumeRequest\x12\r\n\x05index\x18\x01 \x01(\r\"7\n\x1dStartRecoveredServicesRequest\x12\x16\n\x0emissing_images\x18\x01 \x03(\t\"\x8e\x01\n\x10\x42\x61\x63kupRepository\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06volume\x18\x02 \x01(\t\x12\x10\n\x08password\x18\x03 \x01(\x0c\x12\x13\n\x0b\x63redentials\x18\x04 \x01(\x0c\x12\x13\n\x0bserver_keys\x18\x05 \x01(\t\x12\x0e\n\x06images\x18/ \x01(\x08\x12\x11\n\tread_only\x18\x30 \x01(\x08\"x\n\x14\x45xpectedRepositories\x12\x34\n\x03ids\x18\x01 \x03(\x0b\x32\'.flota.v1.ExpectedRepositories.IdsEntry\x1a*\n\x08IdsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xb8\x02\n\x11SaveVolumeRequest\x12.\n\nrepository\x18\x01 \x01(\x0b\x32\x1a.flota.v1.BackupRepository\x12\"\n\x04plan\x18\x02 \x01(\x0b\x32\x14.flota.v1.BackupPlan\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x14\n\x0cscheduled_by\x18\x04 \x01(\t\x12\x0f\n\x07task_id\x18\x05 \x01(\t\x12\r\n\x05\x63heck\x18\x06 \x01(\x08\x12\x12\n\nfull_check\x18\x07 \x01(\x08\x12\x30\n\x08\x65xpected\x18\x08 \x01(\x0b\x32\x1e.flota.v1.ExpectedRepositories\x12+\n\x06others\x18\t \x03(\x0b\x32\x1b.flota.v1.SaveVolumeRequest\x12\x12\n\nlost_hosts\x18\n \x03(\t\"U\n\x16\x46orgetSnapshotsRequest\x12.\n\nrepository\x18\x01 \x01(\x0b\x32\x1a.flota.v1.BackupRepository\x12\x0b\n\x03ids\x18\x02 \x03(\t\"\x82\x01\n\x16RestoreSnapshotRequest\x12.\n\nrepository\x18\x01 \x01(\x0b\x32\x1a.flota.v1.BackupRepository\x12*\n\x08snapshot\x18\x02 \x01(\x0b\x32\x18.flota.v1.BackupSnapshot\x12\x0c\n\x04name\x18\x03 \x01(\t2\xcf\x05\n\x07\x42\x61\x63kups\x12W\n\x0fSetBackupTarget\x12 .flota.v1.SetBackupTargetRequest\x1a\x16.flota.v1.BackupTarget\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12]\n\x12RemoveBackupTarget\x12#.flota.v1.RemoveBackupTargetRequest\x1a\x16.google.protobuf.Empty\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\\\n\x11ListBackupTargets\x12\x16.google.protobuf.Empty\x1a#.flota.v1.ListBackupTargetsResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12^\n\x12ListBackupStatuses\x12\x16.google.protobuf.Empty\x1a$.flota.v1.ListBackupStatusesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12G\n\x06\x42\x61\x63kUp\x12\x17.flota.v1.BackUpRequest\x1a\x18.flota.v1.BackUpResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12R\n\x0bListBackups\x12\x18.flota.v1.BackupLocation\x1a\x1d.flota.v1.ListBackupsResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\rRemoveBackups\x12\x1e.flota.v1.RemoveBackupsRequest\x1a\x16.google.protobuf.Empty\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\\\n\rRestoreVolume\x12\x1e.flota.v1.RestoreVolumeRequest\x1a\x1f.flota.v1.RestoreVolumeResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x32\x8f\x02\n\nRecoveries\x12M\n\x0cPlanRecovery\x12\x1d.flota.v1.PlanRecoveryRequest\x1a\x12.flota.v1.Recovery\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12O\n\rRecoverVolume\x12\x1e.flota.v1.RecoverVolumeRequest\x1a\x12.flota.v1.Recovery\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x61\n\x16StartRecoveredServices\x12\'.flota.v1.StartRecoveredServicesRequest\x1a\x12.flota.v1.Recovery\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x32\xdc\x02\n\x0bNodeBackups\x12L\n\nSaveVolume\x12\x1b.flota.v1.SaveVolumeRequest\x1a\x18.flota.v1.BackUpResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12S\n\rListSnapshots\x12\x1a.flota.v1.BackupRepository\x1a\x1d.flota.v1.ListBackupsResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12T\n\x0f\x46orgetSnapshots\x12 .flota.v1.ForgetSnapshotsRequest\x1a\x16.google.protobuf.Empty\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12T\n\x0fRestoreSnapshot\x12 .flota.v1.RestoreSnapshotRequest\x1a\x16.google.protobuf.Empty\"\x07\x8a\xc9\x18\x03\n\x01\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,6 +41,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKUPRESPONSE_OTHERSENTRY']._serialized_options = b'8\001'
   _globals['_RESTOREVOLUMERESPONSE_OTHERSENTRY']._loaded_options = None
   _globals['_RESTOREVOLUMERESPONSE_OTHERSENTRY']._serialized_options = b'8\001'
+  _globals['_PLANRECOVERYREQUEST_REPLACEMENTSENTRY']._loaded_options = None
+  _globals['_PLANRECOVERYREQUEST_REPLACEMENTSENTRY']._serialized_options = b'8\001'
+  _globals['_PLANRECOVERYREQUEST_CHOICESENTRY']._loaded_options = None
+  _globals['_PLANRECOVERYREQUEST_CHOICESENTRY']._serialized_options = b'8\001'
   _globals['_EXPECTEDREPOSITORIES_IDSENTRY']._loaded_options = None
   _globals['_EXPECTEDREPOSITORIES_IDSENTRY']._serialized_options = b'8\001'
   _globals['_BACKUPS'].methods_by_name['SetBackupTarget']._loaded_options = None
@@ -58,6 +63,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKUPS'].methods_by_name['RemoveBackups']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_BACKUPS'].methods_by_name['RestoreVolume']._loaded_options = None
   _globals['_BACKUPS'].methods_by_name['RestoreVolume']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
+  _globals['_RECOVERIES'].methods_by_name['PlanRecovery']._loaded_options = None
+  _globals['_RECOVERIES'].methods_by_name['PlanRecovery']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
+  _globals['_RECOVERIES'].methods_by_name['RecoverVolume']._loaded_options = None
+  _globals['_RECOVERIES'].methods_by_name['RecoverVolume']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
+  _globals['_RECOVERIES'].methods_by_name['StartRecoveredServices']._loaded_options = None
+  _globals['_RECOVERIES'].methods_by_name['StartRecoveredServices']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_NODEBACKUPS'].methods_by_name['SaveVolume']._loaded_options = None
   _globals['_NODEBACKUPS'].methods_by_name['SaveVolume']._serialized_options = b'\212\311\030\003\n\001\001'
   _globals['_NODEBACKUPS'].methods_by_name['ListSnapshots']._loaded_options = None
@@ -66,52 +77,64 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NODEBACKUPS'].methods_by_name['ForgetSnapshots']._serialized_options = b'\212\311\030\003\n\001\001'
   _globals['_NODEBACKUPS'].methods_by_name['RestoreSnapshot']._loaded_options = None
   _globals['_NODEBACKUPS'].methods_by_name['RestoreSnapshot']._serialized_options = b'\212\311\030\003\n\001\001'
-  _globals['_BACKUPTARGET']._serialized_start=164
-  _globals['_BACKUPTARGET']._serialized_end=358
-  _globals['_BACKUPSTATUS']._serialized_start=361
-  _globals['_BACKUPSTATUS']._serialized_end=997
-  _globals['_BACKUPSNAPSHOT']._serialized_start=1000
-  _globals['_BACKUPSNAPSHOT']._serialized_end=1198
-  _globals['_SETBACKUPTARGETREQUEST']._serialized_start=1200
-  _globals['_SETBACKUPTARGETREQUEST']._serialized_end=1264
-  _globals['_REMOVEBACKUPTARGETREQUEST']._serialized_start=1266
-  _globals['_REMOVEBACKUPTARGETREQUEST']._serialized_end=1307
-  _globals['_LISTBACKUPTARGETSRESPONSE']._serialized_start=1309
-  _globals['_LISTBACKUPTARGETSRESPONSE']._serialized_end=1377
-  _globals['_LISTBACKUPSTATUSESRESPONSE']._serialized_start=1379
-  _globals['_LISTBACKUPSTATUSESRESPONSE']._serialized_end=1449
-  _globals['_BACKUPLOCATION']._serialized_start=1451
-  _globals['_BACKUPLOCATION']._serialized_end=1516
-  _globals['_BACKUPREQUEST']._serialized_start=1518
-  _globals['_BACKUPREQUEST']._serialized_end=1640
-  _globals['_BACKUPRESPONSE']._serialized_start=1643
-  _globals['_BACKUPRESPONSE']._serialized_end=1924
-  _globals['_BACKUPRESPONSE_OTHERSENTRY']._serialized_start=1853
-  _globals['_BACKUPRESPONSE_OTHERSENTRY']._serialized_end=1924
-  _globals['_LISTBACKUPSRESPONSE']._serialized_start=1926
-  _globals['_LISTBACKUPSRESPONSE']._serialized_end=1992
-  _globals['_REMOVEBACKUPSREQUEST']._serialized_start=1994
-  _globals['_REMOVEBACKUPSREQUEST']._serialized_end=2073
-  _globals['_RESTOREVOLUMEREQUEST']._serialized_start=2075
-  _globals['_RESTOREVOLUMEREQUEST']._serialized_end=2195
-  _globals['_RESTOREVOLUMERESPONSE']._serialized_start=2198
-  _globals['_RESTOREVOLUMERESPONSE']._serialized_end=2417
-  _globals['_RESTOREVOLUMERESPONSE_OTHERSENTRY']._serialized_start=2346
-  _globals['_RESTOREVOLUMERESPONSE_OTHERSENTRY']._serialized_end=2417
-  _globals['_BACKUPREPOSITORY']._serialized_start=2419
-  _globals['_BACKUPREPOSITORY']._serialized_end=2526
-  _globals['_EXPECTEDREPOSITORIES']._serialized_start=2528
-  _globals['_EXPECTEDREPOSITORIES']._serialized_end=2648
-  _globals['_EXPECTEDREPOSITORIES_IDSENTRY']._serialized_start=2606
-  _globals['_EXPECTEDREPOSITORIES_IDSENTRY']._serialized_end=2648
-  _globals['_SAVEVOLUMEREQUEST']._serialized_start=2651
-  _globals['_SAVEVOLUMEREQUEST']._serialized_end=2963
-  _globals['_FORGETSNAPSHOTSREQUEST']._serialized_start=2965
-  _globals['_FORGETSNAPSHOTSREQUEST']._serialized_end=3050
-  _globals['_RESTORESNAPSHOTREQUEST']._serialized_start=3053
-  _globals['_RESTORESNAPSHOTREQUEST']._serialized_end=3183
-  _globals['_BACKUPS']._serialized_start=3186
-  _globals['_BACKUPS']._serialized_end=3905
-  _globals['_NODEBACKUPS']._serialized_start=3908
-  _globals['_NODEBACKUPS']._serialized_end=4256
+  _globals['_BACKUPTARGET']._serialized_start=189
+  _globals['_BACKUPTARGET']._serialized_end=383
+  _globals['_BACKUPSTATUS']._serialized_start=386
+  _globals['_BACKUPSTATUS']._serialized_end=1022
+  _globals['_BACKUPSNAPSHOT']._serialized_start=1025
+  _globals['_BACKUPSNAPSHOT']._serialized_end=1262
+  _globals['_SETBACKUPTARGETREQUEST']._serialized_start=1264
+  _globals['_SETBACKUPTARGETREQUEST']._serialized_end=1328
+  _globals['_REMOVEBACKUPTARGETREQUEST']._serialized_start=1330
+  _globals['_REMOVEBACKUPTARGETREQUEST']._serialized_end=1371
+  _globals['_LISTBACKUPTARGETSRESPONSE']._serialized_start=1373
+  _globals['_LISTBACKUPTARGETSRESPONSE']._serialized_end=1441
+  _globals['_LISTBACKUPSTATUSESRESPONSE']._serialized_start=1443
+  _globals['_LISTBACKUPSTATUSESRESPONSE']._serialized_end=1513
+  _globals['_BACKUPLOCATION']._serialized_start=1515
+  _globals['_BACKUPLOCATION']._serialized_end=1580
+  _globals['_BACKUPREQUEST']._serialized_start=1582
+  _globals['_BACKUPREQUEST']._serialized_end=1704
+  _globals['_BACKUPRESPONSE']._serialized_start=1707
+  _globals['_BACKUPRESPONSE']._serialized_end=1988
+  _globals['_BACKUPRESPONSE_OTHERSENTRY']._serialized_start=1917
+  _globals['_BACKUPRESPONSE_OTHERSENTRY']._serialized_end=1988
+  _globals['_LISTBACKUPSRESPONSE']._serialized_start=1990
+  _globals['_LISTBACKUPSRESPONSE']._serialized_end=2056
+  _globals['_REMOVEBACKUPSREQUEST']._serialized_start=2058
+  _globals['_REMOVEBACKUPSREQUEST']._serialized_end=2137
+  _globals['_RESTOREVOLUMEREQUEST']._serialized_start=2139
+  _globals['_RESTOREVOLUMEREQUEST']._serialized_end=2259
+  _globals['_RESTOREVOLUMERESPONSE']._serialized_start=2262
+  _globals['_RESTOREVOLUMERESPONSE']._serialized_end=2481
+  _globals['_RESTOREVOLUMERESPONSE_OTHERSENTRY']._serialized_start=2410
+  _globals['_RESTOREVOLUMERESPONSE_OTHERSENTRY']._serialized_end=2481
+  _globals['_PLANRECOVERYREQUEST']._serialized_start=2484
+  _globals['_PLANRECOVERYREQUEST']._serialized_end=2804
+  _globals['_PLANRECOVERYREQUEST_REPLACEMENTSENTRY']._serialized_start=2683
+  _globals['_PLANRECOVERYREQUEST_REPLACEMENTSENTRY']._serialized_end=2734
+  _globals['_PLANRECOVERYREQUEST_CHOICESENTRY']._serialized_start=2736
+  _globals['_PLANRECOVERYREQUEST_CHOICESENTRY']._serialized_end=2804
+  _globals['_RECOVERVOLUMEREQUEST']._serialized_start=2806
+  _globals['_RECOVERVOLUMEREQUEST']._serialized_end=2843
+  _globals['_STARTRECOVEREDSERVICESREQUEST']._serialized_start=2845
+  _globals['_STARTRECOVEREDSERVICESREQUEST']._serialized_end=2900
+  _globals['_BACKUPREPOSITORY']._serialized_start=2903
+  _globals['_BACKUPREPOSITORY']._serialized_end=3045
+  _globals['_EXPECTEDREPOSITORIES']._serialized_start=3047
+  _globals['_EXPECTEDREPOSITORIES']._serialized_end=3167
+  _globals['_EXPECTEDREPOSITORIES_IDSENTRY']._serialized_start=3125
+  _globals['_EXPECTEDREPOSITORIES_IDSENTRY']._serialized_end=3167
+  _globals['_SAVEVOLUMEREQUEST']._serialized_start=3170
+  _globals['_SAVEVOLUMEREQUEST']._serialized_end=3482
+  _globals['_FORGETSNAPSHOTSREQUEST']._serialized_start=3484
+  _globals['_FORGETSNAPSHOTSREQUEST']._serialized_end=3569
+  _globals['_RESTORESNAPSHOTREQUEST']._serialized_start=3572
+  _globals['_RESTORESNAPSHOTREQUEST']._serialized_end=3702
+  _globals['_BACKUPS']._serialized_start=3705
+  _globals['_BACKUPS']._serialized_end=4424
+  _globals['_RECOVERIES']._serialized_start=4427
+  _globals['_RECOVERIES']._serialized_end=4698
+  _globals['_NODEBACKUPS']._serialized_start=4701
+  _globals['_NODEBACKUPS']._serialized_end=5049
 # @@protoc_insertion_point(module_scope)

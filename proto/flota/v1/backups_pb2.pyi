@@ -6,6 +6,7 @@ repository ids, damage and backup sets are level 5.
 """
 
 from collections import abc as _abc
+from flota.v1 import recovery_pb2 as _recovery_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
@@ -199,6 +200,7 @@ class BackupSnapshot(_message.Message):
     SCHEDULED_FIELD_NUMBER: _builtins.int
     SET_ID_FIELD_NUMBER: _builtins.int
     OTHER_VOLUMES_FIELD_NUMBER: _builtins.int
+    IMAGES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """restic's."""
     cluster_id: _builtins.str
@@ -216,6 +218,10 @@ class BackupSnapshot(_message.Message):
     def time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def other_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def images(self) -> _containers.RepeatedCompositeFieldContainer[_recovery_pb2.BackupImage]:
+        """Of a backup of the swarm: the images that belong to it."""
+
     def __init__(
         self,
         *,
@@ -228,10 +234,11 @@ class BackupSnapshot(_message.Message):
         scheduled: _builtins.bool = ...,
         set_id: _builtins.str = ...,
         other_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        images: _abc.Iterable[_recovery_pb2.BackupImage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "id", b"id", "node", b"node", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "id", b"id", "images", b"images", "node", b"node", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -577,6 +584,123 @@ class RestoreVolumeResponse(_message.Message):
 Global___RestoreVolumeResponse: _TypeAlias = RestoreVolumeResponse  # noqa: Y015
 
 @_typing.final
+class PlanRecoveryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ReplacementsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ChoicesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
+        def value(self) -> _recovery_pb2.LostVolume: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _recovery_pb2.LostVolume | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ACCESS_FIELD_NUMBER: _builtins.int
+    REPLACEMENTS_FIELD_NUMBER: _builtins.int
+    CHOICES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def access(self) -> Global___BackupRepository:
+        """How the new nodes reach the recovery's target. It replaces the stored URL and credentials."""
+
+    @_builtins.property
+    def replacements(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Ids of lost nodes → ids of the nodes that take their places."""
+
+    @_builtins.property
+    def choices(self) -> _containers.MessageMap[_builtins.int, _recovery_pb2.LostVolume]:
+        """By index in Recovery.volumes: their source, problem, target and snapshot_id replace the stored ones."""
+
+    def __init__(
+        self,
+        *,
+        access: Global___BackupRepository | None = ...,
+        replacements: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        choices: _abc.Mapping[_builtins.int, _recovery_pb2.LostVolume] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "choices", b"choices", "replacements", b"replacements"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlanRecoveryRequest: _TypeAlias = PlanRecoveryRequest  # noqa: Y015
+
+@_typing.final
+class RecoverVolumeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """In Recovery.volumes."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoverVolumeRequest: _TypeAlias = RecoverVolumeRequest  # noqa: Y015
+
+@_typing.final
+class StartRecoveredServicesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MISSING_IMAGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def missing_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """References of Recovery.images that could not be loaded."""
+
+    def __init__(
+        self,
+        *,
+        missing_images: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_images", b"missing_images"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StartRecoveredServicesRequest: _TypeAlias = StartRecoveredServicesRequest  # noqa: Y015
+
+@_typing.final
 class BackupRepository(_message.Message):
     """BackupRepository is all that opening one takes."""
 
@@ -587,6 +711,8 @@ class BackupRepository(_message.Message):
     PASSWORD_FIELD_NUMBER: _builtins.int
     CREDENTIALS_FIELD_NUMBER: _builtins.int
     SERVER_KEYS_FIELD_NUMBER: _builtins.int
+    IMAGES_FIELD_NUMBER: _builtins.int
+    READ_ONLY_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The target's."""
     volume: _builtins.str
@@ -594,6 +720,10 @@ class BackupRepository(_message.Message):
     password: _builtins.bytes
     credentials: _builtins.bytes
     server_keys: _builtins.str
+    images: _builtins.bool
+    """The repository of images instead."""
+    read_only: _builtins.bool
+    """Refuse every command that writes or takes a lock."""
     def __init__(
         self,
         *,
@@ -602,10 +732,12 @@ class BackupRepository(_message.Message):
         password: _builtins.bytes = ...,
         credentials: _builtins.bytes = ...,
         server_keys: _builtins.str = ...,
+        images: _builtins.bool = ...,
+        read_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "password", b"password", "server_keys", b"server_keys", "url", b"url", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "images", b"images", "password", b"password", "read_only", b"read_only", "server_keys", b"server_keys", "url", b"url", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from flota.v1 import backups_pb2 as flota_dot_v1_dot_backups__pb2
+from flota.v1 import recovery_pb2 as flota_dot_v1_dot_recovery__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -393,6 +394,169 @@ class Backups:
             '/flota.v1.Backups/RestoreVolume',
             flota_dot_v1_dot_backups__pb2.RestoreVolumeRequest.SerializeToString,
             flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class RecoveriesStub:
+    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.PlanRecovery = channel.unary_unary(
+                '/flota.v1.Recoveries/PlanRecovery',
+                request_serializer=flota_dot_v1_dot_backups__pb2.PlanRecoveryRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
+                _registered_method=True)
+        self.RecoverVolume = channel.unary_unary(
+                '/flota.v1.Recoveries/RecoverVolume',
+                request_serializer=flota_dot_v1_dot_backups__pb2.RecoverVolumeRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
+                _registered_method=True)
+        self.StartRecoveredServices = channel.unary_unary(
+                '/flota.v1.Recoveries/StartRecoveredServices',
+                request_serializer=flota_dot_v1_dot_backups__pb2.StartRecoveredServicesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
+                _registered_method=True)
+
+
+class RecoveriesServicer:
+    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress.
+    """
+
+    def PlanRecovery(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecoverVolume(self, request, context):
+        """Answers when the managers know the volume. A caller that leaves ends it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def StartRecoveredServices(self, request, context):
+        """Starts the services whose volumes and images are restored, and resumes backups, schedules and notifications.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_RecoveriesServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'PlanRecovery': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanRecovery,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.PlanRecoveryRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_recovery__pb2.Recovery.SerializeToString,
+            ),
+            'RecoverVolume': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecoverVolume,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.RecoverVolumeRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_recovery__pb2.Recovery.SerializeToString,
+            ),
+            'StartRecoveredServices': grpc.unary_unary_rpc_method_handler(
+                    servicer.StartRecoveredServices,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.StartRecoveredServicesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_recovery__pb2.Recovery.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'flota.v1.Recoveries', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('flota.v1.Recoveries', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Recoveries:
+    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress.
+    """
+
+    @staticmethod
+    def PlanRecovery(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Recoveries/PlanRecovery',
+            flota_dot_v1_dot_backups__pb2.PlanRecoveryRequest.SerializeToString,
+            flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecoverVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Recoveries/RecoverVolume',
+            flota_dot_v1_dot_backups__pb2.RecoverVolumeRequest.SerializeToString,
+            flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StartRecoveredServices(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Recoveries/StartRecoveredServices',
+            flota_dot_v1_dot_backups__pb2.StartRecoveredServicesRequest.SerializeToString,
+            flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
             options,
             channel_credentials,
             insecure,

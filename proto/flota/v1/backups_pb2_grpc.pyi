@@ -7,6 +7,7 @@ repository ids, damage and backup sets are level 5.
 
 from collections import abc as _abc
 from flota.v1 import backups_pb2 as _backups_pb2
+from flota.v1 import recovery_pb2 as _recovery_pb2
 from google.protobuf import empty_pb2 as _empty_pb2
 from grpc import aio as _aio
 import abc as _abc_1
@@ -125,6 +126,58 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         """Answers when the managers know the new volume."""
 
 def add_BackupsServicer_to_server(servicer: BackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class RecoveriesStub:
+    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> RecoveriesAsyncStub: ...
+    PlanRecovery: _grpc.UnaryUnaryMultiCallable[_backups_pb2.PlanRecoveryRequest, _recovery_pb2.Recovery]
+    RecoverVolume: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RecoverVolumeRequest, _recovery_pb2.Recovery]
+    """Answers when the managers know the volume. A caller that leaves ends it."""
+    StartRecoveredServices: _grpc.UnaryUnaryMultiCallable[_backups_pb2.StartRecoveredServicesRequest, _recovery_pb2.Recovery]
+    """Starts the services whose volumes and images are restored, and resumes backups, schedules and notifications."""
+
+@_typing.type_check_only
+class RecoveriesAsyncStub(RecoveriesStub):
+    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    PlanRecovery: _aio.UnaryUnaryMultiCallable[_backups_pb2.PlanRecoveryRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
+    RecoverVolume: _aio.UnaryUnaryMultiCallable[_backups_pb2.RecoverVolumeRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
+    """Answers when the managers know the volume. A caller that leaves ends it."""
+    StartRecoveredServices: _aio.UnaryUnaryMultiCallable[_backups_pb2.StartRecoveredServicesRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
+    """Starts the services whose volumes and images are restored, and resumes backups, schedules and notifications."""
+
+class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
+    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress."""
+
+    @_abc_1.abstractmethod
+    def PlanRecovery(
+        self,
+        request: _backups_pb2.PlanRecoveryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_recovery_pb2.Recovery, _abc.Awaitable[_recovery_pb2.Recovery]]: ...
+
+    @_abc_1.abstractmethod
+    def RecoverVolume(
+        self,
+        request: _backups_pb2.RecoverVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_recovery_pb2.Recovery, _abc.Awaitable[_recovery_pb2.Recovery]]:
+        """Answers when the managers know the volume. A caller that leaves ends it."""
+
+    @_abc_1.abstractmethod
+    def StartRecoveredServices(
+        self,
+        request: _backups_pb2.StartRecoveredServicesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_recovery_pb2.Recovery, _abc.Awaitable[_recovery_pb2.Recovery]]:
+        """Starts the services whose volumes and images are restored, and resumes backups, schedules and notifications."""
+
+def add_RecoveriesServicer_to_server(servicer: RecoveriesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class NodeBackupsStub:
     """What the leader asks of a node's worker (NodeCalls in tasks.proto). A node has the credentials only during the call."""

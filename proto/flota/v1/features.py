@@ -67,6 +67,7 @@ DUAL_STACK_PORTS = Feature(5, "a port on an IPv4 and an IPv6 address")
 CREATION_INDEX = Feature(5, "the order of objects by Raft index")
 BACKUP_SETS = Feature(5, "a backup of several volumes under one freeze")
 ORDERED_RELEASES = Feature(5, "a release of a stack that can be held or rolled back")
+RECOVERY = Feature(5, "the recovery of a swarm")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

@@ -7,6 +7,7 @@ ceasing to be a node, and what is on this machine. Agent is answered by the work
 
 from collections import abc as _abc
 from flota.v1 import objects_pb2 as _objects_pb2
+from flota.v1 import recovery_pb2 as _recovery_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
@@ -275,11 +276,16 @@ class RestoreRequest(_message.Message):
         LISTEN_ADDRESS_FIELD_NUMBER: _builtins.int
         DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
         UNLOCK_KEY_FIELD_NUMBER: _builtins.int
+        RECOVERY_FIELD_NUMBER: _builtins.int
         advertise_address: _builtins.str
         listen_address: _builtins.str
         data_path_address: _builtins.str
         unlock_key: _builtins.str
         """SWMKEY-1-…, for a backup of a swarm with autolock."""
+        @_builtins.property
+        def recovery(self) -> _recovery_pb2.Recovery:
+            """Remove all nodes of the backup, and hold its services for this recovery."""
+
         def __init__(
             self,
             *,
@@ -287,10 +293,11 @@ class RestoreRequest(_message.Message):
             listen_address: _builtins.str = ...,
             data_path_address: _builtins.str = ...,
             unlock_key: _builtins.str = ...,
+            recovery: _recovery_pb2.Recovery | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["recovery", b"recovery"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "data_path_address", b"data_path_address", "listen_address", b"listen_address", "unlock_key", b"unlock_key"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "data_path_address", b"data_path_address", "listen_address", b"listen_address", "recovery", b"recovery", "unlock_key", b"unlock_key"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

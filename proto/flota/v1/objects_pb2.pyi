@@ -6,6 +6,7 @@ Once stored an object is never changed in place; a change is a new message with 
 """
 
 from collections import abc as _abc
+from flota.v1 import recovery_pb2 as _recovery_pb2
 from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import schedules_pb2 as _schedules_pb2
 from flota.v1 import sessions_pb2 as _sessions_pb2
@@ -934,6 +935,7 @@ class Service(_message.Message):
     REPEATED_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     ONLY_COPIES_FIELD_NUMBER: _builtins.int
+    RECOVERY_HOLD_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
     """For people: what its first tasks, or its update, wait for. Empty = nothing."""
@@ -1003,6 +1005,10 @@ class Service(_message.Message):
     def only_copies(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Images of its spec or previous spec that no registry has and no second node can keep → the node that has each."""
 
+    @_builtins.property
+    def recovery_hold(self) -> _recovery_pb2.RecoveryHold:
+        """Set until a recovery has restored its volumes and its image. Feature level 5."""
+
     def __init__(
         self,
         *,
@@ -1029,10 +1035,11 @@ class Service(_message.Message):
         repeated_spec_version: _types_pb2.Version | None = ...,
         as_given: _builtins.bytes = ...,
         only_copies: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        recovery_hold: _recovery_pb2.RecoveryHold | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1799,6 +1806,7 @@ class Cluster(_message.Message):
     RENUMBERING_FIELD_NUMBER: _builtins.int
     HAS_NAMED_POOLS_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
+    RECOVERY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     subnet_length: _builtins.int
     data_path_port: _builtins.int
@@ -1850,6 +1858,10 @@ class Cluster(_message.Message):
     def sessions(self) -> _containers.MessageMap[_builtins.str, _sessions_pb2.BrowserSession]:
         """Of the dashboard, by the SHA-256 of their tokens. Never shown."""
 
+    @_builtins.property
+    def recovery(self) -> _recovery_pb2.Recovery:
+        """Set in a swarm that `flota recover` has restored. Feature level 5."""
+
     def __init__(
         self,
         *,
@@ -1872,10 +1884,11 @@ class Cluster(_message.Message):
         renumbering: Global___Renumbering | None = ...,
         has_named_pools: _builtins.bool = ...,
         sessions: _abc.Mapping[_builtins.str, _sessions_pb2.BrowserSession] | None = ...,
+        recovery: _recovery_pb2.Recovery | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "recovery", b"recovery", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "has_named_pools", b"has_named_pools", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "sessions", b"sessions", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "has_named_pools", b"has_named_pools", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "recovery", b"recovery", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "sessions", b"sessions", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,93 @@
+"""`flota recover`."""
+
+from __future__ import annotations
+
+from typing import Any, TextIO
+
+import click
+
+from flota.cli.arguments.options import force_option, timeout_option
+from flota.cli.commands.backup import checked_options, restore_options
+from flota.cli.commands.backup_remote import access_of, access_options
+from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.groups import Command
+from flota.cli.session import Session, talks
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota recover --password-file password /mnt/nas/backups",
+        "flota recover --password-file password --credentials-file keys --map w1 --map w2=w5 s3:https://HOST/BUCKET",
+        "flota recover --drill --password-file password /mnt/nas/backups",
+    ],
+)
+@access_options
+@click.option(
+    "--map",
+    "nodes",
+    multiple=True,
+    metavar="LOST[=NODE]",
+    help="Wait for NODE to join, and give it the labels and volumes of a lost node (default: the same hostname).",
+)
+@click.option(
+    "--volume",
+    "volumes",
+    multiple=True,
+    metavar="NAME=ID|empty|keep",
+    help="Restore a volume from this backup, start it empty, or keep the one that a new node has.",
+)
+@click.option("--backup", "backup_id", default="", metavar="ID", help="Backup of the swarm (default: the newest).")
+@click.option("--target", default="", metavar="NAME", help="The swarm's name for URL, if that is ambiguous.")
+@click.option("--drill", is_flag=True, help="Rehearse: never write to a target, run a schedule or send a notification.")
+@click.option("--dry-run", is_flag=True, help="Only show the plan.")
+@force_option
+@timeout_option
+@restore_options
+@click.argument("url")
+@talks
+async def recover(
+    session: Session,
+    /,
+    url: str,
+    nodes: tuple[str, ...],
+    volumes: tuple[str, ...],
+    backup_id: str,
+    target: str,
+    drill: bool,
+    dry_run: bool,
+    force: bool,
+    standstill: float | None,
+    advertise_addr: str | None,
+    listen_addr: str | None,
+    data_path_addr: str | None,
+    unlock_key_file: TextIO | None,
+    **files: Any,
+) -> None:
+    """Recover a swarm whose nodes are all lost from the backup target at URL, on a machine that is in no swarm.
+
+    Shows a plan, restores the swarm's state, images and volumes, and starts the services. Succeeds only when they run
+    on their data. After an interruption or a failure, run it again: it continues.
+    """
+    from flota.base.restic.access import ResticError
+    from flota.cli.recovery import run
+    from flota.rpc.errors import FlotaError
+
+    access, options = access_of(url, **files), checked_options(advertise_addr, listen_addr, data_path_addr)
+    request = run.Request(
+        access, options, unlock_key_file, backup_id, target, nodes, _sources(volumes), drill, dry_run, force, standstill
+    )
+    try:
+        await run.recover(session, request)
+    except (ResticError, FlotaError) as error:
+        raise CommandFailed(str(error)) from None
+
+
+def _sources(texts: tuple[str, ...]) -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for text in texts:
+        name, _, source = text.partition("=")
+        if not name or not source:
+            raise BadFlag(f"invalid --volume {text!r}: NAME=ID, NAME=empty or NAME=keep is needed")
+        found.setdefault(name, []).append(source)
+    return found

@@ -1,0 +1,1 @@
+"""The parts of `flota recover`: it reads the target, makes the plan, and takes the managers through its steps."""

@@ -1,0 +1,143 @@
+"""Chooses the backup of each lost volume. Pure.
+
+The newest complete backup is chosen unless it may hold less data than the swarm had. In that case the user decides.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from flota.cli.failures import BadFlag
+from flota.cli.volumes.backups import described
+from flota.specs.volumes.backup_status import has_shrunk
+from flota.v1.backups_pb2 import BackupSnapshot
+from flota.v1.recovery_pb2 import LostVolume, Recovery
+
+_SOURCES = {"empty": LostVolume.SOURCE_EMPTY, "keep": LostVolume.SOURCE_EXISTING}
+
+
+class Found(NamedTuple):
+    """A backup, and the name of its target."""
+
+    target: str
+    snapshot: BackupSnapshot
+
+
+@dataclass
+class Catalog:
+    """The swarm's backups by volume, and why some of a volume's backups cannot be read."""
+
+    backups: dict[str, list[Found]] = field(default_factory=dict)
+    errors: dict[str, str] = field(default_factory=dict)
+
+    def add(self, target: str, volume: str, snapshots: Sequence[BackupSnapshot], cluster_id: str) -> None:
+        """Backups of other swarms are ignored."""
+        own = [Found(target, one) for one in snapshots if one.cluster_id == cluster_id]
+        if found := [*self.backups.get(volume, []), *own]:
+            self.backups[volume] = sorted(found, key=lambda one: one.snapshot.time.ToNanoseconds())
+
+    def chosen(self, volume: LostVolume) -> BackupSnapshot | None:
+        """The backup that the volume is restored from."""
+        found = (one.snapshot for one in self.backups.get(volume.volume.name, []))
+        return next((one for one in found if one.id == volume.snapshot_id), None)
+
+
+def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Sequence[str]]) -> None:
+    """Set the source or the problem of each volume that has no source, or that `--volume` names. Raises BadFlag."""
+    if unknown := sorted(set(asked) - {one.volume.name for one in recovery.volumes}):
+        raise BadFlag(f"invalid --volume {unknown[0]!r}: the plan has no such volume")
+    candidates = [_candidates(volume, recovery, catalog) for volume in recovery.volumes]
+    pairs = list(zip(recovery.volumes, candidates, strict=True))
+    is_asked = [False] * len(pairs)
+    for name, words in asked.items():
+        same = [index for index, volume in enumerate(recovery.volumes) if volume.volume.name == name]
+        for word in words:
+            matches = [index for index in same if _apply(word, *pairs[index], len(same) > 1)]
+            if not matches and word not in _SOURCES:
+                raise BadFlag(
+                    f"invalid --volume {name}={word}: allowed are empty, keep and the id of one of its backups"
+                )
+            for index in matches:
+                is_asked[index] = True
+    asked_sets = {
+        one.set_id for index, (volume, _) in enumerate(pairs) if is_asked[index] and (one := catalog.chosen(volume))
+    }
+    automatic = []
+    for index, (volume, found) in enumerate(pairs):
+        if is_asked[index]:
+            continue
+        if member := next((one for one in found if one.snapshot.set_id in asked_sets - {""}), None):
+            _use(volume, member)
+        elif volume.source == LostVolume.SOURCE_UNSPECIFIED:
+            _choose_newest(volume, found, catalog)
+            automatic.append(volume)
+    # Repeated, because a volume that loses its source leaves the rest of its set incomplete.
+    while apart := [(one, other) for one in automatic if (other := _other_set(one, recovery, catalog))]:
+        for volume, other in apart:
+            _refuse(volume, f"its newest backup was taken with {other}, which is not restored from the same set")
+
+
+def _candidates(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> list[Found]:
+    found = catalog.backups.get(volume.volume.name, [])
+    hostname = next((one.hostname for one in recovery.nodes if one.id == volume.lost_node_id), "")
+    return [one for one in found if one.snapshot.node == hostname] if volume.per_node and hostname else found
+
+
+def _apply(word: str, volume: LostVolume, found: list[Found], is_one_of_several: bool) -> bool:
+    """Whether the word of `--volume` applies to the volume."""
+    if word in _SOURCES:
+        # Of the volumes that share a name, those that are already restored stay.
+        if is_one_of_several and volume.done:
+            return False
+        volume.source, volume.problem, volume.target, volume.snapshot_id = _SOURCES[word], "", "", ""
+        return True
+    matches = [one for one in found if one.snapshot.id.startswith(word)]
+    if len(matches) == 1:
+        _use(volume, matches[0])
+    return len(matches) == 1
+
+
+def _use(volume: LostVolume, found: Found) -> None:
+    volume.source, volume.problem = LostVolume.SOURCE_BACKUP, ""
+    volume.target, volume.snapshot_id = found.target, found.snapshot.id
+
+
+def _refuse(volume: LostVolume, why: str, allowed: str = "ID") -> None:
+    volume.source, volume.target, volume.snapshot_id = LostVolume.SOURCE_UNSPECIFIED, "", ""
+    volume.problem = f"{why}: decide with --volume {volume.volume.name}={allowed}"
+
+
+def _choose_newest(volume: LostVolume, found: list[Found], catalog: Catalog) -> None:
+    if error := catalog.errors.get(volume.volume.name):
+        return _refuse(volume, f"its backups cannot be read ({error})", "ID" if found else "empty")
+    if not found:
+        return _refuse(volume, "it has no backup", "empty")
+    complete = [one for one in found if _is_complete(one.snapshot, catalog)]
+    if not complete:
+        return _refuse(volume, f"the rest of the set of its backup {described(found[-1].snapshot)} is missing")
+    newest = complete[-1].snapshot
+    if newest.time.ToNanoseconds() < volume.last_backup_at.ToNanoseconds():
+        missing = f"{volume.last_backup_at.ToDatetime():%Y-%m-%dT%H:%M:%SZ}"
+        return _refuse(volume, f"its backup of {missing} is missing or incomplete, and {described(newest)} is older")
+    replaced = [one.snapshot for one in complete if one.snapshot.origin != newest.origin][-1:]
+    for earlier in [*replaced, *(one.snapshot for one in complete[-2:-1])]:
+        if has_shrunk(earlier, newest):
+            return _refuse(volume, f"its newest backup {described(newest)} is far smaller than {described(earlier)}")
+    return _use(volume, complete[-1])
+
+
+def _is_complete(snapshot: BackupSnapshot, catalog: Catalog) -> bool:
+    """A node that is lost during a backup may have written only a part of its set."""
+    others = (catalog.backups.get(name, []) for name in snapshot.other_volumes)
+    return all(any(one.snapshot.set_id == snapshot.set_id for one in found) for found in others)
+
+
+def _other_set(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> str:
+    """The name of a volume of the same set and service that comes from elsewhere."""
+    if (snapshot := catalog.chosen(volume)) is None:
+        return ""
+    for other in recovery.volumes:
+        is_member = other.volume.name in snapshot.other_volumes and other.lost_node_id == volume.lost_node_id
+        if is_member and other.service_ids and (catalog.chosen(other) or BackupSnapshot()).set_id != snapshot.set_id:
+            return other.volume.name
+    return ""

@@ -1,0 +1,148 @@
+"""Makes the plan of a recovery from a target, and prints it."""
+
+import io
+import os
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TextIO
+
+import click
+
+from flota.base.restic.access import ResticError
+from flota.base.restic.repository import choose
+from flota.cli.commands.backup import read_unlock_key
+from flota.cli.failures import CommandFailed
+from flota.cli.output.tables import Column, print_rows
+from flota.cli.recovery.choices import Catalog, choose_sources
+from flota.cli.recovery.contents import Contents, image_names, is_in_use, read_contents, repository
+from flota.cli.recovery.inventory import State, lost_volumes
+from flota.cli.volumes.backups import described
+from flota.client.human import seconds_of, since
+from flota.rpc.auth.unlock_keys import parse_unlock_key
+from flota.rpc.backups import read_backup
+from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
+from flota.v1.recovery_pb2 import LostVolume, Recovery
+from flota.v1.types_pb2 import Mount
+
+# Seconds. A backup that is newer than this suggests that its swarm still runs.
+_RECENT = 900.0
+STOP_OLD_SWARM = "Stop the old swarm first: two swarms would run the same services and mix their backups."
+_SOURCES = {
+    LostVolume.SOURCE_EMPTY: "starts empty",
+    LostVolume.SOURCE_EXISTING: "the volume that a new node has",
+    LostVolume.SOURCE_SHARE: "stays on its network share",
+}
+
+
+@dataclass
+class Plan:
+    """A recovery that has not begun. `file` is the swarm's backup."""
+
+    recovery: Recovery
+    backup: BackupSnapshot
+    file: bytes
+    unlock_key: str
+    state: State
+    catalog: Catalog
+    warnings: list[str]
+
+
+async def make_plan(
+    access: BackupRepository,
+    contents: Contents,
+    backup_id: str,
+    target: str,
+    unlock_key_file: TextIO | None,
+    asked: Mapping[str, Sequence[str]],
+) -> Plan:
+    """Raises ResticError, FlotaError (the file), CommandFailed."""
+    if not contents.swarm:
+        raise CommandFailed(f"{access.url} has no backup of a swarm: `flota backup contents` lists what it holds")
+    if not backup_id and len(swarms := {one.cluster_id: one for one in contents.swarm}) > 1:
+        newest = "; ".join(f"{described(one)} of swarm {id}" for id, one in swarms.items())
+        raise CommandFailed(f"{access.url} has backups of several swarms: choose one with --backup ID: {newest}")
+    backup = choose(contents.swarm, backup_id)
+    with os.fdopen(os.memfd_create("swarm", os.MFD_CLOEXEC), "rb") as output:
+        await repository(access).fetch(backup.id, output.fileno())
+        output.seek(0)
+        file = output.read()
+    read = read_backup(io.BytesIO(file), f"backup {backup.id[:8]}")
+    key = read_unlock_key(unlock_key_file) if read.encrypted else ""
+    state = State.parse(read.snapshot(parse_unlock_key(key) if key else b""))
+    recovery = Recovery(backup_id=backup.id, target=state.target_name(access, target), images=backup.images)
+    recovery.nodes.extend(state.lost_nodes())
+    catalog = await _catalog(state, recovery.target, contents)
+    made = backup.time.ToNanoseconds()
+    newer = {name: found[-1].snapshot.time.ToNanoseconds() > made for name, found in catalog.backups.items()}
+    recovery.volumes.extend(lost_volumes(state, dict.fromkeys(catalog.errors, False) | newer))
+    choose_sources(recovery, catalog, asked)
+    warnings = list(_gaps(state, recovery, catalog))
+    if read.header.stale:
+        warnings.append(f"the swarm's backup may lack the newest changes: {read.header.stale}")
+    return Plan(recovery, backup, file, key, state, catalog, warnings)
+
+
+async def _catalog(state: State, own_target: str, contents: Contents) -> Catalog:
+    """Also reads the swarm's other targets, with the secrets in its backup."""
+    catalog = Catalog()
+    for target in state.targets:
+        expected = {one.volume for one in state.statuses if one.target == target.name} - {""}
+        if target.name != own_target and not expected:
+            continue
+        try:
+            found = contents if target.name == own_target else await read_contents(state.access(target))
+        except ResticError as error:
+            found = Contents([], errors=dict.fromkeys(expected, str(error)))
+        catalog.errors |= {name: f"target {target.name}: {why}" for name, why in found.errors.items()}
+        for name, snapshots in found.volumes.items():
+            catalog.add(target.name, name, snapshots, state.cluster.id)
+    return catalog
+
+
+def _gaps(state: State, recovery: Recovery, catalog: Catalog) -> Iterator[str]:
+    for name in sorted(catalog.backups.keys() - {one.volume.name for one in recovery.volumes}):
+        yield f"volume {name} has backups, but the swarm no longer had it: it is not restored"
+    for service in state.services.values():
+        mounts = service.spec.task.container.mounts
+        if paths := [mount.source for mount in mounts if mount.type == Mount.TYPE_BIND]:
+            yield f"service {service.spec.annotations.name} mounts {', '.join(paths)} of its node, which no backup has"
+
+
+async def signs_of_life(access: BackupRepository, contents: Contents, cluster_id: str) -> str:
+    """Why the old swarm seems to be still writing to the target; empty if nothing suggests it."""
+    if await is_in_use(access, contents.volumes):
+        return "a backup is being written to the target now"
+    own = (one for one in contents.snapshots() if one.cluster_id == cluster_id)
+    newest = max(own, key=lambda one: one.time.ToNanoseconds())
+    if time.time() - seconds_of(newest.time) < _RECENT:
+        return f"its last backup was written {since(newest.time).lower()}"
+    return ""
+
+
+def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:
+    """`mapping` has the hostnames of the replacements, by the ids of lost nodes."""
+    recovery, state = plan.recovery, plan.state
+    hostnames = {one.id: one.hostname for one in recovery.nodes}
+    kind = "drill" if recovery.drill else "recovery"
+    click.echo(f"Plan for the {kind} of swarm {state.cluster.id} from backup {described(plan.backup)}:\n")
+    rows = [
+        ("node", one.hostname, f"replaced by {mapping[one.id]}" if one.id in mapping else "removed")
+        for one in recovery.nodes
+    ]
+    for volume in recovery.volumes:
+        snapshot = plan.catalog.chosen(volume)
+        source = f"from backup {described(snapshot)} at {volume.target}" if snapshot else _SOURCES.get(volume.source)
+        name = (
+            f"{volume.volume.name} of {hostnames.get(volume.lost_node_id)}" if volume.per_node else volume.volume.name
+        )
+        rows.append(("volume", name, source or f"NOT RESTORED: {volume.problem}"))
+    rows += [("image", name, "from the swarm's backup") for name in image_names(plan.backup)]
+    for service in sorted(state.services.values(), key=lambda one: one.spec.annotations.name):
+        lacking = [one.volume.name for one in recovery.volumes if service.id in one.service_ids and not one.source]
+        rows.append(("service", service.spec.annotations.name, f"waits for {lacking[0]}" if lacking else "restored"))
+    fields = ("Kind", "Name", "Action")
+    print_rows([Column(one, one.upper()) for one in fields], (dict(zip(fields, row, strict=True)) for row in rows))
+    click.echo()
+    for warning in plan.warnings:
+        click.echo(f"Warning: {warning}", err=True)

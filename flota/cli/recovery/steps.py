@@ -1,0 +1,166 @@
+"""The steps of a recovery once the swarm's state is restored. Each skips what an earlier run has done."""
+
+import asyncio
+import copy
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing
+
+import click
+import grpc
+
+from flota.base.restic.access import ResticError
+from flota.base.restic.streams import fetch_stream
+from flota.cli.failures import BadFlag
+from flota.cli.recovery.choices import Catalog, choose_sources
+from flota.cli.recovery.contents import repository
+from flota.client.session import Session
+from flota.client.watch import Selector, View, watch_until
+from flota.v1.backups_pb2 import BackupLocation, BackupRepository, PlanRecoveryRequest, RecoverVolumeRequest
+from flota.v1.control_pb2 import GetJoinTokensRequest, ListNodesRequest
+from flota.v1.image_references import ImageReference
+from flota.v1.local_pb2 import Image, ListImagesRequest, LoadImageRequest, TagImageRequest
+from flota.v1.objects_pb2 import Node
+from flota.v1.recovery_pb2 import LostVolume, Recovery
+from flota.v1.types_pb2 import NodeState
+
+
+def node_mapping(recovery: Recovery, asked: Sequence[str], hostnames: Sequence[str]) -> dict[str, str]:
+    """The hostname of each lost node's replacement: that of `--map`, else its own if a node has it. Raises BadFlag."""
+    is_single = len(recovery.nodes) == len(hostnames) == 1
+    mapping = {
+        one.id: hostnames[0] if is_single else one.hostname
+        for one in recovery.nodes
+        if not one.replacement_id and (is_single or one.hostname in hostnames)
+    }
+    for text in asked:
+        old, is_pair, new = text.partition("=")
+        found = [one for one in recovery.nodes if old in (one.hostname, one.id)]
+        if not found or (is_pair and not new):
+            names = ", ".join(one.hostname for one in recovery.nodes)
+            raise BadFlag(f"invalid --map {text!r}: LOST or LOST=NODE is needed, where LOST is one of {names}")
+        mapping |= {one.id: new or one.hostname for one in found}
+    return mapping
+
+
+async def replace_nodes(session: Session, recovery: Recovery, asked: Sequence[str], limit: float | None) -> list[str]:
+    """Wait for the nodes that `--map` names, and give nodes their lost nodes' places. Returns the failures."""
+    own = (await session.info()).description.hostname
+    awaited = {own, *node_mapping(recovery, asked, []).values()}
+    ready = _ready((await session.control.ListNodes(ListNodesRequest())).nodes)
+    if missing := sorted(awaited - ready.keys() - {own}):
+        token = (await session.control.GetJoinTokens(GetJoinTokensRequest())).tokens.worker
+        address = (await session.info()).managers[0].address
+        click.echo(f"Waiting for {', '.join(missing)}. On each of them, run:\n")
+        click.echo(f"    flota swarm join --token {token} {address}\n")
+
+    def have_joined(view: View) -> bool:
+        ready.clear()
+        ready.update(_ready(list(view.nodes.values())))
+        return awaited <= ready.keys()
+
+    try:
+        async with asyncio.timeout(limit):
+            await watch_until(session, [Selector(kind="node")], have_joined)
+    except TimeoutError:
+        return [f"node {name} has not joined within {limit:g} s" for name in sorted(awaited - ready.keys())]
+    mapping = node_mapping(recovery, asked, list(ready))
+    request = PlanRecoveryRequest(replacements={id: ready[name] for id, name in mapping.items()})
+    await session.recoveries.PlanRecovery(request)
+    for lost in recovery.nodes:
+        if lost.id in mapping and not lost.replacement_id:
+            click.echo(f"Node {mapping[lost.id]} replaces the lost node {lost.hostname}.")
+    return []
+
+
+def _ready(nodes: Sequence[Node]) -> dict[str, str]:
+    return {one.description.hostname: one.id for one in nodes if one.status.state == NodeState.NODE_STATE_READY}
+
+
+async def choose_again(
+    session: Session, recovery: Recovery, asked: Mapping[str, Sequence[str]], cluster_id: str
+) -> Recovery:
+    """Apply `--volume` to a stored plan, and search the targets again for volumes without a source."""
+    if not asked and all(one.source for one in recovery.volumes):
+        return recovery
+    catalog, changed = Catalog(), copy.deepcopy(recovery)
+    places = {(one.volume.name, target) for one in recovery.volumes for target in (recovery.target, *one.targets)}
+    for name, target in sorted(places):
+        try:
+            listed = await session.backups.ListBackups(BackupLocation(target=target, volume=name))
+            catalog.add(target, name, listed.snapshots, cluster_id)
+        except grpc.aio.AioRpcError as error:
+            catalog.errors[name] = f"target {target}: {error.details()}"
+    choose_sources(changed, catalog, asked)
+    choices = {index: one for index, one in enumerate(changed.volumes) if one != recovery.volumes[index]}
+    return await session.recoveries.PlanRecovery(PlanRecoveryRequest(choices=choices))
+
+
+async def load_images(session: Session, access: BackupRepository, recovery: Recovery) -> dict[str, str]:
+    """Load the backup's images on this node, from which the others get them. Returns the failures by reference."""
+    present = (await session.agent.ListImages(ListImagesRequest())).images
+    failures: dict[str, str] = {}
+    for snapshot_id in dict.fromkeys(one.snapshot_id for one in recovery.images):
+        references = [one.reference for one in recovery.images if one.snapshot_id == snapshot_id]
+        tags = [one for one in references if not one.startswith("sha256:")]
+        image_id = next((one.id for one in present if one.id in references), "")
+        # Once services run, a tag may have been moved on purpose.
+        if recovery.started and all(_has(present, one) for one in references):
+            continue
+        try:
+            image_id = image_id or await _load(session, access, snapshot_id)
+            for tag in tags:
+                await session.agent.TagImage(TagImageRequest(source=image_id, target=tag))
+            click.echo(f"Image {(tags or references)[0]} restored.")
+        except ResticError as error:
+            failures |= dict.fromkeys(references, str(error))
+        except grpc.aio.AioRpcError as error:
+            failures |= dict.fromkeys(references, error.details() or "")
+    return failures
+
+
+def _has(images: Sequence[Image], reference: str) -> bool:
+    tags = (str(ImageReference.parse(name)) for image in images for name in image.references)
+    return any(image.id == reference for image in images) or reference in tags
+
+
+async def _load(session: Session, access: BackupRepository, snapshot_id: str) -> str:
+    """The id of the loaded image."""
+    call = session.agent.LoadImage()
+    try:
+        async with aclosing(fetch_stream(repository(access, images=True), snapshot_id)) as parts:
+            async for part in parts:
+                await call.write(LoadImageRequest(data=part))
+        await call.done_writing()
+    except asyncio.InvalidStateError:
+        # The worker has ended the call; its answer says why.
+        pass
+    except ResticError:
+        call.cancel()
+        raise
+    return (await call).images[0].id
+
+
+async def restore_volumes(session: Session, recovery: Recovery) -> list[str]:
+    """Returns the failures. An unused volume without a backup is only warned of."""
+    failures = []
+    names = {one.id: one.description.hostname for one in (await session.control.ListNodes(ListNodesRequest())).nodes}
+    for index, volume in enumerate(recovery.volumes):
+        name = volume.volume.name
+        if volume.done:
+            continue
+        if not (volume.source or volume.service_ids or volume.HasField("last_backup_at")):
+            click.echo(f"Warning: volume {name}, which no service mounts, is not restored: {volume.problem}", err=True)
+            continue
+        try:
+            answer = await session.recoveries.RecoverVolume(RecoverVolumeRequest(index=index))
+        except grpc.aio.AioRpcError as error:
+            failures.append(f"volume {name}: {error.details()}")
+            continue
+        node = names.get(answer.volumes[index].node_id, "a new node")
+        if volume.source == LostVolume.SOURCE_BACKUP:
+            click.echo(f"Volume {name} restored on {node} from backup {volume.snapshot_id[:8]}.")
+        elif volume.source == LostVolume.SOURCE_EXISTING:
+            click.echo(f"Volume {name} kept as it is on {node}.")
+        elif volume.source == LostVolume.SOURCE_EMPTY:
+            click.echo(f"Volume {name} starts empty.")
+    return failures

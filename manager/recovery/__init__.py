@@ -1,0 +1,1 @@
+"""The managers' part of `flota recover`. Cluster.recovery holds its plan and progress."""

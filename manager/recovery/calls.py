@@ -1,0 +1,141 @@
+"""The Recoveries service on the leader."""
+
+import copy
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from flota.manager.nodecalls.calls import NodeCalls
+from flota.manager.operations import Operations
+from flota.manager.recovery import holds, planning
+from flota.manager.recovery.placement import name_for, node_for
+from flota.manager.store import Transaction
+from flota.manager.volumes.backups.calls import BackupCalls
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import AlreadyExists, FailedPrecondition
+from flota.specs.node_names import node_name
+from flota.v1 import backups_pb2_grpc
+from flota.v1.backups_pb2 import (
+    BackupLocation,
+    PlanRecoveryRequest,
+    RecoverVolumeRequest,
+    StartRecoveredServicesRequest,
+)
+from flota.v1.local_pb2 import CreateVolumeRequest, CreateVolumeResponse
+from flota.v1.objects_pb2 import Node
+from flota.v1.recovery_pb2 import LostVolume, Recovery
+from flota.v1.types_pb2 import NodeState
+
+
+class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
+    """Register it on a manager's servers. All calls raise FailedPrecondition in a swarm that was not recovered."""
+
+    def __init__(self, operations: Operations, backups: BackupCalls, nodes: NodeCalls) -> None:
+        self._operations, self._store, self._backups, self._nodes = operations, operations.store, backups, nodes
+
+    async def PlanRecovery(self, request: PlanRecoveryRequest, context: Any) -> Recovery:
+        """Raises InvalidArgument, NotFound, FailedPrecondition."""
+        target = (await self._recovery()).target
+        await self._change(lambda tx, recovery: planning.choose_sources(tx, recovery, request.choices))
+        if request.HasField("access"):
+            with self._operations.begin(current_caller()) as op:
+                await op.commit(lambda tx: planning.update_access(tx, op, target, request.access))
+        for lost_id, node_id in sorted(request.replacements.items()):
+            with self._operations.begin(current_caller()) as op:
+                await op.commit(partial(planning.replace_node, op=op, lost_id=lost_id, node_id=node_id))
+        return await self._recovery()
+
+    async def RecoverVolume(self, request: RecoverVolumeRequest, context: Any) -> Recovery:
+        """Raises AlreadyExists, FailedPrecondition, and what a restore raises."""
+        recovery, index = await self._recovery(), request.index
+        volume = planning.volume_at(recovery, index)
+        if volume.done:
+            return recovery
+        if volume.source == LostVolume.SOURCE_UNSPECIFIED:
+            raise FailedPrecondition(volume.problem)
+        name, node_id = name_for(volume, recovery, self._store), ""
+        if volume.source == LostVolume.SOURCE_SHARE:
+            # A drill must not mount the production swarm's data.
+            for node in [] if recovery.drill else list(self._store.nodes):
+                if node.status.state == NodeState.NODE_STATE_READY:
+                    await self._create(name, volume, node)
+        elif not (volume.per_node and volume.source == LostVolume.SOURCE_EMPTY):
+            node = await self._provide(index, name, volume, recovery)
+            await self._backups.adopt(name, node, with_home=not volume.per_node)
+            node_id = node.id
+        return await self._note(index, node_id, done=True)
+
+    async def _provide(self, index: int, name: str, volume: LostVolume, recovery: Recovery) -> Node:
+        """Make sure that a node has the volume's data, and return that node."""
+        holders = self._store.nodes.by("volume", name)
+        if volume.per_node:
+            holders = [one for one in holders if one.id == node_for(volume, recovery, self._store).id]
+        if volume.source == LostVolume.SOURCE_EXISTING:
+            if len(holders) != 1:
+                raise FailedPrecondition(f"{len(holders)} nodes have a volume of this name, and exactly one must")
+            return holders[0]
+        for holder in holders:
+            if holder.id != volume.node_id:
+                raise _exists(name, holder)
+        if holders:
+            # An earlier call was interrupted after the volume had appeared, which it does only when it is complete.
+            return holders[0]
+        node = node_for(volume, recovery, self._store)
+        await self._note(index, node.id)
+        try:
+            if volume.source == LostVolume.SOURCE_EMPTY:
+                await self._create(name, volume, node)
+            else:
+                location = BackupLocation(target=volume.target, volume=volume.volume.name, node_id=node.id)
+                await self._backups.restore_on_node(location, volume.snapshot_id, name)
+        except AlreadyExists:
+            await self._note(index, "")
+            raise _exists(name, node) from None
+        return node
+
+    async def _create(self, name: str, volume: LostVolume, node: Node) -> None:
+        request = CreateVolumeRequest(name=name, labels=volume.volume.labels)
+        request.driver.options.update(volume.volume.options)
+        await self._nodes.ask(node.id, "/flota.v1.Agent/CreateVolume", request, CreateVolumeResponse)
+
+    async def StartRecoveredServices(self, request: StartRecoveredServicesRequest, context: Any) -> Recovery:
+        """Services whose volume or image is missing stay held."""
+        await self._recovery()
+        now, rng, missing = self._operations.clock.now(), self._operations.rng, set(request.missing_images)
+        for id in [service.id for service in self._store.services]:
+            await self._store.update(partial(holds.release, service_id=id, missing_images=missing, now=now, rng=rng))
+
+        def start(tx: Transaction, recovery: Recovery) -> None:
+            recovery.started = True
+
+        return await self._change(start)
+
+    async def _recovery(self) -> Recovery:
+        await self._store.catch_up()
+        if (cluster := self._store.cluster) is None or not cluster.HasField("recovery"):
+            raise FailedPrecondition("this swarm was not restored by `flota recover`")
+        return cluster.recovery
+
+    async def _note(self, index: int, node_id: str, done: bool = False) -> Recovery:
+        def change(tx: Transaction, recovery: Recovery) -> None:
+            recovery.volumes[index].node_id, recovery.volumes[index].done = node_id, done
+
+        return await self._change(change)
+
+    async def _change(self, change: Callable[[Transaction, Recovery], None]) -> Recovery:
+        def write(tx: Transaction) -> Recovery:
+            stored = next(iter(tx.clusters))
+            cluster = copy.deepcopy(stored)
+            change(tx, cluster.recovery)
+            if cluster != stored:
+                tx.update(cluster)
+            return cluster.recovery
+
+        return await self._store.update(write)
+
+
+def _exists(name: str, node: Node) -> AlreadyExists:
+    return AlreadyExists(
+        f"{node_name(node)} has a volume of this name that is not from the chosen backup: "
+        f"remove it, or use it with --volume {name}=keep"
+    )

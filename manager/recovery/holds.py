@@ -1,0 +1,64 @@
+"""Decides which services a recovery may start, and starts them. Pure."""
+
+import copy
+from collections.abc import Collection
+from random import Random
+
+from flota.manager.orchestrator.tasks import new_task
+from flota.manager.store import ReadTables, Transaction
+from flota.specs.recovery import DRILL_HOLD
+from flota.specs.services.image_names import local_references
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
+from flota.specs.volumes.writers import is_on_server, lasting_volumes
+from flota.v1.network_options import is_in_lan
+from flota.v1.objects_pb2 import Service
+from flota.v1.recovery_pb2 import LostVolume, Recovery
+from flota.v1.types_pb2 import TaskState
+
+
+def release(tx: Transaction, service_id: str, missing_images: Collection[str], now: float, rng: Random) -> None:
+    """Remove the service's hold, or record what it still waits for."""
+    stored, cluster = tx.services.get(service_id), next(iter(tx.clusters))
+    if stored is None or not stored.HasField("recovery_hold"):
+        return
+    tx.require(cluster)
+    service = copy.deepcopy(stored)
+    service.recovery_hold.reason = _awaited(service, cluster.recovery, missing_images, tx)
+    if not service.recovery_hold.reason:
+        service.ClearField("recovery_hold")
+        slots = list(stored.recovery_hold.slots)[: 0 if is_idle(service) else replicas_of(service)]
+        # The orchestrator would fill the lowest slots, whose volumes are others after a scale-down.
+        for slot in slots if slots != list(range(1, len(slots) + 1)) else ():
+            running = TaskState.TASK_STATE_RUNNING
+            tx.create(new_task(cluster, service, slot, "", running, now, rng, "the swarm was recovered"))
+    if service != stored:
+        tx.update(service)
+
+
+def _awaited(service: Service, recovery: Recovery, missing_images: Collection[str], tables: ReadTables) -> str:
+    volumes = [one for one in recovery.volumes if service.id in one.service_ids]
+    if recovery.drill and (effect := _external_effect(service, volumes, tables)):
+        return f"{DRILL_HOLD}: {effect}"
+    for volume in volumes:
+        if not volume.done:
+            return f"the recovery of volume {volume.volume.name}"
+    for reference in local_references(service.spec, only_needed=True):
+        if reference in missing_images:
+            return f"the recovery of image {service.spec.task.container.image}"
+    return ""
+
+
+def _external_effect(service: Service, volumes: list[LostVolume], tables: ReadTables) -> str:
+    """How the service would affect the production swarm or its users."""
+    mounts = lasting_volumes(service.spec.task.container.mounts)
+    if any(one.source == LostVolume.SOURCE_SHARE for one in volumes) or any(
+        is_on_server(mount.volume_driver.options) for mount in mounts
+    ):
+        return "it mounts a network share"
+    networks = filter(None, (tables.networks.get(one.target) for one in service.spec.task.networks))
+    if any(is_in_lan(network.spec) for network in networks):
+        return "it takes addresses in the LAN"
+    if is_scheduled(service):
+        return "its schedule had a run in progress" if service.schedule_status.HasField("active") else ""
+    return "it is a job" if is_job(service) else ""

@@ -1,0 +1,65 @@
+"""Chooses the node on which a lost volume is restored. Pure."""
+
+from collections import Counter
+
+from flota.manager.store import ReadTables
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.constraints import node_fits
+from flota.specs.services.task_templates import expand
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.recovery_pb2 import LostNode, LostVolume, Recovery
+from flota.v1.types_pb2 import NodeAvailability, NodeState
+
+
+def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> Node:
+    """The node of the volumes that are mounted with it, else its node's replacement, else any that the services allow.
+
+    Raises FailedPrecondition.
+    """
+    lost = next((one for one in recovery.nodes if one.id == volume.lost_node_id), LostNode())
+    advice = f"add --map {lost.hostname}=NODE" if lost.id and not lost.replacement_id else "make a node available"
+    if volume.per_node:
+        if (node := tables.nodes.get(lost.replacement_id)) is None:
+            raise FailedPrecondition(f"it belongs to {lost.hostname}, which no node has replaced: {advice}")
+        return node
+    group = _mounted_together(volume, recovery)
+    for other in group:
+        if other.done and (node := tables.nodes.get(other.node_id)) is not None:
+            return node
+    services = filter(None, (tables.services.get(id) for one in group for id in one.service_ids))
+    constraints = sorted({constraint for one in services for constraint in one.spec.task.placement.constraints})
+    able = [node for node in tables.nodes if _takes_tasks(node) and node_fits(constraints, node)]
+    if not able:
+        raise FailedPrecondition(f"no active node satisfies {', '.join(constraints) or 'its services'}: {advice}")
+    load = Counter(one.node_id for one in recovery.volumes if one.done)
+    return min(able, key=lambda node: (node.id != lost.replacement_id, load[node.id], node.id))
+
+
+def name_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> str:
+    """The volume's name, or the one that it has on its node's replacement if its mount names it after the node."""
+    service = tables.services.get(volume.service_ids[0]) if volume.template else None
+    node = tables.nodes.get(next((one.replacement_id for one in recovery.nodes if one.id == volume.lost_node_id), ""))
+    if service is None or node is None:
+        return volume.volume.name
+    task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=volume.slot, node_id=node.id)
+    return expand(volume.template, task, node)
+
+
+def _takes_tasks(node: Node) -> bool:
+    is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+    return is_active and node.status.state == NodeState.NODE_STATE_READY
+
+
+def _mounted_together(volume: LostVolume, recovery: Recovery) -> list[LostVolume]:
+    """The volume, and those of the same lost node that services connect to it, directly or through others."""
+    local = [one for one in recovery.volumes if not one.per_node and one.source != LostVolume.SOURCE_SHARE]
+    group = [volume]
+    for member in group:
+        group += [
+            one
+            for one in local
+            if one not in group
+            and (one.lost_node_id == member.lost_node_id or not (one.lost_node_id and member.lost_node_id))
+            and not set(one.service_ids).isdisjoint(member.service_ids)
+        ]
+    return group

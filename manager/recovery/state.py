@@ -1,0 +1,76 @@
+"""Turns the state in a backup into the first state of a recovery. Pure.
+
+The change is made before a manager starts, so no loop ever runs on the lost nodes, and no task starts before its data.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from flota.manager.ca.service import refusing
+from flota.specs.services.service_tasks import has_done_its_work, is_job
+from flota.v1 import features
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
+from flota.v1.recovery_pb2 import Recovery
+from flota.v1.store_pb2 import StoreSnapshot
+from flota.v1.task_states import is_replica, is_terminal
+from flota.v1.types_pb2 import TaskState
+
+
+def prepare_state(data: bytes, recovery: Recovery, now: float) -> bytes:
+    """The serialized StoreSnapshot `data` without nodes and unfinished tasks, and with every service held."""
+    state = StoreSnapshot.FromString(data)
+    nodes = [one.node for one in state.objects if one.HasField("node")]
+    services = {one.service.id: one.service for one in state.objects if one.HasField("service")}
+    tasks = defaultdict(list)
+    for one in state.objects:
+        if one.HasField("task"):
+            tasks[one.task.service_id].append(one.task)
+    prepared = StoreSnapshot(events=state.events)
+    for one in state.objects:
+        match one.WhichOneof("kind"):
+            case "node" | "problem":
+                continue
+            case "task" if not _is_finished(one.task, services.get(one.task.service_id)):
+                continue
+            case "cluster":
+                _prepare_cluster(one.cluster, nodes, recovery, now)
+            case "service":
+                _hold(one.service, tasks[one.service.id])
+            case "volume_home":
+                _forget_copies(one.volume_home)
+        prepared.objects.append(one)
+    return prepared.SerializeToString()
+
+
+def _is_finished(task: Task, service: Service | None) -> bool:
+    """Whether the task records work that must not be repeated, such as a job or a release command that has run."""
+    if service is None or not is_terminal(task):
+        return False
+    return is_job(service) or not is_replica(task) or has_done_its_work(service, task)
+
+
+def _prepare_cluster(cluster: Cluster, nodes: Sequence[Node], recovery: Recovery, now: float) -> None:
+    for node in nodes:
+        cluster.CopyFrom(refusing(cluster, node, now))
+    cluster.recovery.CopyFrom(recovery)
+    # The only manager runs this release.
+    cluster.feature_level = max(cluster.feature_level, features.LEVEL)
+    cluster.ClearField("floating_addresses")
+    cluster.ClearField("floating_address_successors")
+
+
+def _hold(service: Service, tasks: Sequence[Task]) -> None:
+    service.recovery_hold.reason = "the recovery of the swarm"
+    service.ClearField("only_copies")
+    has_slot_volumes = any(".Task.Slot" in mount.source for mount in service.spec.task.container.mounts)
+    if has_slot_volumes and service.spec.HasField("replicated") and not is_job(service):
+        wanted = (task for task in tasks if is_replica(task) and task.desired_state <= TaskState.TASK_STATE_RUNNING)
+        service.recovery_hold.slots[:] = sorted({task.slot for task in wanted} or service.recovery_hold.slots)
+
+
+def _forget_copies(home: VolumeHome) -> None:
+    home.ClearField("move")
+    home.ClearField("copies")
+    home.ClearField("copy_trouble")
+    home.ClearField("former_homes")
+    home.ClearField("promoted")

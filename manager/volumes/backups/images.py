@@ -1,0 +1,137 @@
+"""Saves the images that services need and no registry has, as a part of the swarm's backup.
+
+The target's repository `images` has one snapshot for each image; its origin is the image's id. A backup of the swarm
+names its images' snapshots once they are complete. Any other snapshot is unused or truncated, and is removed.
+"""
+
+import asyncio
+import copy
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, suppress
+
+from flota.base.restic.access import ResticError
+from flota.base.restic.repository import Repository
+from flota.base.restic.streams import save_stream
+from flota.manager.dispatcher.images.holders import ImageHolders
+from flota.manager.nodecalls.calls import NodeCalls
+from flota.manager.store import Store
+from flota.rpc.errors import FlotaError, Unavailable
+from flota.specs.services.image_names import local_references
+from flota.v1 import features
+from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, SaveVolumeRequest
+from flota.v1.local_pb2 import SaveImageMessage, SaveImageRequest
+from flota.v1.specs_pb2 import BackupPlan
+from flota.v1.types_pb2 import NodeState
+
+# Seconds that a new leader waits for the nodes to report their images.
+_REPORT_TIMEOUT, _POLL_INTERVAL = 30.0, 0.5
+# restic's short ids.
+_ID_LENGTH = 8
+
+
+class ImageBackups:
+    """`holders` is None until the dispatcher leads. Failures are added to the backup's `error`."""
+
+    def __init__(self, store: Store, nodes: NodeCalls, holders: Callable[[], ImageHolders | None]) -> None:
+        self._store, self._nodes, self._holders = store, nodes, holders
+
+    async def save(self, request: SaveVolumeRequest, made: BackUpResponse) -> None:
+        """Upload the images that the target lacks, and list all of them in the backup's snapshot."""
+        if not features.supports(self._store.cluster, features.RECOVERY):
+            return
+        specs = (
+            spec
+            for one in self._store.services
+            for spec in (one.spec, one.previous_spec, one.schedule_status.active_spec)
+        )
+        if references := sorted({reference for spec in specs for reference in local_references(spec)}):
+            try:
+                await self._save(references, request, made)
+            except (ResticError, FlotaError) as error:
+                _add_error(made, f"it lacks the images: {error}")
+
+    async def _save(self, references: list[str], request: SaveVolumeRequest, made: BackUpResponse) -> None:
+        holders, repository = await self._reported(), _images(request)
+        earlier = [
+            one for one in await Repository(request.repository).snapshots() if one.cluster_id == request.cluster_id
+        ]
+        image_ids = {one.id[:_ID_LENGTH]: one.origin for one in await repository.snapshots()}
+        complete = [image for backup in earlier for image in backup.images if image.snapshot_id in image_ids]
+        saved = {image_ids[image.snapshot_id]: image.snapshot_id for image in complete}
+        for reference in references:
+            found = _local_images(holders, reference)
+            if not found and earlier:
+                # The nodes that have the image may be down.
+                made.snapshot.images.extend(
+                    one for one in earlier[-1].images if one.reference == reference and one in complete
+                )
+            for image_id in found:
+                try:
+                    if image_id not in saved:
+                        await repository.prepare({}, request.lost_hosts)
+                        saved[image_id] = await self._upload(repository, holders, image_id, made.snapshot)
+                    made.snapshot.images.add(reference=reference, snapshot_id=saved[image_id])
+                except FlotaError as error:
+                    _add_error(made, f"it lacks the image {reference}: {error}")
+
+    async def _reported(self) -> ImageHolders:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REPORT_TIMEOUT):
+                while True:
+                    up = (node for node in self._store.nodes if node.status.state == NodeState.NODE_STATE_READY)
+                    if (holders := self._holders()) and all(holders.has_reported(node.id) for node in up):
+                        return holders
+                    await asyncio.sleep(_POLL_INTERVAL)
+        raise Unavailable("not all nodes have reported their images")
+
+    async def _upload(self, repository: Repository, holders: ImageHolders, image_id: str, of: BackupSnapshot) -> str:
+        """The id of the new snapshot. Raises FlotaError if no node sends the image, and ResticError."""
+        failure: FlotaError = Unavailable("no node that has it can be reached")
+        for holder in holders.find(image_id, "").holders:
+            snapshot = BackupSnapshot(cluster_id=of.cluster_id, node=of.node, origin=image_id)
+            try:
+                await save_stream(repository, self._archive(holder.node_id, image_id), snapshot)
+                return snapshot.id[:_ID_LENGTH]
+            except FlotaError as error:
+                failure = error
+        raise failure
+
+    async def _archive(self, node_id: str, image_id: str) -> AsyncIterator[bytes]:
+        async def requests() -> AsyncIterator[bytes]:
+            yield SaveImageRequest(references=[image_id]).SerializeToString()
+
+        async with aclosing(self._nodes.call(node_id, "/flota.v1.Agent/SaveImage", requests())) as answers:
+            async for answer in answers:
+                yield SaveImageMessage.FromString(answer).data
+
+    async def tend(self, request: SaveVolumeRequest, made: BackUpResponse) -> None:
+        """After the swarm's retention: run the check that is due, and remove the images that no backup names."""
+        repository = _images(request)
+        try:
+            if not (stored := await repository.snapshots()):
+                return
+            await repository.tend(BackupPlan(), made, "", request.check, request.full_check)
+            backups = await Repository(request.repository).snapshots()
+            used = {image.snapshot_id for backup in backups for image in backup.images}
+            own = (one.id for one in stored if one.cluster_id == request.cluster_id)
+            if (unused := [id for id in own if id[:_ID_LENGTH] not in used]) and not made.error:
+                await repository.forget(unused)
+        except ResticError as error:
+            _add_error(made, f"the removal of old images failed: {error}")
+
+
+def _local_images(holders: ImageHolders, reference: str) -> list[str]:
+    """A tag stands for one image for each platform. A registry's digest is never an image's id."""
+    if reference.startswith("sha256:"):
+        return [reference] if holders.find(reference, "").id == reference else []
+    return sorted(holders.called(reference))
+
+
+def _images(request: SaveVolumeRequest) -> Repository:
+    access = copy.deepcopy(request.repository)
+    access.images = True
+    return Repository(access)
+
+
+def _add_error(made: BackUpResponse, text: str) -> None:
+    made.error = "; ".join(filter(None, [made.error, f"the backup is written, but {text}"]))

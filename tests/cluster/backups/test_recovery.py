@@ -1,0 +1,97 @@
+"""`flota recover` on new machines, with real restic."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.waiting import wait_until
+from vagrant.documents import steps
+
+pytestmark = pytest.mark.needs("restic")
+GUIDE = Path(__file__).parents[3] / "docs/guides/recovery.md"
+QUICK = ("--update-monitor", "100ms", "--stop-grace-period", "0s")
+
+
+def mount_share(node, share):
+    """Each node has its own mounts."""
+    script = f"mount -t tmpfs none /mnt && mkdir -p /mnt/nas/backups && mount --bind {share} /mnt/nas/backups"
+    node.exec(["sh", "-ec", script])
+
+
+def changes(share):
+    """A lock that came and went leaves a new time on its directory."""
+    return {path: path.stat().st_mtime_ns for path in share.rglob("*")}
+
+
+def commands_of(section):
+    text = re.search(rf"^## {section}\n(.*?)^## ", GUIDE.read_text(), re.DOTALL | re.MULTILINE)[1]
+    return [line for _, line in steps(text)]
+
+
+def run_line(node, line, home):
+    """Confirms the plan. The output so far is in the file `output`."""
+    command, _, wanted = line.partition("# prints: ")
+    done = node.exec(["sh", "-c", f"cd {home}; exec >output 2>&1; {command}"], input="y\n", check=False, timeout=600)
+    output = (home / "output").read_text()
+    print(f"$ {command}\n{output}")
+    assert done.returncode == 0
+    assert wanted in output
+    return output
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_guide_works_as_written(make_lab, tmp_path):
+    share, home, context = (tmp_path / name for name in ("share", "home", "context"))
+    for folder in (share, home, context):
+        folder.mkdir()
+    old, new = make_lab(1, 1), make_lab(1, 2, swarm=False)
+    for node in (*old.nodes.values(), *new.nodes.values()):
+        mount_share(node, share)
+    m1, spare = old.nodes["m1"], new.nodes["w2"]
+    (context / "Dockerfile").write_text("FROM busybox:latest\nRUN echo built >/version\n")
+    m1.flota("image", "build", "-t", "shop/db:1", str(context))
+    m1.flota("node", "update", "--label-add", "disk=ssd", "w1")
+    flags = ("--mount", "source=shop_data,target=/data", "--constraint", "node.labels.disk==ssd")
+    flags += ("--constraint", "node.hostname==w1")
+    m1.flota("service", "create", "--name", "shop_db", *QUICK, *flags, "shop/db:1", "sleep", "1d")
+    m1.flota("exec", "shop_db", "sh", "-c", "echo orders >/data/table")
+    prepare, rehearse, recover = map(commands_of, ("Prepare", "Rehearse", "Recover"))
+    assert len([*prepare, *rehearse, *recover]) == len(list(steps(GUIDE.read_text())))
+
+    def data(manager):
+        return manager.flota("exec", "shop_db", "cat", "/version", "/data/table").split()
+
+    for line in prepare:
+        run_line(m1, line, home)
+    before = changes(share)
+    for line in rehearse:
+        run_line(spare, line, home)
+        if "--drill" in line:
+            assert data(spare) == ["built", "orders"]
+            for command in (("backup", "create", "--to", "nas"), ("volume", "backup", "create", "shop_data")):
+                assert "recovery drill" in spare.exec(["flota", *command], check=False).stderr
+            real = spare.exec(["flota", "recover", "--password-file", f"{home}/password", str(share)], check=False)
+            assert "this swarm is a drill" in real.stderr
+    assert changes(share) == before
+
+    for name in old.nodes:
+        old.kill(name)
+    m1 = new.nodes["m1"]
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(run_line, m1, recover[0], home)
+
+        def join_command():
+            return running.done() or re.search(r"flota (swarm join .*)\n", (home / "output").read_text())
+
+        found = wait_until(join_command, "the join command", limit=300, step=0.5)
+        assert found is not True, running.result()
+        new.nodes["w1"].flota(*found[1].split())
+        assert "the old swarm may still be running" in running.result()
+    for line in recover[1:]:
+        run_line(m1, line, home)
+    assert data(m1) == ["built", "orders"]
+    assert sorted(m1.flota("node", "ls", "--format", "{{.Hostname}}").split()) == ["m1", "w1"]
+    assert "written to nas" in m1.flota("volume", "backup", "create", "shop_data")

@@ -1,0 +1,95 @@
+"""Which backup `flota recover` chooses for a volume, and which node replaces which."""
+
+import pytest
+
+from flota.cli.failures import BadFlag
+from flota.cli.recovery.choices import Catalog, choose_sources
+from flota.cli.recovery.steps import node_mapping
+from flota.v1.backups_pb2 import BackupSnapshot
+from flota.v1.recovery_pb2 import LostVolume, Recovery
+
+GB = 1 << 30
+
+
+def backup(id, at, **fields):
+    return BackupSnapshot(id=id, time={"seconds": at}, **{"cluster_id": "ours", "size_bytes": GB} | fields)
+
+
+def pair(at):
+    """A set of the volumes `data` and `wal`."""
+    return (
+        backup(f"d{at}", at, set_id=str(at), other_volumes=["wal"]),
+        backup(f"w{at}", at, set_id=str(at), other_volumes=["data"]),
+    )
+
+
+def chosen(backups, asked=None, errors=None, **fields):
+    """The id of each volume's backup, or its problem."""
+    recovery, catalog = Recovery(), Catalog(errors=errors or {})
+    for name, snapshots in backups.items():
+        recovery.volumes.add(volume={"name": name}, service_ids=["db"], **fields)
+        catalog.add("nas", name, snapshots, "ours")
+    choose_sources(recovery, catalog, asked or {})
+    return [one.snapshot_id or one.problem or LostVolume.Source.Name(one.source) for one in recovery.volumes]
+
+
+def test_the_newest_backup_of_this_swarm_is_chosen():
+    assert chosen({"data": [backup("a", 1), backup("b", 2), backup("c", 3, cluster_id="theirs")]}) == ["b"]
+
+
+def test_a_set_that_was_written_only_in_part_is_passed_over():
+    (d1, w1), (d2, _) = pair(1), pair(2)
+    assert chosen({"data": [d1, d2], "wal": [w1]}) == ["d1", "w1"]
+
+
+def test_a_choice_for_one_volume_applies_to_its_set():
+    (d1, w1), (d2, w2) = pair(1), pair(2)
+    assert chosen({"data": [d1, d2], "wal": [w1, w2]}, {"wal": ["w1"]}) == ["d1", "w1"]
+
+
+def test_volumes_of_a_set_are_not_restored_from_different_times():
+    d1, w1 = pair(1)
+    assert "taken with wal" in chosen({"data": [d1], "wal": [w1, backup("w2", 2)]})[0]
+    assert "taken with wal" in chosen({"data": [d1], "wal": [w1]}, {"wal": ["empty"]})[0]
+
+
+@pytest.mark.parametrize(
+    ("backups", "more", "problem"),
+    [
+        ([], {}, "it has no backup: decide with --volume data=empty"),
+        ([backup("a", 1), backup("b", 2, size_bytes=0)], {}, "is far smaller than a "),
+        ([backup("a", 1, origin="old"), backup("b", 2, size_bytes=9), backup("c", 3, size_bytes=9)], {}, "than a "),
+        ([backup("a", 1)], {"last_backup_at": {"seconds": 2}}, "is missing or incomplete"),
+        ([backup("a", 1)], {"errors": {"data": "no route"}}, "cannot be read (no route)"),
+        ([pair(1)[0]], {}, "the rest of the set"),
+    ],
+)
+def test_the_user_decides_if_the_newest_backup_may_have_less_data(backups, more, problem):
+    assert problem in chosen({"data": backups}, **more)[0]
+    word = backups[0].id if backups else "empty"
+    assert chosen({"data": backups}, {"data": [word]}, **more) == [word if backups else "SOURCE_EMPTY"]
+
+
+@pytest.mark.parametrize("asked", [{"other": ["empty"]}, {"data": ["c"]}, {"data": ["a"]}])
+def test_an_unknown_volume_or_an_ambiguous_backup_is_refused(asked):
+    with pytest.raises(BadFlag):
+        chosen({"data": [backup("a1", 1), backup("a2", 2)]}, asked)
+
+
+def test_each_node_of_a_global_service_gets_its_own_backup():
+    recovery, catalog = Recovery(), Catalog()
+    for name in ("w1", "w2"):
+        recovery.nodes.add(id=name, hostname=name)
+        recovery.volumes.add(volume={"name": "data"}, lost_node_id=name, per_node=True)
+    catalog.add("nas", "data", [backup("a", 1, node="w1"), backup("b", 2, node="w2")], "ours")
+    choose_sources(recovery, catalog, {})
+    assert [one.snapshot_id for one in recovery.volumes] == ["a", "b"]
+
+
+def test_nodes_are_mapped_by_flag_then_by_hostname():
+    recovery = Recovery(nodes=[{"id": name.upper(), "hostname": name} for name in ("m1", "w1", "w2", "w3")])
+    assert node_mapping(recovery, ["w1=big", "w2"], ["m1", "w1"]) == {"M1": "m1", "W1": "big", "W2": "w2"}
+    assert node_mapping(Recovery(nodes=recovery.nodes[:1]), [], ["new"]) == {"M1": "new"}
+    for bad in ("w9", "w1=", "=w1"):
+        with pytest.raises(BadFlag, match="one of m1, w1, w2, w3"):
+            node_mapping(recovery, [bad], [])

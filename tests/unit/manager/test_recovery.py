@@ -1,0 +1,267 @@
+"""A recovery from the state in a backup to running tasks, on virtual time. Real nodes are in tests/cluster/backups."""
+
+import asyncio
+import copy
+from contextlib import asynccontextmanager
+from unittest.mock import MagicMock
+
+import pytest
+from google.protobuf.empty_pb2 import Empty
+
+from flota.base.background import cancel
+from flota.cli.recovery.choices import Catalog, choose_sources
+from flota.cli.recovery.inventory import State, lost_volumes
+from flota.manager.leader_loops import leader_loops, loop_groups
+from flota.manager.operations import Operations
+from flota.manager.operations.backup_targets import repository_of
+from flota.manager.recovery.calls import RecoveryCalls
+from flota.manager.recovery.state import prepare_state
+from flota.manager.recovery.suspension import until_resumed
+from flota.manager.store import LocalProposer
+from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.rpc.auth.callers import Caller, set_caller
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
+from flota.simulation.virtual_time import VirtualClock, run
+from flota.specs.syntax.mounts import parse_mount
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.backups_pb2 import (
+    BackupSnapshot,
+    ListBackupsResponse,
+    PlanRecoveryRequest,
+    RecoverVolumeRequest,
+    SetBackupTargetRequest,
+    StartRecoveredServicesRequest,
+)
+from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
+from flota.v1.recovery_pb2 import LostVolume, Recovery
+from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
+from flota.v1.types_pb2 import TaskState
+from tests.unit.control.cluster import Cluster
+from tests.unit.problems.support import found
+
+SNAPSHOT = BackupSnapshot(id="abc", size_bytes=1, node="w1")
+
+
+class Swarm(Cluster):
+    """Has the target `nas`, and answers for the nodes."""
+
+    def __init__(self):
+        super().__init__(clock=VirtualClock())
+        self.operations = Operations(self.store, self.clock, self.random)
+        self.backups = BackupCalls(BackupJobs(self.store, self.clock, self, "", None), self.operations)
+        self.calls = RecoveryCalls(self.operations, self.backups, self)
+        self.restores, self.loses_answer = 0, False
+
+    async def prepare(self):
+        set_caller(Caller(Kind.CALLER_LOCAL))
+        await self.begin()
+        secret = SecretSpec(data=b"x", annotations={"name": "password"})
+        await self.control.CreateSecret(CreateSecretRequest(spec=secret), None)
+        target = {"name": "nas", "url": "/mnt", "password_secret": "password"}
+        await self.backups.SetBackupTarget(SetBackupTargetRequest(target=target), None)
+
+    async def ask(self, node_id, method, request, kind):
+        if method.endswith("ListSnapshots"):
+            return ListBackupsResponse(snapshots=[SNAPSHOT])
+        self.restores += method.endswith("RestoreSnapshot")
+        await self.give(self.store.nodes.get(node_id).description.hostname, request.name)
+        if self.loses_answer:
+            raise Unavailable("the call was interrupted")
+        return Empty()
+
+    async def give(self, hostname, *volumes):
+        node = copy.deepcopy(self.node(hostname))
+        for name in volumes:
+            node.description.volumes.add(name=name)
+        await self.put(node)
+
+    async def create(self, name, *mounts, constraints=(), **fields):
+        spec = ServiceSpec(annotations={"name": name}, **fields or {"replicated": {"replicas": 1}})
+        spec.task.container.image = "db"
+        spec.task.placement.constraints.extend(constraints)
+        spec.task.container.mounts.extend(parse_mount(f"target=/{n},{one}") for n, one in enumerate(mounts))
+        await self.control.CreateService(CreateServiceRequest(spec=spec), None)
+
+    async def lose(self, backed_up=(), drill=False):
+        """Replace the state by the first state of a recovery, with the new nodes n1 and n2."""
+        data, catalog = b"".join(self.store.snapshot()()), Catalog()
+        state = State.parse(data)
+        recovery = Recovery(backup_id="1", target="nas", drill=drill, nodes=state.lost_nodes())
+        recovery.volumes.extend(lost_volumes(state, dict.fromkeys(backed_up, False)))
+        for name in backed_up:
+            catalog.add("nas", name, [SNAPSHOT], "")
+        choose_sources(recovery, catalog, {})
+        self.store.restore([prepare_state(data, recovery, self.clock.now())], self.store.index)
+        LocalProposer(self.store)
+        for name in ("n1", "n2"):
+            await self.add_node(name)
+
+    async def replace(self, lost, new):
+        [id] = [one.id for one in self.store.cluster.recovery.nodes if one.hostname == lost]
+        await self.calls.PlanRecovery(PlanRecoveryRequest(replacements={id: self.node(new).id}), None)
+
+    async def restore(self, index):
+        await self.calls.RecoverVolume(RecoverVolumeRequest(index=index), None)
+
+    async def start(self, **request):
+        await self.calls.StartRecoveredServices(StartRecoveredServicesRequest(**request), None)
+        await asyncio.sleep(5)
+
+    def places(self, service):
+        """The slot and the node of each task that is wanted."""
+        tasks = self.store.tasks.by("service", self.service(service).id)
+        names = {node.id: node.description.hostname for node in self.store.nodes}
+        wanted = (one for one in tasks if one.status.state <= TaskState.TASK_STATE_RUNNING)
+        return sorted((one.slot, names.get(one.node_id, "")) for one in wanted)
+
+    async def is_unfinished(self):
+        return "recovery-unfinished" in [one.code for one in await found(self.store, self.clock.now())]
+
+    @asynccontextmanager
+    async def leading(self):
+        tasks = [asyncio.create_task(loop.run()) for loop in leader_loops(self.store, self.clock, self.random)]
+        await asyncio.sleep(5)
+        yield
+        assert not any(task.done() for task in tasks)
+        await cancel(*tasks)
+
+
+def in_virtual_time(test):
+    async def main():
+        swarm = Swarm()
+        await swarm.prepare()
+        await swarm.add_node("w1")
+        await test(swarm)
+
+    return lambda: run(main())
+
+
+@in_virtual_time
+async def test_a_service_starts_only_with_all_its_volumes_on_its_nodes_replacement(swarm):
+    old = swarm.node("w1").id
+    await swarm.give("w1", "data", "wal")
+    await swarm.create("db", "source=data", "source=wal", constraints=["node.hostname==w1", f"node.id=={old}"])
+    await swarm.create("web")
+    await swarm.add_task("db", 1, "w1")
+    await swarm.lose(["data", "wal"])
+    assert old in swarm.store.cluster.removed_nodes
+    async with swarm.leading():
+        assert swarm.places("web") == []
+        with pytest.raises(FailedPrecondition, match="add --map w1=NODE"):
+            await swarm.restore(0)
+        await swarm.replace("w1", "n2")
+        await swarm.restore(0)
+        await swarm.start()
+        assert (len(swarm.places("web")), swarm.places("db")) == (1, [])
+        assert swarm.service("db").waits_for == "the recovery of volume wal"
+        assert await swarm.is_unfinished()
+        await swarm.restore(1)
+        await swarm.start()
+        assert swarm.places("db") == [(1, "n2")]
+        assert not await swarm.is_unfinished()
+        with pytest.raises(FailedPrecondition, match="recovered and in use"):
+            await swarm.calls.PlanRecovery(PlanRecoveryRequest(choices={0: {"source": LostVolume.SOURCE_EMPTY}}), None)
+
+
+@in_virtual_time
+async def test_an_interrupted_restore_is_completed_but_another_volume_is_not_taken_for_it(swarm):
+    await swarm.give("w1", "data", "left")
+    await swarm.lose(["data", "left"])
+    swarm.loses_answer = True
+    with pytest.raises(Unavailable):
+        await swarm.restore(0)
+    await swarm.restore(0)
+    assert (swarm.restores, swarm.store.cluster.recovery.volumes[0].done) == (1, True)
+    await swarm.give("n1", "left")
+    with pytest.raises(AlreadyExists, match="--volume left=keep"):
+        await swarm.restore(1)
+    await swarm.calls.PlanRecovery(PlanRecoveryRequest(choices={1: {"source": LostVolume.SOURCE_EXISTING}}), None)
+    await swarm.restore(1)
+    assert swarm.store.volume_homes.by("name", "left")[0].hostname == "n1"
+
+
+@in_virtual_time
+async def test_volumes_of_one_task_stay_together_and_slots_keep_their_numbers(swarm):
+    await swarm.give("w1", "a-1", "a-2", "a-3", "b-1", "b-2", "b-3")
+    await swarm.create("db", "source=a-{{.Task.Slot}}", "source=b-{{.Task.Slot}}", replicated={"replicas": 2})
+    for slot in (1, 3):
+        await swarm.add_task("db", slot, "w1")
+    await swarm.lose(["a-1", "a-3", "b-1", "b-3"])
+    async with swarm.leading():
+        for index, volume in enumerate(swarm.store.cluster.recovery.volumes):
+            if volume.source:
+                await swarm.restore(index)
+        await swarm.start()
+        assert [(slot, bool(node)) for slot, node in swarm.places("db")] == [(1, True), (3, True)]
+
+
+@in_virtual_time
+async def test_a_global_services_volume_is_named_after_the_replacement(swarm):
+    await swarm.give("w1", "logs-w1")
+    await swarm.create("agent", "source=logs-{{.Node.Hostname}}", **{"global": {}})
+    await swarm.add_task("agent", 0, "w1")
+    await swarm.lose(["logs-w1"])
+    with pytest.raises(FailedPrecondition, match="belongs to w1"):
+        await swarm.restore(0)
+    await swarm.replace("w1", "n2")
+    await swarm.restore(0)
+    assert [one.name for one in swarm.node("n2").description.volumes] == ["logs-n2"]
+
+
+@in_virtual_time
+async def test_a_finished_job_is_not_repeated_and_a_service_waits_for_its_image(swarm):
+    await swarm.create("migrate", replicated_job={"total_completions": 1})
+    await swarm.add_task("migrate", 1, "w1", TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_COMPLETE)
+    await swarm.create("web")
+    await swarm.lose()
+    async with swarm.leading():
+        await swarm.start(missing_images=["docker.io/library/db:latest"])
+        assert swarm.places("web") == []
+        await swarm.start()
+        assert (len(swarm.places("web")), swarm.places("migrate")) == (1, [])
+
+
+@in_virtual_time
+async def test_new_credentials_replace_the_stored_ones_and_external_loops_resume_at_the_end(swarm):
+    await swarm.lose()
+    keys = b"AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=b"
+    access = {"url": "s3:https://s3.example.com/copy", "password": b"x\n", "credentials": keys}
+    for _ in range(2):
+        await swarm.calls.PlanRecovery(PlanRecoveryRequest(access=access), None)
+    stored = repository_of(swarm.store, swarm.store.backup_targets.by_name("nas"), "")
+    assert (stored.url, stored.credentials, stored.read_only) == (access["url"], keys, False)
+    assert len(swarm.store.secrets) == 2
+    resumed = asyncio.create_task(until_resumed(swarm.store))
+    await asyncio.sleep(60)
+    assert not resumed.done()
+    assert await swarm.is_unfinished()
+    await swarm.start()
+    assert resumed.done()
+
+
+@in_virtual_time
+async def test_a_drill_does_not_reach_the_outside(swarm):
+    await swarm.create("files", "source=nfs,volume-opt=type=nfs,volume-opt=device=:/x,volume-opt=o=addr=192.0.2.1")
+    await swarm.create("mailing", replicated_job={"total_completions": 1})
+    driver = {"name": "gelf", "options": {"gelf-address": "udp://192.0.2.1:12201"}}
+    await swarm.create("web", replicated={"replicas": 1}, task={"log_driver": driver})
+    await swarm.lose(drill=True)
+    resumed = asyncio.create_task(until_resumed(swarm.store))
+    async with swarm.leading():
+        await swarm.start()
+        assert swarm.places("files") == swarm.places("mailing") == []
+        [task] = swarm.store.tasks
+        assert not task.HasField("log_driver")
+    assert repository_of(swarm.store, swarm.store.backup_targets.by_name("nas"), "").read_only
+    assert not resumed.done()
+    assert not await swarm.is_unfinished()
+    await cancel(resumed)
+
+
+@in_virtual_time
+async def test_the_loops_that_act_on_the_outside_are_suspended(swarm):
+    followed = MagicMock()
+    followed.name = "followed stacks"
+    groups = loop_groups(swarm.operations, MagicMock(servicers=[], external_servicers=[followed]))
+    assert {one.name for one in groups if one.until_allowed} >= {"schedules", "backups", "acme", "followed stacks"}
