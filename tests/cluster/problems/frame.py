@@ -48,6 +48,7 @@ WITHOUT_ROW = {
     "backup-shrunk": "needs several scheduled backups: tests/unit/manager/test_backups.py",
     "check-failed": "needs a defect in a rule: tests/simulation/orchestration/test_problems.py",
     "manager-stalled": "needs a disk that hangs: tests/unit/problems/test_rules.py",
+    "recovery-unfinished": "needs a lost swarm: tests/unit/manager/test_recovery.py",
     "protection-tunnels": "needs an older swarm with public addresses: tests/unit/problems/test_protections.py",
     "protection-volumes": "needs an older swarm: tests/released/test_second_release.py",
     "variable-unset": "needs an older swarm: tests/simulation/orchestration/test_commit_differences.py",
