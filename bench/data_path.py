@@ -13,13 +13,13 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 from tests.cluster.overlay.machines import Machines, Node, network, peer, task, update
 
-NETWORKS = [network(0, "ingress", ingress=True), *(network(number, f"net{number}") for number in range(1, 10))]
+NETWORKS = [network(number, f"net{number}", ingress=not number, ipv6_enabled=True) for number in range(10)]
 SERVICES = 10
 SECONDS = 60
 
 
 def task_with(host: int) -> Task:
-    places = [(place, f"10.90.{number}.{host}/24") for number, place in enumerate(NETWORKS)]
+    places = [(place, f"10.90.{n}.{host}/24", f"fd00:90:{n}::{host}/64") for n, place in enumerate(NETWORKS)]
     return task(f"task{host}", "0", host, *places)
 
 
@@ -39,6 +39,7 @@ def join(node: Node, own: Task, target: Node, remote: Task, nodes: int, tasks: i
                 service.ports.append(PortConfig(target_port=80, published_port=8000 + count))
             else:
                 service.virtual_ip = f"10.90.{number}.{100 + count}/24"
+                service.virtual_ipv6 = f"fd00:90:{number}::{100 + count}/64"
             items.append(service)
     node.apply(*map(update, NETWORKS), *map(update, items), complete=True)
     node.attach(own)

@@ -12,10 +12,12 @@ from typing import Any
 
 import structlog
 
+from flota.base import conditions
 from flota.base.background import TaskGroup
+from flota.base.conditions import RETRY_TTL, Code
 from flota.manager.raft.node import RaftNode
 from flota.manager.store import Store, WatchClosed
-from flota.v1.local_pb2 import ManagerReport, WatchManagerRequest
+from flota.v1.local_pb2 import ListConditionsRequest, ListConditionsResponse, ManagerReport, WatchManagerRequest
 from flota.v1.local_pb2_grpc import ManagerHereServicer
 
 _log = structlog.get_logger("autolock")
@@ -46,6 +48,10 @@ class ManagerHere(ManagerHereServicer):
                 yield sent
                 continue
             await changed.wait()
+
+    async def ListConditions(self, request: ListConditionsRequest, context: Any) -> ListConditionsResponse:
+        """Never fails."""
+        return ListConditionsResponse(conditions=conditions.listed())
 
 
 class Autolock:
@@ -81,6 +87,7 @@ class Autolock:
                 _log.info("this manager's keys were renewed", locked=wanted is not None)
             except OSError as error:
                 _log.error("this manager's keys cannot be renewed yet", reason=str(error))
+                conditions.report(Code.COMPONENT_FAILING, "renewing the manager's keys", str(error), ttl=RETRY_TTL)
                 await asyncio.sleep(_RETRY)
         self._tell()
 

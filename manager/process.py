@@ -156,7 +156,12 @@ class Manager:
             operations=self._operations,
             clones=self._dispatcher.clones,
         )
-        facts = Facts(members=self._members, clones=self._dispatcher.clones, loop_failures=self._loop_health.failures)
+        facts = Facts(
+            members=self._members,
+            clones=self._dispatcher.clones,
+            loop_failures=self._loop_health.failures,
+            move_progress=lambda: self._moves.progress_times(),
+        )
         self._problems = self._control.problems = Problems(self.store, clock, facts)
         REGISTRY.register(ProblemMetrics(self._problems))
         swarm_file = partial(self._control.CreateBackup, CreateBackupRequest(), None)

@@ -20,6 +20,7 @@ import structlog
 
 from flota.base.background import cancel, essential, lasting
 from flota.overlay.attached_tasks import AttachedTasks
+from flota.overlay.data_path.listeners import ListenerCheck
 from flota.overlay.data_path.prober import DataPathProber
 from flota.overlay.desired_state import DesiredState
 from flota.overlay.diagnostics.checkup import View
@@ -128,6 +129,7 @@ class Network:
         self.ingress = Ingress(run, wanted, reconciler, kernel, segments, threads)
         self.probes = Probes(run, wanted, self.ingress, threads)
         self.data_path = DataPathProber(run, wanted, self.ingress, publisher, threads, Random())
+        self.listeners = ListenerCheck(run, wanted, threads)
         self._attached = AttachedTasks(
             run_directory=run,
             tasks=self._tasks,

@@ -16,10 +16,12 @@ from flota.base.conditions import Code
 from flota.door.door import Door
 from flota.overlay import Network
 from flota.rpc.auth.identity import Identity
+from flota.specs.networks.packet_filters import can_filter
 from flota.v1.network_devices import reported
 from flota.v1.objects_pb2 import NodeDescription, NodeReach
 from flota.v1.process_pb2 import WorkerConfig
-from flota.v1.types_pb2 import TaskStatus
+from flota.v1.task_states import is_replica
+from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker import metrics
 from flota.worker.addresses import AddressHolder
 from flota.worker.agent.description import Description, describe
@@ -38,6 +40,7 @@ from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.entries import AccessParser
 from flota.worker.runtime import cdi
 from flota.worker.runtime.runtime import Runtime
+from flota.worker.saved_conditions import SavedConditions
 from flota.worker.saved_networks import SavedNetworks
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.tasks.tasks import Tasks
@@ -92,13 +95,16 @@ class Enrolment:
             network.ingress,
             lambda: self.description.refresh_soon(),
             state / "door",
-            config.node_id or self.identity.node_id,
             self.identity.directory,
             managers.known,
         )
         self.traffic = self._door.traffic
         self._door.on_logs_change = self._logs.changed
         self._addresses = AddressHolder(self.identity, lambda: self.description.refresh_soon())
+        self._saved_conditions = SavedConditions(run)
+        previous = self._saved_conditions.load()
+        conditions.carry_over(previous.conditions)
+        network.listeners.restore(previous.silent_ports, previous.closed_published_ports)
         self.description = Description(self._describe, self._gauge, self._is_outdated)
         self.autonomy = Autonomy(
             config.node_id or self.identity.node_id,
@@ -124,6 +130,7 @@ class Enrolment:
         )
         self._listeners: dict[str, tuple[str, int]] = {}
         self._watch_listeners = partial(watch_listeners, self.identity.directory, self._listeners)
+        self._check_ports = partial(network.listeners.run, partial(_serving, tasks), self.description.refresh_soon)
         self._stack = AsyncExitStack()
 
     async def start(self) -> None:
@@ -158,6 +165,8 @@ class Enrolment:
             asyncio.create_task(lasting(self._door.run, "the front door")),
             asyncio.create_task(lasting(self.autonomy.run, "probes of other nodes' tasks")),
             asyncio.create_task(lasting(self.autonomy.probe_data_path, "probes of the data path")),
+            asyncio.create_task(lasting(self._check_ports, "checks of the tasks' ports")),
+            asyncio.create_task(lasting(self._door.check_proxy, "checks of the reverse proxy")),
             asyncio.create_task(lasting(self._watch_listeners, "checks of the listeners' certificates")),
             asyncio.create_task(lasting(self._addresses.run, "floating addresses")),
             asyncio.create_task(lasting(self._renew_leases, "leases of tasks")),
@@ -168,6 +177,7 @@ class Enrolment:
         """End the membership. Assigned tasks and networks stay as they are."""
         self._network.encryption.keys_changed = self._runtime.volumes.changed = lambda: None
         self._network.wan.reach_changed = lambda: None
+        self._saved_conditions.close()
         await self._stack.aclose()
 
     async def describe_addresses(self) -> None:
@@ -191,7 +201,7 @@ class Enrolment:
 
     def _describe(self) -> NodeDescription:
         encryption = self._network.encryption
-        return describe(
+        description = describe(
             self._config,
             self.identity,
             [without_credentials(described(volume)) for volume in self._runtime.volumes.all()],
@@ -202,13 +212,16 @@ class Enrolment:
             self._door.trouble,
             self._addresses.subnets,
             cdi.offered(self._runtime.described_devices.read()),
-            self._door.silent_ports,
+            self._network.listeners.closed_routed,
             _network_devices(),
             door_faults=self._door.faults,
             address_ranges=self._addresses.ranges,
             reach=self._reach(),
             bridge_subnets=self._bridges.held(),
+            closed_published_ports=self._network.listeners.closed_published,
         )
+        self._saved_conditions.save(description)
+        return description
 
     def _reach(self) -> NodeReach:
         return self._network.wan.reach([*self._config.managers, *self._config.join_addresses])
@@ -245,6 +258,15 @@ class Enrolment:
     async def _in_force(self) -> None:
         """Returns when neither the kernel nor the front door sends connections to what was withdrawn."""
         await asyncio.gather(self._network.withdrawn(), self._door.applied())
+
+
+def _serving(tasks: Tasks) -> Iterator[str]:
+    """The ready replicas of services, except those that may forward a port without listening on it."""
+    for task in tasks.all():
+        status = tasks.status(task.id) or task.status
+        is_ready = status.state == task.desired_state == TaskState.TASK_STATE_RUNNING and not status.unready
+        if is_ready and task.service_id and is_replica(task) and not can_filter(task.spec.container):
+            yield task.id
 
 
 def _network_devices() -> list[str]:

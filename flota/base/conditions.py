@@ -24,9 +24,13 @@ PERSISTENCE = 15.0
 CAUSE_INTERVAL = 300.0
 # A `ttl` for failures that are retried every few seconds.
 RETRY_TTL = 30.0
+# Seconds for which the conditions of the previous worker stay listed, unless they are found again or cleared.
+CARRY_OVER = 60.0
 MAX_LISTED = 20
 MAX_TRACKED = 1000
 MAX_TEXT_LENGTH = 300
+# How the subject of a BALANCER_LOSS ends if the port is not that of a service.
+OF_REVERSE_PROXY = "of the reverse proxy"
 
 
 class Code(StrEnum):
@@ -42,6 +46,7 @@ class Code(StrEnum):
     LOGS_NOT_SHIPPED = "logs-not-shipped"
     PATH_LOSS = "data-path-loss"
     BALANCER_LOSS = "load-balancer-loss"
+    PROXY_DOWN = "proxy-down"
 
 
 @dataclass
@@ -64,6 +69,8 @@ class Conditions:
         self._lock = Lock()
         self._entries: dict[tuple[str, str], _Entry] = {}
         self._of_daemon: list[NodeCondition] = []
+        self._carried: dict[tuple[str, str], NodeCondition] = {}
+        self._carried_until = 0.0
 
     def report(
         self, code: Code, subject: str, cause: str, *, after: float = PERSISTENCE, ttl: float = math.inf
@@ -89,9 +96,10 @@ class Conditions:
         """End a condition, if it exists."""
         with self._lock:
             self._entries.pop((code, subject), None)
+            self._carried.pop((code, subject), None)
 
     def retain(self, code: Code, subjects: Collection[str] = ()) -> None:
-        """End all conditions with this code, except those of `subjects`."""
+        """End all conditions with this code, except those of `subjects` and those that are carried over."""
         with self._lock:
             for key in [key for key in self._entries if key[0] == code and key[1] not in subjects]:
                 del self._entries[key]
@@ -106,8 +114,14 @@ class Conditions:
             self.clear(code, subject)
 
     def set_of_daemon(self, conditions: Iterable[NodeCondition]) -> None:
-        """In the worker: replace the conditions that the daemon's process has listed."""
+        """In the worker: replace the conditions of the daemon and the manager process."""
         self._of_daemon = list(conditions)
+
+    def carry_over(self, conditions: Iterable[NodeCondition]) -> None:
+        """List the conditions of the previous worker until this one has had the time to find them again."""
+        with self._lock:
+            self._carried = {_key(one): one for one in conditions}
+            self._carried_until = self._clock() + CARRY_OVER
 
     def listed(self) -> list[NodeCondition]:
         """The conditions that have persisted, in a stable order and within the limits."""
@@ -119,7 +133,11 @@ class Conditions:
                 for (code, subject), entry in self._entries.items()
                 if entry.is_listed(now)
             ]
-        return limited([*found, *self._of_daemon])
+            found += self._of_daemon
+            current = set(map(_key, found))
+            carried = self._carried.items() if now < self._carried_until else ()
+            self._carried = {key: one for key, one in carried if key not in current}
+            return limited([*found, *self._carried.values()])
 
 
 def limited(conditions: Iterable[NodeCondition]) -> list[NodeCondition]:
@@ -150,4 +168,5 @@ clear = _OF_PROCESS.clear
 retain = _OF_PROCESS.retain
 during = _OF_PROCESS.during
 set_of_daemon = _OF_PROCESS.set_of_daemon
+carry_over = _OF_PROCESS.carry_over
 listed = _OF_PROCESS.listed

@@ -26,6 +26,7 @@ from flota.door.metrics import DoorMetrics, statistics
 from flota.door.model import Model, State, Target
 from flota.door.proxy import MISSING, Proxy, installed, owner, refusal
 from flota.door.relay import Relay
+from flota.door.self_check import check_proxy
 from flota.door.sleeping import Sleepers
 from flota.door.traffic import Traffic
 from flota.v1.dispatcher_pb2 import AssignmentChange
@@ -77,7 +78,6 @@ class Door:
         network: NodeNetwork,
         on_change: Callable[[], None] = lambda: None,
         logs: Path | None = None,
-        node_id: str = "",
         identity: Path = Path(),
         managers: Callable[[], Sequence[str]] = list,
     ) -> None:
@@ -87,7 +87,7 @@ class Door:
         """
         self._network = network
         self._on_change = on_change
-        self._model = Model(node_id)
+        self._model = Model()
         self.access_log = AccessLog(logs or directory)
         # Services with an access log → the backends of their routes.
         self.logged: dict[str, set[str]] = {}
@@ -100,8 +100,6 @@ class Door:
         self.traffic = Traffic(directory / "admin", lambda: self._proxy.pid)
         self._relay = Relay(network.inside, identity, managers)
         self._probes = Probes(network.inside, self._wake.set)
-        # Tasks of this node → the port that a route leads to and their program does not listen on.
-        self.silent_ports: dict[str, int] = {}
         self._faults = Faults()
         # What is left out because HAProxy refuses it (NodeDescription.door_faults).
         self.faults: dict[str, str] = {}
@@ -158,6 +156,13 @@ class Door:
             self._probes.close()
             self._relay.close()
 
+    async def check_proxy(self) -> None:
+        """Report an HAProxy that runs but does not answer. Runs until cancelled."""
+        await check_proxy(self._network.inside, self._serving_process)
+
+    def _serving_process(self) -> int:
+        return self._proxy.pid if self._has_routes and self._proxy.pid and not self.trouble else 0
+
     async def _reconcile_always(self) -> None:
         while True:
             with suppress(TimeoutError):
@@ -195,7 +200,7 @@ class Door:
         if not state.targets:
             await self.sleepers.take((), 0)
             self._relay.close()
-            self._watch(())
+            self._probes.watch(())
             self._set_faults({})
             if self._is_open:
                 await self._network.forward_ports(())
@@ -216,7 +221,7 @@ class Door:
         await self.sleepers.take(state.targets, place.inode)
         dashboard = next((one.route.port for one in state.targets if one.service_id == DASHBOARD), 0)
         await self._relay.take(dashboard, place.inode)
-        self._watch(state.targets)
+        self._probes.watch(place for target in state.targets if target.sleep_after for place in target.endpoints)
         state = replace(state, targets=tuple(map(self._only_listening, state.targets)))
         state = replace(state, time=last_change(state.certificates, time.time()))
         try:
@@ -266,20 +271,6 @@ class Door:
             return target
         there = {place.task_id for place in target.endpoints & self._probes.listening}
         return replace(target, tasks={task_id: at for task_id, at in target.tasks.items() if task_id in there})
-
-    def _watch(self, targets: Iterable[Target]) -> None:
-        """Probe the tasks of sleeping services, for which requests may wait, and those of this node."""
-        self._probes.watch(
-            place
-            for target in targets
-            for place in target.endpoints
-            if target.sleep_after or place.task_id in target.own
-        )
-        own = {task_id for target in targets for task_id in target.own}
-        unreachable = {place.task_id: place.port for place in self._probes.silent if place.task_id in own}
-        if unreachable != self.silent_ports:
-            self.silent_ports = unreachable
-            self._on_change()
 
     async def _maintain_log(self, state: State) -> None:
         logged: dict[str, set[str]] = {}

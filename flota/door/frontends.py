@@ -20,6 +20,8 @@ from flota.v1.routes_pb2 import HttpRoute, RouteStep
 
 # The frontend through which auth.lua reaches a backend. A replaced process keeps its own.
 ASKING = "ask"
+# The host and the client of the requests that check HAProxy itself (self_check.py).
+PROBE_HOST, PROBE_SOURCE = "probe.flota.invalid", "127.0.0.1"
 # How many trusted proxies may follow one another.
 _HOPS = 4
 _UNKNOWN = "0.0.0.0"
@@ -56,6 +58,7 @@ def frontends(state: State, targets: Mapping[str, Target], files: Files, version
         lines += ["log stdout len 4096 format raw local0 info", f"log-format {access_log.LINE}"]
         # Unless its route says otherwise.
         lines += ["option dontlognull", "http-request set-log-level silent"]
+    lines.append(f"http-request return status 204 if {{ src {PROBE_SOURCE} }} {{ req.hdr(host) -m str {PROBE_HOST} }}")
     if state.challenges:
         answer = f"path,map({files.directory}/challenges)"
         # The next request must not use this connection: a replaced process would answer it.

@@ -1,16 +1,12 @@
-"""Probes whether tasks listen on the ports that routes lead to, by TCP connections, until one succeeds.
-
-Requests to sleeping services wait for that (sleeping.py), and users are told of a route to a port that no program
-listens on.
-"""
+"""Connects to the new tasks of sleeping services until they listen. Requests wait for that (sleeping.py)."""
 
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple
 
-# Seconds between probes: the first, later ones, and those of endpoints that were reported; and before a report.
-_FIRST_PAUSE, _LATER_PAUSE, _UNREACHABLE_PAUSE, REPORT_AFTER = 0.01, 0.5, 2.0, 10.0
+# Seconds between probes: at first, later, and once an endpoint has not listened for _SLOW_AFTER seconds.
+_FIRST_PAUSE, _LATER_PAUSE, _SLOW_PAUSE, _SLOW_AFTER = 0.01, 0.5, 2.0, 10.0
 _LIMIT = 1.0
 
 # Runs a function in HAProxy's namespace, from where tasks of all nodes are reached.
@@ -29,19 +25,16 @@ class Probes:
     """`watch` endpoints; each call replaces the former ones."""
 
     def __init__(self, inside: MakeSocket, on_change: Callable[[], None]) -> None:
-        """`on_change`: an endpoint is listening, or has been silent for REPORT_AFTER."""
+        """`on_change` is called when an endpoint has begun to listen."""
         self._inside = inside
         self._on_change = on_change
         self.listening: set[Endpoint] = set()
-        # Those that have not listened for REPORT_AFTER seconds.
-        self.silent: set[Endpoint] = set()
         self._probes: dict[Endpoint, asyncio.Task[None]] = {}
 
     def watch(self, places: Iterable[Endpoint]) -> None:
         """Probe these endpoints and no others."""
         places = set(places)
         self.listening &= places
-        self.silent &= places
         for place in self._probes.keys() - places:
             self._probes.pop(place).cancel()
         for place in places - self.listening - self._probes.keys():
@@ -55,12 +48,8 @@ class Probes:
         loop = asyncio.get_running_loop()
         began, pause = loop.time(), _FIRST_PAUSE
         while not await self._answers(place):
-            if loop.time() - began > REPORT_AFTER and place not in self.silent:
-                self.silent.add(place)
-                self._on_change()
             await asyncio.sleep(pause)
-            pause = min(pause * 1.2, _UNREACHABLE_PAUSE if place in self.silent else _LATER_PAUSE)
-        self.silent.discard(place)
+            pause = min(pause * 1.2, _SLOW_PAUSE if loop.time() - began > _SLOW_AFTER else _LATER_PAUSE)
         self.listening.add(place)
         del self._probes[place]
         self._on_change()

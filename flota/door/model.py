@@ -18,13 +18,13 @@ from flota.v1.front_door import (
     PAGE,
     PURPOSE,
     USERS,
-    USUAL_PORT,
     is_user,
     place_of,
     users_of,
 )
 from flota.v1.objects_pb2 import Config, Secret
-from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
+from flota.v1.route_order import backend_port
+from flota.v1.routes_pb2 import HttpRoute, RouteStep
 
 # A user who cannot log in: no password has this hash.
 _LOCKED_USER = "nobody:$5$nobody$0000000000000000000000000000000000000000000"
@@ -42,8 +42,6 @@ class Target:
     sleep_after: float = 0.0
     # What visitors see when there is no answer: HTML.
     page: bytes = b""
-    # The tasks that run on this node.
-    own: frozenset[str] = frozenset()
     # Whether its requests are reported (traffic.py); those of `tasks` that are canaries, and their share together.
     measured: bool = False
     canaries: frozenset[str] = frozenset()
@@ -52,10 +50,8 @@ class Target:
     @property
     def endpoints(self) -> set[Endpoint]:
         """Where its tasks should listen."""
-        resolution = self.route.resolution
-        if self.route.auth_only or self.route.redirect or resolution.closed or _only_redirects(resolution):
-            return set()
-        return {Endpoint(task_id, address, self.route.port or USUAL_PORT) for task_id, address in self.tasks.items()}
+        port = backend_port(self.route)
+        return {Endpoint(task_id, address, port) for task_id, address in self.tasks.items() if port}
 
 
 @dataclass(frozen=True)
@@ -76,8 +72,7 @@ class State:
 class Model:
     """See the module's docstring."""
 
-    def __init__(self, node_id: str = "") -> None:
-        self._node_id = node_id
+    def __init__(self) -> None:
         self._services: dict[str, NetworkService] = {}
         # The services that routes ask, with their networks.
         self._asked: set[tuple[str, str]] = set()
@@ -93,7 +88,7 @@ class Model:
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> bool:
         """Apply changes; whether any of them may change the state."""
         if complete:
-            self.__init__(self._node_id)  # type: ignore[misc]
+            self.__init__()  # type: ignore[misc]
         concerned = complete
         for change in changes:
             removed = change.action == AssignmentChange.ACTION_REMOVE
@@ -125,7 +120,6 @@ class Model:
                 service.service_id,
                 service.sleep_after.ToNanoseconds() / 1e9,
                 self._page(route),
-                self._own_tasks(service),
                 service.measured,
                 frozenset(self._canaries(service, route)),
                 service.canary_percent,
@@ -149,12 +143,6 @@ class Model:
         """Earlier releases stored pages of any size."""
         page = self._named.get((PAGE, route.error_page), b"")
         return page if len(page) <= LARGEST_PAGE else b""
-
-    def _own_tasks(self, service: NetworkService) -> frozenset[str]:
-        if not self._node_id:
-            return frozenset()
-        there = self._peers.get((service.network_id, service.service_id), {})
-        return frozenset(task_id for task_id, peer in there.items() if peer.node_id == self._node_id)
 
     def _with_users(self, route: HttpRoute) -> HttpRoute:
         """The route with the users of its secret; until that has arrived nobody can log in."""
@@ -228,7 +216,3 @@ class Model:
 def _address(peer: NetworkPeer) -> str:
     """The task's IPv4 address, without the prefix length."""
     return next((one.partition("/")[0] for one in peer.addresses if ":" not in one), "")
-
-
-def _only_redirects(resolution: Resolution) -> bool:
-    return not resolution.https and any(step.HasField("to_https") for step in resolution.steps)

@@ -107,7 +107,7 @@ async def _run(node: Node, notifier: Notifier) -> str:
                 group.create_task(lasting(AddressWatch(node).run, "following this machine's addresses")),
                 group.create_task(lasting(node.gateway.run, "the socket of Docker's clients")),
                 group.create_task(lasting(node.dashboard.run, "the dashboard")),
-                group.create_task(lasting(partial(forward_conditions, node.worker), "reporting of conditions")),
+                group.create_task(lasting(partial(forward_conditions, node.worker, node.manager), "conditions")),
                 group.create_task(lasting(give_back_memory, "unused memory")),
                 group.create_task(_notify_ready(node, notifier)),
             ]

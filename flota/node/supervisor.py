@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from flota.base import conditions
 from flota.base.background import to_the_end
 from flota.base.backoff import Backoff
-from flota.base.conditions import RETRY_TTL, Code
+from flota.base.conditions import Code
 from flota.node.process import ChildFailed, ChildProcess, Launch, execute, write_pid_file
 from flota.rpc.channels import local_channel
 from flota.rpc.errors import Unavailable
@@ -27,6 +27,8 @@ _FIRST_PAUSE = 0.1
 _MAX_PAUSE = 10.0
 # After a run of so many seconds the backoff starts again at its first value.
 _STABLE = 30.0
+# Seconds without an exit after which a restarted process no longer counts as failing.
+_RECOVERED_AFTER = 90.0
 
 Configuration = Callable[[], Message]
 
@@ -187,7 +189,7 @@ class Child:
                 backoff.reset()
             pause = backoff.next_delay()
             _log.warning("a child process is not running", child=self.name, reason=self.error, again_in=pause)
-            conditions.report(Code.COMPONENT_FAILING, f"the {self.name} process", self.error, ttl=RETRY_TTL)
+            conditions.report(Code.COMPONENT_FAILING, f"the {self.name} process", self.error, ttl=_RECOVERED_AFTER)
             async with self._changed:
                 self._changed.notify_all()
             await asyncio.sleep(pause)

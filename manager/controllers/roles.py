@@ -14,7 +14,10 @@ from typing import Protocol
 
 import structlog
 
+from flota.base import conditions
+from flota.base.conditions import RETRY_TTL, Code
 from flota.manager.store import Store, Transaction
+from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Certificate, Node
 from flota.v1.types_pb2 import NodeRole, NodeState
 
@@ -94,6 +97,8 @@ class RoleManager:
                 await self._set_role(node.id)
             except Exception as error:  # noqa: BLE001 - tried again; the reason is for people
                 _log.warning("cannot change a role yet", node_id=node.id, reason=str(error))
+                subject = f"changing the role of node {node_name(node)}"
+                conditions.report(Code.COMPONENT_FAILING, subject, str(error), ttl=RETRY_TTL)
                 pending = True
         return pending
 

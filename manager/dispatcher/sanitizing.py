@@ -173,6 +173,7 @@ def _shorten(description: NodeDescription) -> None:
     if description.ByteSize() > room // 2:
         for name in ("resources", "tls_info", "pressures", "platform", "subnets", "silent_ports", "network_devices"):
             description.ClearField(name)
+        description.ClearField("closed_published_ports")
     left = room - description.ByteSize()
     if sum(volume.ByteSize() + 8 for volume in volumes) > left:
         # Tasks are placed by volume names; the rest can be asked of the node.

@@ -96,14 +96,15 @@ def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: Ser
     for problem, names in problems.items():
         yield f"the front door does not answer on {', '.join(sorted(names))}: {problem}"
     for service in services:
-        for port in service.endpoint.ports:
-            if (
-                port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS
-                and port.protocol == PortConfig.PROTOCOL_TCP
-                and port.published_port in PORTS
-            ):
-                name = service.spec.annotations.name
-                yield f"port {port.published_port} is published by service {name}, which answers there, not routes"
+        for port in filter(takes_proxy_port, service.endpoint.ports):
+            name = service.spec.annotations.name
+            yield f"port {port.published_port} is published by service {name}, which answers there, not routes"
+
+
+def takes_proxy_port(port: PortConfig) -> bool:
+    """Whether a published port takes precedence over the reverse proxy."""
+    in_mesh = port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and port.protocol == PortConfig.PROTOCOL_TCP
+    return in_mesh and port.published_port in PORTS
 
 
 def resolution_warnings(store: Store, services: Iterable[Service]) -> Iterator[tuple[Service, str]]:

@@ -6,7 +6,7 @@ delays and acknowledgements are handled by tracker.py.
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -33,6 +33,8 @@ class Facts:
     # The addresses of the refused clones of a node, by the node's id.
     clones: Callable[[str], Sequence[str]] = lambda _: ()
     loop_failures: Callable[[], Sequence[Failure]] = tuple
+    # When each volume move that is copying data last made progress, by the move's id.
+    move_progress: Callable[[], Mapping[str, float]] = dict
 
 
 @dataclass(frozen=True)
@@ -104,8 +106,12 @@ class Code:
         part: str = "",
         severity: "Problem.Severity.ValueType | None" = None,
         episode: str = "",
+        pending: bool = False,
     ) -> Problem:
-        """Build a problem of `thing`. `part` distinguishes several problems with the same code and object."""
+        """Build a problem of `thing`. `part` distinguishes several problems with the same code and object.
+
+        With `pending`, the problem raises no alarm even after the code's delay.
+        """
         subject = Subject.of(thing)
         return Problem(
             id=self._id(subject, part),
@@ -120,6 +126,7 @@ class Code:
             text=_one_line(text),
             fix=_one_line(fix),
             episode=episode,
+            pending=pending,
         )
 
     def undecided(self, thing: Subject | Node | Service, part: str = "") -> Undecided:

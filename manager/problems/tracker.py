@@ -3,7 +3,7 @@
 | age of a problem | state |
 | --- | --- |
 | below its code's `grace` | not listed |
-| then, for its code's `delay` | listed as pending |
+| then, for its code's `delay`, and for as long as its rule says | listed as pending |
 | after that | active |
 
 A problem that is absent for less than RESOLVE_AFTER is the same problem when it returns, so a flapping service keeps
@@ -41,6 +41,9 @@ class _Entry:
     def active_at(self) -> float:
         return self.listed_at + CODES[self.problem.code].delay
 
+    def is_pending(self, now: float) -> bool:
+        return self.problem.pending or now < self.active_at
+
     @property
     def stored_at(self) -> float:
         return min(self.listed_at, self.since + _MAX_UNSTORED_GRACE) + STORE_AFTER
@@ -64,7 +67,7 @@ class Tracker:
             entry.since = min(entry.since, now)
             if isinstance(finding := findings.get(id), Problem):
                 continue
-            if finding is not None and entry.absent_since is None and now >= entry.active_at:
+            if finding is not None and entry.absent_since is None and not entry.is_pending(now):
                 continue
             entry.absent_since = now if entry.absent_since is None else min(entry.absent_since, now)
             if now >= entry.resolved_at:
@@ -80,7 +83,7 @@ class Tracker:
         for id, entry in list(self._entries.items()):
             if entry.absent_since is None and now >= entry.listed_at:
                 problem = record_of(entry.problem, entry.since)
-                problem.pending = now < entry.active_at
+                problem.pending = entry.is_pending(now)
                 if (record := records.get(id)) is not None and _covers(record, problem, now):
                     problem.acknowledgement.CopyFrom(record.acknowledgement)
                 yield problem

@@ -15,7 +15,9 @@ from typing import TypeVar
 
 import structlog
 
+from flota.base import conditions
 from flota.base.background import TaskGroup
+from flota.base.conditions import Code
 from flota.manager.raft.core import Raft
 from flota.manager.raft.incoming_snapshot import IncomingSnapshot
 from flota.manager.raft.interface import RaftConfig, StateMachine, StorageCorrupt
@@ -27,6 +29,8 @@ from flota.manager.raft.transport import RaftTransport
 from flota.rpc.errors import FlotaError
 from flota.v1.raft_pb2 import RaftMessage, SnapshotMeta
 
+# Subjects of node conditions.
+_SAVING, _COMPACTING = "saving the manager's snapshot", "compacting the manager's log"
 _log = structlog.get_logger("raft")
 T = TypeVar("T")
 # Seconds before a failed operation is tried again.
@@ -162,12 +166,14 @@ class Snapshotter:
                 )
         except OSError as error:
             _log.error("a snapshot cannot be saved", reason=str(error))
+            conditions.report(Code.COMPONENT_FAILING, _SAVING, str(error))
             # The reason why it was due was reset above.
             self._wanted = True
             await asyncio.sleep(_PAUSE)
             return
         finally:
             self._taking = False
+        conditions.clear(Code.COMPONENT_FAILING, _SAVING)
         if reseals:
             await self._reseal(meta.index)
             self.take_if_due()
@@ -183,8 +189,10 @@ class Snapshotter:
             log.compact(behind)
             try:
                 await self._disk.thread.call(lambda: self._storage.release(behind))
+                conditions.clear(Code.COMPONENT_FAILING, _COMPACTING)
             except OSError as error:
                 _log.error("what a snapshot covers cannot be removed yet", reason=str(error))
+                conditions.report(Code.COMPONENT_FAILING, _COMPACTING, str(error))
         self._metrics.snapshots.inc()
 
     # Keys.

@@ -14,11 +14,11 @@ _CLEAN_BURSTS = 3
 
 
 class Burst(NamedTuple):
-    """The result of probes that were sent together. `small_passes`: an additional small packet was answered."""
+    """The result of probes that were sent together. `small_passes` is None without an additional small one."""
 
     sent: int
     lost: int
-    small_passes: bool = False
+    small_passes: bool | None = False
 
 
 class LossHistory:
@@ -42,7 +42,7 @@ class LossHistory:
     @property
     def loses_only_large_packets(self) -> bool:
         """Whether the loss looks like an MTU problem."""
-        bad = [one for one in self._bursts if one.lost]
+        bad = [one for one in self._bursts if one.lost and one.small_passes is not None]
         return bool(bad) and all(one.small_passes and one.lost == one.sent for one in bad)
 
     def share(self) -> str:

@@ -1,20 +1,19 @@
 """Probes the data path continuously, and reports lost traffic as node conditions.
 
-Two kinds of probes together cover the path of a request:
+Two kinds of full-size probes together cover the path of a request, for both IP versions:
 
-    paths      full-size ICMP echoes to tasks of other nodes. On the ingress network they start in its namespace, like
+    paths      ICMP echoes to tasks of other nodes. On the ingress network they start in its namespace, like
                connections from published ports and the reverse proxy; on other networks, in a task of this node.
-    balancers  TCP SYNs to a published port of this node, and ICMP echoes to a virtual address. One probe is sent for
-               each task behind the balancer, so its round robin continues where it was.
+    balancers  TCP SYNs to a published port or the reverse proxy of this node, and ICMP echoes to a virtual address. One
+               probe is sent for each task behind the balancer, so its round robin continues where it was.
 
 Only kernels answer: programs see no probe, and the reverse proxy sees no request. A sample of constant size is probed
-every INTERVAL (sampling.py). What loses a probe is a suspect, and gets bursts until it recovers (loss.py). Only IPv4 is
-probed. Never changes where traffic goes: that is the job of overlay/liveness.
+every INTERVAL (sampling.py). What loses a probe is a suspect, and gets bursts until it recovers (loss.py). Never
+changes where traffic goes: that is the job of overlay/liveness.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
@@ -25,18 +24,20 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
-from flota.overlay.addresses import task_namespace
+from flota.overlay.addresses import task_namespace, version_of
 from flota.overlay.data_path.loss import Burst, LossHistory
-from flota.overlay.data_path.sampling import MAX_CANDIDATES, Sampler
-from flota.overlay.data_path.syn import SynBatch
+from flota.overlay.data_path.sampling import MIN_PATHS, Paths, Sampler
+from flota.overlay.data_path.sending import send_echoes, send_syns
 from flota.overlay.desired_state import DesiredState
-from flota.overlay.diagnostics.echo import Echo, EchoBatch
+from flota.overlay.diagnostics.echo import Echo
 from flota.overlay.errors import OverlayError
+from flota.overlay.firewall.rules import UPLINK_PREFIX
 from flota.overlay.ingress.loader import Publisher
 from flota.overlay.ingress.namespace import Ingress
+from flota.overlay.kernel.namespaces import has_global_ipv6_address
 from flota.overlay.kernel.threads import NamespaceThreads
-from flota.overlay.vxlan.underlay import network_mtu
-from flota.v1.dispatcher_pb2 import NetworkPeer
+from flota.overlay.vxlan.underlay import network_mtu, versions
+from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import is_in_lan
 from flota.v1.types_pb2 import PortConfig
 
@@ -45,30 +46,39 @@ _log = structlog.get_logger("overlay")
 # The tasks that the managers regard as ready, by network and task.
 Ready = Mapping[str, Mapping[str, NetworkPeer]]
 
-# Seconds between samples, between bursts to suspects, and for an answer.
-INTERVAL, _BURST_INTERVAL, _TIMEOUT = 10.0, 4.0, 2.0
+# Seconds between samples, and between bursts to suspects.
+INTERVAL, _BURST_INTERVAL = 10.0, 4.0
 _BURST_SIZE = 5
 _MAX_SUSPECTS = 8
-# Limits of one sample: balancers, and probes to each of them.
+# Limits of one sample: balancers of services, and probes to each of them.
 _MAX_BALANCERS, _MAX_BACKENDS = 6, 16
-# Differs from the marker of liveness probes, which tasks drop while they are not ready.
-_MARKER = b"path"
 
 
 class _Balancer(NamedTuple):
-    """A service's published TCP port on the ingress network, or its virtual address (`port` is 0) on another one."""
+    """A TCP port on the ingress network, or a virtual address (`port` is 0) on another one.
+
+    `service_id` is empty for a port of the reverse proxy.
+    """
 
     network_id: str
     service_id: str
+    version: int
     port: int = 0
     address: str = ""
+
+
+class _Target(NamedTuple):
+    """A task, and the IP version by which it is probed."""
+
+    peer: NetworkPeer
+    version: int
 
 
 @dataclass
 class _SuspectPath:
     """The task whose probe was lost stands for its node until it is no longer ready."""
 
-    peer: NetworkPeer
+    target: _Target
     history: LossHistory = field(default_factory=LossHistory)
 
 
@@ -93,6 +103,7 @@ class DataPathProber:
         self._sampler = Sampler(random)
         self._identifiers = count(random.randrange(1 << 16))
         self._ready: Ready = {}
+        self._has_ipv6_clients = False
         # Suspects: paths by the id of the other node, and balancers.
         self._paths: dict[str, _SuspectPath] = {}
         self._balancers: dict[_Balancer, LossHistory] = {}
@@ -123,21 +134,22 @@ class DataPathProber:
         """Probe the suspects, and a new sample if one is due."""
         sources = self._sources()
         self._drop_outdated_suspects(sources)
-        peers = [suspect.peer for suspect in self._paths.values()]
+        targets = [suspect.target for suspect in self._paths.values()]
         balancers = list(self._balancers)
         if with_sample:
+            self._has_ipv6_clients = await self._threads.inside(None, lambda: has_global_ipv6_address(UPLINK_PREFIX))
             ingress = sources.keys() & self._wanted.ingress().keys()
             networks = [*ingress, *self._sampler.networks(sources.keys() - ingress)]
-            peers += self._sampler.tasks((self._ready.get(one, {}) for one in networks), self._is_new_path)
+            targets += self._sample_paths(sources, networks)
             balancers += self._sample_balancers(networks)
         probes = (
             self._probe_network(
                 network_id,
                 sources[network_id],
-                [peer for peer in peers if peer.network_id == network_id],
+                [target for target in targets if target.peer.network_id == network_id],
                 [balancer for balancer in balancers if balancer.network_id == network_id],
             )
-            for network_id in {one.network_id for one in peers} | {one.network_id for one in balancers}
+            for network_id in {one.peer.network_id for one in targets} | {one.network_id for one in balancers}
         )
         for result in await asyncio.gather(*probes, return_exceptions=True):
             if isinstance(result, OverlayError | OSError):
@@ -158,32 +170,68 @@ class DataPathProber:
         return sources
 
     def _answers(self, peer: NetworkPeer) -> bool:
-        """Whether a task must answer probes."""
+        """Whether a task is ready and must answer probes."""
         service = self._model.by_id(peer.network_id)[1].get(peer.service_id)
-        return service is not None and service.answers_probes and bool(_ipv4(peer))
-
-    def _is_new_path(self, peer: NetworkPeer) -> bool:
-        node_id = peer.node_id
-        return node_id != self._wanted.node_id and node_id not in self._paths and self._answers(peer)
+        return service is not None and service.answers_probes and self._is_ready(peer.network_id, peer.task_id)
 
     def _is_ready(self, network_id: str, task_id: str) -> bool:
         return task_id in self._ready.get(network_id, {})
 
+    def _versions(self, network_id: str) -> tuple[int, ...]:
+        """The IP versions in use. The ingress network always has IPv6, but only some nodes have clients for it."""
+        network = self._model.networks.get(network_id)
+        if network is None:
+            return ()
+        return (4,) if network.spec.ingress and not self._has_ipv6_clients else versions(network, self._wanted.underlay)
+
+    def _remote_tasks(self, network_id: str) -> dict[str, NetworkPeer]:
+        """For each other node on a network, a task that must answer probes."""
+        services = {one.service_id for one in self._model.services(network_id) if one.answers_probes}
+        found = self._sampler.by_node(self._ready.get(network_id, {}).values(), services)
+        found.pop(self._wanted.node_id, None)
+        return found
+
+    def _sample_paths(self, sources: Mapping[str, str], networks: list[str]) -> Iterator[_Target]:
+        def paths() -> Paths:
+            return {network_id: self._remote_tasks(network_id) for network_id in sources}
+
+        in_use = {network_id: self._versions(network_id) for network_id in sources}
+        for number, peer in enumerate(self._sampler.tasks(paths, networks)):
+            # Both versions share the tunnel between two nodes, so a fault of IPv6 alone is that of one node, and that
+            # node finds it with any sample.
+            wanted = in_use.get(peer.network_id, ())[: 2 if number < MIN_PATHS else 1]
+            if peer.node_id not in self._paths and self._answers(peer):
+                yield from (_Target(peer, version) for version in wanted if _address(peer, version))
+
     def _sample_balancers(self, networks: Iterable[str]) -> list[_Balancer]:
-        found: list[_Balancer] = []
+        of_services: list[_Balancer] = []
+        of_proxy: list[_Balancer] = []
         for network_id in networks if not self._paths else ():
+            in_use = self._versions(network_id)
             for service in self._sampler.some(self._model.by_id(network_id)[1].values(), _MAX_BALANCERS):
-                if self._model.networks[network_id].spec.ingress:
-                    ports = {one.published_port for one in service.ports if _is_open_tcp_port(one)}
-                    found += (_Balancer(network_id, service.service_id, port) for port in self._sampler.some(ports, 1))
-                elif service.virtual_ip:
-                    found.append(_Balancer(network_id, service.service_id, 0, service.virtual_ip.partition("/")[0]))
-        new = [one for one in found if one not in self._balancers and self._backends(one)]
-        return self._sampler.some(new, _MAX_BALANCERS)
+                of_services += (one for one in self._balancers_of(service) if one.version in in_use)
+            of_proxy += (_Balancer(network_id, "", one, port) for one in in_use for port in self._wanted.inner_ports)
+
+        def new(balancers: list[_Balancer]) -> list[_Balancer]:
+            return [one for one in balancers if one not in self._balancers and self._backends(one)]
+
+        return self._sampler.some(new(of_services), _MAX_BALANCERS) + new(of_proxy)
+
+    def _balancers_of(self, service: NetworkService) -> Iterator[_Balancer]:
+        """A service's virtual addresses, or one of its published ports."""
+        ids = service.network_id, service.service_id
+        if self._model.networks[service.network_id].spec.ingress:
+            for port in self._sampler.some({one.published_port for one in service.ports if _is_open_tcp_port(one)}, 1):
+                yield from (_Balancer(*ids, version, port) for version in (4, 6))
+        else:
+            for address in filter(None, (service.virtual_ip, service.virtual_ipv6)):
+                yield _Balancer(*ids, version_of(address), address=address.partition("/")[0])
 
     def _backends(self, balancer: _Balancer) -> int:
         """How many probes a balancer gets: one for each task behind it, and 0 if it cannot be probed."""
-        network_id, service_id, port, address = balancer
+        network_id, service_id, version, port, address = balancer
+        if not service_id:
+            return int(port in self._wanted.inner_ports and self._publisher.is_inner(network_id, ("tcp", port)))
         service = self._model.by_id(network_id)[1].get(service_id)
         if service is None or not service.answers_probes:
             return 0
@@ -191,19 +239,18 @@ class DataPathProber:
             addresses = self._publisher.backends(network_id, ("tcp", port))
         else:
             addresses = self._wanted.balances([network_id])[network_id][0].get(address, ())
-        return min(_MAX_BACKENDS, sum(1 for one in addresses if ":" not in one))
+        return min(_MAX_BACKENDS, sum(1 for one in addresses if version_of(one) == version))
 
     def _drop_outdated_suspects(self, sources: Mapping[str, str]) -> None:
         for node_id, suspect in list(self._paths.items()):
-            network_id = suspect.peer.network_id
-            if network_id not in sources:
+            peer, version = suspect.target
+            if peer.network_id not in sources or version not in self._versions(peer.network_id):
                 del self._paths[node_id]
-            elif not self._is_ready(network_id, suspect.peer.task_id) or not self._answers(suspect.peer):
+            elif not self._answers(peer):
                 # A reported loss outlasts an update of the service. An unconfirmed one may be due to that update.
-                others = self._sampler.some(self._ready.get(network_id, {}).values(), MAX_CANDIDATES)
-                other = next((one for one in others if one.node_id == node_id and self._answers(one)), None)
-                if other is not None and suspect.history.is_lossy:
-                    suspect.peer = other
+                other = self._remote_tasks(peer.network_id).get(node_id) if suspect.history.is_lossy else None
+                if other is not None and _address(other, version):
+                    suspect.target = _Target(other, version)
                 else:
                     del self._paths[node_id]
         # A lossy path makes balancers lose probes too, and it is the more precise finding.
@@ -217,77 +264,61 @@ class DataPathProber:
     # Sending.
 
     async def _probe_network(
-        self, network_id: str, source: str, peers: list[NetworkPeer], balancers: list[_Balancer]
+        self, network_id: str, source: str, targets: list[_Target], balancers: list[_Balancer]
     ) -> None:
         """Probe tasks and balancers of one network, and record the results. Raises OverlayError, OSError."""
         ingress = None if source else await self._ingress.namespace()
         network = self._model.networks.get(network_id)
         if network is None or not (source or ingress):
             return
+        size = network_mtu(network, self._wanted.underlay)
         echoes: list[Echo] = []
-        ports: list[int] = []
-        # The positions of each target's probes in `echoes` or `ports`.
-        of_peers: list[range] = []
+        ports: dict[int, list[int]] = {4: [], 6: []}
+        # The positions of each target's probes in `echoes` or `ports`. A suspect also gets one small echo.
+        of_targets: list[tuple[range, int | None]] = []
         of_balancers: list[range] = []
-        for peer in peers:
-            start, small = len(echoes), self._new_flow(_ipv4(peer))
-            large = _BURST_SIZE if peer.node_id in self._paths else 1
-            echoes += [*[small._replace(size=network_mtu(network, self._wanted.underlay))] * large, small]
-            of_peers.append(range(start, len(echoes)))
+        for peer, version in targets:
+            small, is_suspect = self._new_flow(_address(peer, version)), peer.node_id in self._paths
+            large = range(len(echoes), len(echoes) + (_BURST_SIZE if is_suspect else 1))
+            echoes += [small._replace(size=size)] * len(large) + [small] * is_suspect
+            of_targets.append((large, large.stop if is_suspect else None))
         for balancer in balancers:
-            number = self._backends(balancer)
+            number, start = self._backends(balancer), len(ports[balancer.version] if balancer.port else echoes)
+            of_balancers.append(range(start, start + number))
             if balancer.port:
-                of_balancers.append(range(len(ports), len(ports) + number))
-                ports += [balancer.port] * number
+                ports[balancer.version] += [balancer.port] * number
             else:
-                of_balancers.append(range(len(echoes), len(echoes) + number))
-                echoes += (self._new_flow(balancer.address) for _ in range(number))
+                echoes += (self._new_flow(balancer.address)._replace(size=size) for _ in range(number))
         namespace = ingress.namespace if ingress else task_namespace(self._run_directory, source)
-        echoed, accepted = await asyncio.gather(
-            self._send_echoes(namespace, echoes), self._send_syns(ingress.node_address if ingress else "", ports)
+        near = ingress.node_addresses if ingress else {}
+        echoed, *answers = await asyncio.gather(
+            send_echoes(self._threads, namespace, echoes),
+            *(send_syns(self._threads, address, ports[version], size) for version, address in near.items()),
         )
         if source and not self._is_ready(network_id, source):
             return
-        for peer, (*large_ones, small_one) in zip(peers, of_peers, strict=True):
-            self._record_path(peer, Burst(len(large_ones), len(set(large_ones) - echoed), small_one in echoed))
+        for target, (large, small_one) in zip(targets, of_targets, strict=True):
+            small_passes = None if small_one is None else small_one in echoed
+            self._record_path(target, Burst(len(large), len(set(large) - echoed), small_passes))
+        accepted = dict(zip(near, answers, strict=True))
         for balancer, positions in zip(balancers, of_balancers, strict=True):
-            answered = accepted if balancer.port else echoed
+            answered = accepted.get(balancer.version, set(positions)) if balancer.port else echoed
             self._record_balancer(balancer, Burst(len(positions), len(set(positions) - answered)))
 
     def _new_flow(self, address: str) -> Echo:
         """A request that conntrack treats as a new connection. Only those pass the rules for NAT and return routes."""
         return Echo(address, identifier=next(self._identifiers) % 0xFFFF)
 
-    async def _send_echoes(self, namespace: Path, echoes: list[Echo]) -> set[int]:
-        if not echoes:
-            return set()
-        with closing(EchoBatch(_MARKER, echoes)) as batch:
-            await self._threads.quickly_inside(namespace, batch.send)
-            await asyncio.sleep(_TIMEOUT)
-            return batch.answered()
-
-    async def _send_syns(self, address: str, ports: list[int]) -> set[int]:
-        if not ports:
-            return set()
-        with closing(SynBatch(address, ports)) as batch:
-            try:
-                await self._threads.inside(None, batch.send)
-            except OSError as error:
-                # This says nothing about clients' connections, so it does not count as a loss.
-                _log.debug("cannot probe published ports", reason=str(error))
-                return set(range(len(ports)))
-            await asyncio.sleep(_TIMEOUT)
-            return batch.answered()
-
     # Results.
 
-    def _record_path(self, peer: NetworkPeer, burst: Burst) -> None:
+    def _record_path(self, target: _Target, burst: Burst) -> None:
+        peer = target.peer
         if not self._is_ready(peer.network_id, peer.task_id):
             return
         suspect = self._paths.get(peer.node_id)
         if suspect is None and burst.lost and len(self._paths) < _MAX_SUSPECTS:
-            suspect = self._paths[peer.node_id] = _SuspectPath(peer)
-        if suspect is not None and suspect.peer is peer:
+            suspect = self._paths[peer.node_id] = _SuspectPath(target)
+        if suspect is not None and suspect.target is target:
             suspect.history.record(burst)
             if suspect.history.has_recovered:
                 del self._paths[peer.node_id]
@@ -302,9 +333,10 @@ class DataPathProber:
 
     def _report(self) -> None:
         paths = {node_id: self._path_cause(one) for node_id, one in self._paths.items() if one.history.is_lossy}
+        # A port that fails for both IP versions is one condition, with the cause of IPv4.
         balancers = {
-            self._balancer_name(balancer): f"{history.share()} of the probes got no answer from a task"
-            for balancer, history in self._balancers.items()
+            self._balancer_name(balancer): f"{_share(history, balancer.version)} got no answer"
+            for balancer, history in sorted(self._balancers.items(), key=lambda one: -one[0].version)
             if history.is_lossy and not self._paths
         }
         for code, causes in ((Code.PATH_LOSS, paths), (Code.BALANCER_LOSS, balancers)):
@@ -313,25 +345,32 @@ class DataPathProber:
                 conditions.report(code, subject, cause, after=0)
 
     def _path_cause(self, suspect: _SuspectPath) -> str:
-        network = self._model.networks.get(suspect.peer.network_id)
+        network = self._model.networks.get(suspect.target.peer.network_id)
         if network is None:
             return "the network was removed"
         where = f"on network {network.spec.annotations.name}"
         if suspect.history.loses_only_large_packets:
             size = network_mtu(network, self._wanted.underlay)
             return f"{where}, packets of {size} bytes are lost and small ones pass (MTU)"
-        return f"{where}, {suspect.history.share()} of the probes are lost"
+        return f"{where}, {_share(suspect.history, suspect.target.version)} are lost"
 
     def _balancer_name(self, balancer: _Balancer) -> str:
+        if not balancer.service_id:
+            return f"port {balancer.port} {conditions.OF_REVERSE_PROXY}"
         service = self._model.by_id(balancer.network_id)[1].get(balancer.service_id)
         what = f"published port {balancer.port}" if balancer.port else f"virtual address {balancer.address}"
         return f"{what} of service {service.service_name if service is not None else balancer.service_id}"
 
 
-def _ipv4(peer: NetworkPeer) -> str:
-    """A task's IPv4 address; empty if it has none."""
-    addresses = peer.addresses
-    return addresses[0].partition("/")[0] if addresses and ":" not in addresses[0] else ""
+def _address(peer: NetworkPeer, version: int) -> str:
+    """A task's address of an IP version; empty if it has none."""
+    return next((one.partition("/")[0] for one in peer.addresses if version_of(one) == version), "")
+
+
+def _share(history: LossHistory, version: int) -> str:
+    """A random loss may hit an IPv6 probe first, so only a total loss is blamed on the IP version."""
+    share = history.share()
+    return f"{share} of the {'IPv6 ' if version == 6 and share == 'all' else ''}probes"
 
 
 def _is_open_tcp_port(port: PortConfig) -> bool:

@@ -1,7 +1,7 @@
-"""Chooses what to probe next, within limits that do not depend on the size of the swarm. Pure."""
+"""Chooses what to probe next. The size of a sample does not depend on the size of the swarm. Pure."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping
-from itertools import chain, islice, zip_longest
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from itertools import islice
 from random import Random
 from typing import TypeVar
 
@@ -9,21 +9,24 @@ from flota.v1.dispatcher_pb2 import NetworkPeer
 
 T = TypeVar("T")
 
-# Limits of one sample: networks, tasks that are looked at in each of them, and tasks that are probed.
-MAX_NETWORKS, MAX_CANDIDATES, MAX_PATHS = 6, 100, 24
-_MAX_REMEMBERED = 10_000
+# Limits of one sample: nodes; networks that take their turn; and further networks, for nodes that are on none of those.
+MAX_NODES, MAX_NETWORKS, MAX_EXTRA_NETWORKS = 128, 6, 6
+# A sample with fewer nodes is filled up to this many paths, with the same nodes on other networks.
+MIN_PATHS = 24
+
+# One task for each network and node.
+Paths = Mapping[str, Mapping[str, NetworkPeer]]
 
 
 class Sampler:
-    """Networks take turns, and the nodes that were not probed for the longest time come first."""
+    """Nodes are probed in passes, each node once in a pass. Networks take turns."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
-        self._samples = 0
         self._network_offset = 0
-        # The number of the last sample that had a node, and a node on a network.
-        self._node_sampled: dict[str, int] = {}
-        self._path_sampled: dict[tuple[str, str], int] = {}
+        # The paths of the current pass, and the nodes that have not had their turn.
+        self._paths: Paths = {}
+        self._waiting: list[str] = []
 
     def networks(self, network_ids: Iterable[str]) -> list[str]:
         """The next networks in turn."""
@@ -36,24 +39,27 @@ class Sampler:
         """Up to `limit` of the items, in random order."""
         return self._random.sample(list(items), min(limit, len(items)))
 
-    def tasks(
-        self, networks: Iterable[Mapping[str, NetworkPeer]], is_eligible: Callable[[NetworkPeer], bool]
-    ) -> list[NetworkPeer]:
-        """Eligible tasks of these networks: at most one for each network and node, on as many nodes as possible."""
-        candidates = chain.from_iterable(self.some(peers.values(), MAX_CANDIDATES) for peers in networks)
-        paths = {(peer.network_id, peer.node_id): peer for peer in candidates if is_eligible(peer)}
-        by_node: dict[str, list[NetworkPeer]] = {}
-        for path in sorted(paths, key=lambda one: self._path_sampled.get(one, 0)):
-            by_node.setdefault(path[1], []).append(paths[path])
-        rows = [by_node[node_id] for node_id in sorted(by_node, key=lambda one: self._node_sampled.get(one, 0))]
-        chosen = list(islice((peer for peer in chain.from_iterable(zip_longest(*rows)) if peer is not None), MAX_PATHS))
-        self._remember(chosen)
-        return chosen
+    def by_node(self, tasks: Collection[NetworkPeer], services: Set[str]) -> dict[str, NetworkPeer]:
+        """For each node that has tasks of these services, one of them. The choice varies from call to call."""
+        ordered = list(tasks)
+        start = self._random.randrange(len(ordered) or 1)
+        return {task.node_id: task for task in ordered[start:] + ordered[:start] if task.service_id in services}
 
-    def _remember(self, chosen: Iterable[NetworkPeer]) -> None:
-        if len(self._path_sampled) > _MAX_REMEMBERED:
-            self._path_sampled.clear()
-            self._node_sampled.clear()
-        self._samples += 1
-        for peer in chosen:
-            self._node_sampled[peer.node_id] = self._path_sampled[peer.network_id, peer.node_id] = self._samples
+    def tasks(self, paths: Callable[[], Paths], networks: Sequence[str]) -> list[NetworkPeer]:
+        """Tasks of the next nodes, preferably on `networks`, in random order. `paths` is called once for each pass."""
+        if not self._waiting:
+            self._paths = paths()
+            # With a stable order, the time between two turns of a node is never longer than one pass.
+            self._waiting = sorted(set[str]().union(*self._paths.values()))
+        nodes, self._waiting = self.some(self._waiting[:MAX_NODES], MAX_NODES), self._waiting[MAX_NODES:]
+        used = {one: self._paths[one] for one in networks if one in self._paths}
+        max_used = len(used) + MAX_EXTRA_NETWORKS
+        chosen: list[NetworkPeer] = []
+        further: list[NetworkPeer] = []
+        for node_id in nodes:
+            if not any(node_id in tasks for tasks in used.values()) and len(used) < max_used:
+                used.update(islice(((one, tasks) for one, tasks in self._paths.items() if node_id in tasks), 1))
+            if options := [tasks[node_id] for tasks in used.values() if node_id in tasks]:
+                chosen.append(options.pop(self._random.randrange(len(options))))
+                further += options
+        return chosen + self.some(further, max(0, MIN_PATHS - len(chosen)))

@@ -1,4 +1,4 @@
-"""Sends a batch of ICMP echo requests (RFC 792) from a network namespace, and finds out which were answered.
+"""Sends a batch of ICMP echo requests (RFC 792, RFC 4443) from a network namespace, and finds out which were answered.
 
 The receiver's kernel answers, so no program sees the requests, and the receiver's release makes no difference.
 """
@@ -6,24 +6,27 @@ The receiver's kernel answers, so no program sees the requests, and the receiver
 import os
 import socket
 import struct
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from flota.overlay.addresses import version_of
 from flota.overlay.diagnostics.probes import checksum
 
-_ECHO_REPLY, _ECHO_REQUEST = 0, 8
-_IP_HEADER = 20
+# By IP version: the size of the IP header, and the ICMP types.
+IP_HEADER_SIZE = {4: 20, 6: 40}
+_ECHO_REQUEST, _ECHO_REPLY = {4: 8, 6: 128}, {4: 0, 6: 129}
 _ICMP_HEADER = struct.Struct("!BBHHH")
 ICMP_HEADER_SIZE = _ICMP_HEADER.size
 # The socket also receives the replies to all other pings of the namespace.
-_RECEIVE_BUFFER = 4 << 20
-_SO_RCVBUFFORCE = 33
+_BUFFER_SIZE = 4 << 20
+_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _MAX_REPLIES = 2000
 
 
 class Echo(NamedTuple):
-    """A request to an IPv4 address; `size` is that of the IP packet, in bytes, and 0 means as small as possible.
+    """A request to an IP address; `size` is that of the IP packet, in bytes, and 0 means as small as possible.
 
     Requests with the same `identifier` and address share one conntrack entry, and so one choice of a load balancer.
     """
@@ -42,42 +45,61 @@ class EchoBatch:
     def __init__(self, marker: bytes, echoes: Sequence[Echo]) -> None:
         self._token = marker + os.urandom(8)
         self._echoes = echoes
-        self._socket: socket.socket | None = None
+        self._sent = 0
+        self._sockets: dict[int, socket.socket] = {}
 
-    def send(self) -> None:
-        """Send all requests without waiting. Raises OSError if there is no socket."""
-        self._socket = socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMP)
-        self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
-        for number, echo in enumerate(self._echoes):
-            request = _ICMP_HEADER.pack(_ECHO_REQUEST, 0, 0, echo.identifier, number) + self._token
-            # Padding with zeros leaves the checksum as it is.
-            request = request[:2] + struct.pack("!H", checksum(request)) + request[4:]
+    def send(self, limit: int = sys.maxsize) -> None:
+        """Send the next `limit` requests without waiting. Raises OSError if there is no socket."""
+        for echo in self._echoes[self._sent : self._sent + limit]:
+            version = version_of(echo.address)
+            request = _ICMP_HEADER.pack(_ECHO_REQUEST[version], 0, 0, echo.identifier, self._sent) + self._token
+            if version == 4:
+                # Padding with zeros leaves the checksum as it is. The kernel computes that of ICMPv6.
+                request = request[:2] + struct.pack("!H", checksum(request)) + request[4:]
+            raw = self._socket(version)
+            self._sent += 1
             # A request that cannot be sent counts as lost: a connection would fail in the same way.
             with suppress(OSError):
-                self._socket.sendto(request.ljust(echo.size - _IP_HEADER, b"\0"), (echo.address, 0))
+                raw.sendto(request.ljust(echo.size - IP_HEADER_SIZE[version], b"\0"), (echo.address, 0))
 
     def answered(self) -> set[int]:
         """The positions of the requests that have a reply. The kernel queues replies, however late they are read."""
-        assert self._socket is not None
-        messages = (packet.payload for packet in queued_packets(self._socket))
-        replies = (one for one in messages if one[ICMP_HEADER_SIZE:].startswith(self._token))
-        return {number for kind, _, _, _, number in map(_ICMP_HEADER.unpack_from, replies) if kind == _ECHO_REPLY}
+        return {
+            _ICMP_HEADER.unpack_from(payload)[-1]
+            for version, raw in self._sockets.items()
+            for _, payload in queued_packets(raw)
+            if payload[ICMP_HEADER_SIZE:].startswith(self._token) and payload[0] == _ECHO_REPLY[version]
+        }
 
     def close(self) -> None:
-        if self._socket is not None:
-            self._socket.close()
+        for raw in self._sockets.values():
+            raw.close()
+
+    def _socket(self, version: int) -> socket.socket:
+        if version not in self._sockets:
+            family = socket.AF_INET if version == 4 else socket.AF_INET6
+            protocol = socket.IPPROTO_ICMP if version == 4 else socket.IPPROTO_ICMPV6
+            raw = self._sockets[version] = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
+            for option in (_SO_SNDBUFFORCE, _SO_RCVBUFFORCE):
+                raw.setsockopt(socket.SOL_SOCKET, option, _BUFFER_SIZE)
+        return self._sockets[version]
 
 
 class Packet(NamedTuple):
-    """A received IPv4 packet: its time to live, and the first bytes of its payload."""
+    """A received packet: its time to live, and the first bytes of its payload."""
 
     ttl: int
     payload: bytes
 
 
 def queued_packets(raw: socket.socket) -> Iterator[Packet]:
-    """The packets that wait in a non-blocking raw IPv4 socket."""
+    """The packets that wait in a non-blocking raw socket. For IPv6 the TTL is 0 without IPV6_RECVHOPLIMIT."""
+    has_header = raw.family == socket.AF_INET
     with suppress(BlockingIOError):
         for _ in range(_MAX_REPLIES):
-            packet = raw.recv(128)
-            yield Packet(ttl=packet[8], payload=packet[(packet[0] & 15) * 4 :])
+            if has_header:
+                packet = raw.recv(128)
+                yield Packet(packet[8], packet[(packet[0] & 15) * 4 :])
+            else:
+                packet, options, *_ = raw.recvmsg(128, socket.CMSG_SPACE(4))
+                yield Packet(int.from_bytes(options[0][2], sys.byteorder) if options else 0, packet)

@@ -121,13 +121,13 @@ def accepts(address: str, port: int) -> bool | None:
     return None
 
 
-def syn_segment(source: str, source_port: int, address: str, port: int) -> bytes:
-    """A TCP SYN with its checksum, for a raw socket."""
+def syn_segment(source: str, source_port: int, address: str, port: int, size: int = 0) -> bytes:
+    """A TCP SYN with its checksum, for a raw socket. It is padded with zeros to `size` bytes."""
     segment = struct.pack("!HH4sIBBHHH", source_port, port, os.urandom(4), 0, 5 << 4, _SYN, 1024, 0, 0)
     # The pseudo-headers of both IP versions have the same sum (RFC 9293, 3.1).
     ends = b"".join(socket.inet_pton(_family(address).family, one) for one in (source, address))
-    summed = checksum(ends + struct.pack("!HH", socket.IPPROTO_TCP, len(segment)) + segment)
-    return segment[:16] + struct.pack("!H", summed) + segment[18:]
+    summed = checksum(ends + struct.pack("!HH", socket.IPPROTO_TCP, max(size, len(segment))) + segment)
+    return (segment[:16] + struct.pack("!H", summed) + segment[18:]).ljust(size, b"\0")
 
 
 def _syn(way: socket.socket, source: str, source_port: int, address: str, port: int) -> bool | None:

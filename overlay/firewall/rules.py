@@ -215,17 +215,19 @@ table inet flota {
 """
 
 
-def inner_rules(near: str) -> str:
+def inner_rules(near: str, near_ipv6: str = "") -> str:
     """For the ingress network's namespace: connections that a program there makes to tasks.
 
     They get the address of the node's end of the uplink (`near`). The namespace's own (INNER_ADDRESS, the gateway)
-    are in every other node's namespace, too: tasks there would answer their own node.
+    are in every other node's namespace, too: tasks there would answer their own node. Only probes use IPv6.
     """
+    probes = f'oifname "br0" icmpv6 type echo-request fib saddr type local snat ip6 to {near_ipv6}' if near_ipv6 else ""
     return f"""{remove_table("flota-inner")}
 table inet flota-inner {{
     chain postrouting {{
         type nat hook postrouting priority srcnat; policy accept;
         oifname "br0" meta nfproto ipv4 fib saddr type local snat ip to {near}
+        {probes}
     }}
 }}
 """

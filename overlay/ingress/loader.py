@@ -100,6 +100,11 @@ class Publisher:
         loaded = self._networks.get(network_id)
         return loaded.ports[port].addresses if loaded is not None and port in loaded.ports else ()
 
+    def is_inner(self, network_id: str, port: Port) -> bool:
+        """Whether a port of the node leads to the network's own namespace, and not to a task."""
+        loaded = self._networks.get(network_id)
+        return loaded is not None and loaded.ports.get(port) == Target((), 0) and port not in self._held
+
     def hold_ports(self, task: Task, reached: Set[int]) -> list[PortConfig]:
         """Take the task's host-mode ports; those that were not chosen are now. Raises PortTaken, and takes none then.
 

@@ -4,7 +4,7 @@ The reverse proxy runs there, and probes of the ingress network start there.
 """
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -21,12 +21,16 @@ T = TypeVar("T")
 
 
 class IngressNamespace(NamedTuple):
-    """The namespace, its inode, the IP versions by which the node reaches it, and the node's end of its uplink."""
+    """The namespace, its inode, and the addresses of the node's end of its uplink, by IP version."""
 
     namespace: Path
     inode: int
-    versions: tuple[int, ...]
-    node_address: str
+    node_addresses: Mapping[int, str]
+
+    @property
+    def versions(self) -> tuple[int, ...]:
+        """The IP versions by which the node reaches the namespace."""
+        return tuple(self.node_addresses)
 
 
 class Ingress:
@@ -56,10 +60,11 @@ class Ingress:
         if network_id is None:
             return None
         path, addresses = network_namespace(self._run_directory, network_id), uplinks[network_id].addresses
-        node_address, _ = uplink_addresses(uplink_number(addresses[0]))
-        found = IngressNamespace(path, os.stat(path).st_ino, tuple(map(version_of, addresses)), node_address)
+        number = uplink_number(addresses[0])
+        near = {version: uplink_addresses(number, version)[0] for version in map(version_of, addresses)}
+        found = IngressNamespace(path, os.stat(path).st_ino, near)
         if found != self._prepared:
-            await self._threads.inside(path, lambda: libnftables.load(firewall.inner_rules(node_address)))
+            await self._threads.inside(path, lambda: libnftables.load(firewall.inner_rules(near[4], near.get(6, ""))))
             self._prepared = found
         return found
 

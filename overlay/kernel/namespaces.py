@@ -25,6 +25,7 @@ _RTF_LOCAL = 0x80000000
 _NET = Path("/proc/sys/net")
 _IPV6 = _NET / "ipv6/conf"
 _ROUTES = Path("/proc/thread-self/net/route")
+_ADDRESSES_IPV6 = Path("/proc/thread-self/net/if_inet6")
 _ROUTES_IPV6 = Path("/proc/thread-self/net/ipv6_route")
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -135,6 +136,13 @@ def _is_namespace(path: Path) -> bool:
 def has_ipv6() -> bool:
     """Whether the kernel speaks IPv6 at all."""
     return _IPV6.is_dir()
+
+
+def has_global_ipv6_address(ignored_prefix: str) -> bool:
+    """Whether clients can reach the calling thread's namespace by IPv6, apart from interfaces with this prefix."""
+    # The columns: address, interface index, prefix length, scope, flags, interface.
+    lines = _ADDRESSES_IPV6.read_text(errors="replace").splitlines() if _ADDRESSES_IPV6.exists() else []
+    return any(words[3] == "00" and not words[-1].startswith(ignored_prefix) for words in map(str.split, lines))
 
 
 def has_default_route() -> bool:

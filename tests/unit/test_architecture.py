@@ -61,7 +61,7 @@ LAYERS = {
     """.split(),  # noqa: SIM905
     "flota.worker": """
         chroot labels metrics overlayfs private_directories tars engine_events engine_metrics kept_packages
-        saved_networks agent logs images.json_documents images.config
+        saved_conditions saved_networks agent logs images.json_documents images.config
         runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
         runtime.shares runtime.user_namespace
         images volumes.users volumes.copy_up volumes.driver_mounts volumes.store volumes.leases

@@ -104,6 +104,7 @@ def describe(
     address_ranges: Iterable[str] = (),
     reach: NodeReach | None = None,
     bridge_subnets: Iterable[str] = (),
+    closed_published_ports: Mapping[str, int] | None = None,
 ) -> NodeDescription:
     """The machine as it is now. Raises ValueError for a generic resource that cannot be read.
 
@@ -135,6 +136,7 @@ def describe(
         door_trouble=door_trouble,
         subnets=subnets,
         silent_ports=silent_ports,
+        closed_published_ports=closed_published_ports,
         door_faults=door_faults,
         reach=reach,
         network_devices=network_devices,

@@ -13,6 +13,8 @@ from typing import Protocol
 
 import structlog
 
+from flota.base import conditions
+from flota.base.background import reason
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import PruneImagesResponse, RemoveImageResponse
 from flota.worker.images import gc_policy
@@ -182,8 +184,9 @@ class ImageReferences:
             await asyncio.sleep(pause)
             try:
                 await self.collect(rules)
-            except Exception:  # noqa: BLE001 - logged, and tried again next time
+            except Exception as error:  # noqa: BLE001 - reported, and tried again next time
                 _log.exception("collecting unused images failed")
+                conditions.report(conditions.Code.COMPONENT_FAILING, "image cleanup", reason(error), ttl=3 * pause)
 
     async def prune_steps(self) -> int:
         """Forget all cached steps; the bytes freed. Raises OSError."""

@@ -392,6 +392,8 @@ class Controller:
             status.container.healthy = (
                 state == RUNNING and self._readiness.health is not None and not (unhealthy or unready)
             )
+            if state == STARTING and self.prepared is not None and self.prepared.healthcheck.start_period.seconds:
+                status.container.health_start_period.CopyFrom(self.prepared.healthcheck.start_period)
             self._restarts.describe(status)
             self._keep_start_times(known, status)
         if self.prepared is not None and self.prepared.ports and not is_over(state):

@@ -46,7 +46,7 @@ async def ps(
     wanted = Filters(filters, _FILTERS)
     check_states(wanted)
 
-    from flota.cli.output.tasks import hostnames, nothing_listens, print_tasks
+    from flota.cli.output.tasks import closed_published_port, hostnames, nothing_listens, print_tasks
     from flota.client.summaries import display_name
     from flota.specs.services.service_tasks import given_up
     from flota.specs.services.task_images import only_copy_warnings
@@ -74,7 +74,10 @@ async def ps(
                 if name in routed and line.startswith("route "):
                     click.echo(f"{name}: {line}", err=True)
         unreachable = {id: port for node in nodes.nodes for id, port in node.description.silent_ports.items()}
+        closed = {id: port for node in nodes.nodes for id, port in node.description.closed_published_ports.items()}
         for task in tasks:
+            if task.id in closed:
+                click.echo(f"{display_name(task)}: {closed_published_port(closed[task.id])}", err=True)
             if task.id in unreachable:
                 click.echo(f"{display_name(task)}: {nothing_listens(unreachable[task.id])}", err=True)
     fail_with(failures)

@@ -39,6 +39,11 @@ def nothing_listens(port: int) -> str:
     return f"no program listens at port {port}, where a route leads: name its port, and have it listen on 0.0.0.0"
 
 
+def closed_published_port(port: int) -> str:
+    """The problem and its fix for a task that does not listen on the target of a published port."""
+    return f"no program listens at port {port}, which is published: publish its port, and have it listen on 0.0.0.0"
+
+
 def hostnames(nodes: Iterable[Node]) -> dict[str, str]:
     """Hostnames by node id."""
     return {node.id: node_name(node) for node in nodes}

@@ -8,6 +8,8 @@ from itertools import islice
 
 import structlog
 
+from flota.base import conditions
+from flota.base.conditions import RETRY_TTL, Code
 from flota.manager.access.owners import caller_of
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.controllers.schedules.decide import Decision, decide
@@ -121,6 +123,7 @@ class Schedules(WatchLoop):
                     )
             except (FlotaError, StoreError) as error:
                 _log.warning("cannot start or end runs yet", reason=str(error))
+                conditions.report(Code.COMPONENT_FAILING, "starting scheduled runs", str(error), ttl=RETRY_TTL)
                 pause = RETRY_DELAY
             self._dirty |= dict.fromkeys(service_ids)
         return pause

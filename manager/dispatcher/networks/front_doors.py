@@ -15,6 +15,7 @@ from flota.specs.routing.resolving import asks_a_service, resolve
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
 from flota.v1.front_door import LATCH, PURPOSE, SHOWN
 from flota.v1.objects_pb2 import Config, Node, Secret, Service
+from flota.v1.route_order import backend_port
 
 Key = tuple[str, ...]
 
@@ -43,6 +44,7 @@ class FrontDoors:
         """Give the service on the ingress network its resolved routes."""
         del told.routes[:]
         told.routes.extend(resolve(service, self.catalog))
+        told.routed_ports[:] = sorted({backend_port(one) for one in told.routes if not one.maintenance} - {0})
         for route in told.routes:
             if is_misread(route):
                 # Earlier releases refuse all clients then; later ones go by the resolution.

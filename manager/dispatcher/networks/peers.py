@@ -4,12 +4,11 @@ import copy
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from flota.specs import capabilities
+from flota.specs.networks.packet_filters import can_filter
 from flota.specs.services.task_templates import expand
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.task_states import is_canary, is_presumed_lost, is_replica, task_name
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
 
@@ -107,7 +106,7 @@ def services_of(service: Service, ingress: str) -> Iterator[NetworkService]:
         networks[ingress] = None
     sleep_after = service.spec.sleep_after if service.spec.HasField("sleep_after") else None
     # During an update some tasks still have the previous spec.
-    answers_probes = not any(_can_filter(spec.task.container) for spec in (service.spec, service.previous_spec))
+    answers_probes = not any(can_filter(spec.task.container) for spec in (service.spec, service.previous_spec))
     for network_id in networks:
         addresses = [vip.address for vip in endpoint.virtual_ips if vip.network_id == network_id]
         yield NetworkService(
@@ -126,10 +125,3 @@ def services_of(service: Service, ingress: str) -> Iterator[NetworkService]:
             canary_percent=service.gate.percent if network_id == ingress else 0,
             answers_probes=answers_probes,
         )
-
-
-def _can_filter(container: ContainerSpec) -> bool:
-    """Whether a container may drop probes of the data path: with firewall rules of its own, or by a sysctl."""
-    added = set(map(capabilities.normal, container.capability_add))
-    has_net_admin = container.privileged or bool(added & {capabilities.ALL, "CAP_NET_ADMIN"})
-    return has_net_admin or any("icmp_echo_ignore" in name for name in container.sysctls)

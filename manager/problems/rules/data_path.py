@@ -29,7 +29,12 @@ def lossy_paths(view: View) -> Findings:
     for node in view.store.nodes:
         for condition in node.description.conditions:
             other = view.store.nodes.get(condition.subject) if condition.code == PATH_LOSS.name else None
-            if other is not None and other.id != node.id and _is_ready(node) and _is_ready(other):
+            if other is None or other.id == node.id or _is_down(node) or _is_down(other):
+                continue
+            if not (_is_ready(node) and _is_ready(other)):
+                # A node is registering again, after a restart or with a new leader.
+                yield from map(PATH_LOSS.undecided, (node, other))
+            else:
                 nodes |= {node.id: node, other.id: other}
                 ends.setdefault(node.id, {})[other.id] = condition.cause
                 ends.setdefault(other.id, {}).setdefault(node.id, condition.cause)
@@ -46,3 +51,7 @@ def lossy_paths(view: View) -> Findings:
 
 def _is_ready(node: Node) -> bool:
     return node.status.state == NodeState.NODE_STATE_READY
+
+
+def _is_down(node: Node) -> bool:
+    return node.status.state == NodeState.NODE_STATE_DOWN

@@ -87,9 +87,9 @@ BALANCER_LOSS = Code(
     conditions.Code.BALANCER_LOSS.value,
     "network",
     CRITICAL,
-    meaning="On one node, probes to a published port or a virtual address do not reach the service's tasks, although "
-    "the paths to other nodes work. Either another program has changed the node's firewall rules, or a task has "
-    "stopped accepting connections and its queue is full.",
+    meaning="On one node, probes to a published port, a virtual address or a port of the reverse proxy get no answer, "
+    "although the paths to other nodes work. Either another program has changed the node's firewall rules, or a task "
+    "has stopped accepting connections and its queue is full.",
     remedy="`flota network doctor` tries the ports on all nodes. Restarting flota on the node loads its rules again, "
     "and `flota service update --force` replaces the tasks.",
 )
@@ -126,10 +126,10 @@ _WORDINGS = {
 
 @each_node
 def reported_conditions(view: View, node: Node) -> Findings:
-    """One problem for each code, however many subjects have it. Lossy paths are in data_path.py."""
+    """One problem for each code, however many subjects have it."""
     by_wording: dict[_Wording, list[NodeCondition]] = {}
     for condition in node.description.conditions:
-        if condition.code != conditions.Code.PATH_LOSS:
+        if not _has_other_rule(node, condition):
             by_wording.setdefault(_WORDINGS.get(condition.code, _UNKNOWN), []).append(condition)
     name = node_name(node)
     for wording, found in by_wording.items():
@@ -138,6 +138,14 @@ def reported_conditions(view: View, node: Node) -> Findings:
             yield wording.code.problem(node, text, wording.fix.format(node=name))
         elif node.status.state != NodeState.NODE_STATE_DOWN:
             yield wording.code.undecided(node)
+
+
+def _has_other_rule(node: Node, condition: NodeCondition) -> bool:
+    """Lossy paths are in data_path.py, and a reverse proxy that does not run or hangs is in routes.py."""
+    if condition.code == BALANCER_LOSS.name and condition.subject.endswith(conditions.OF_REVERSE_PROXY):
+        hangs = any(one.code == conditions.Code.PROXY_DOWN for one in node.description.conditions)
+        return hangs or bool(node.description.door_trouble)
+    return condition.code in (conditions.Code.PATH_LOSS, conditions.Code.PROXY_DOWN)
 
 
 def _sentences(wording: _Wording, found: Sequence[NodeCondition]) -> Iterable[str]:

@@ -1,6 +1,9 @@
 """Problems of the reverse proxy (the front door): routes, backends and floating addresses."""
 
-from flota.manager.operations.routes import catalog_of
+import re
+
+from flota.manager.controllers.addresses.grants import fits
+from flota.manager.operations.routes import catalog_of, takes_proxy_port
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import (
     CRITICAL,
@@ -12,6 +15,7 @@ from flota.manager.problems.model import (
     Subject,
     View,
     each,
+    each_node,
     each_service,
     whole_swarm,
 )
@@ -37,7 +41,7 @@ NO_BACKEND = Code(
     meaning="A route answers 503 although its service has all the tasks it should have: no task listens on the route's "
     "port, the service is scaled to zero, or its tasks have completed. It is a warning if only some tasks do not "
     "listen, and for a service that is scaled to zero. A service that is stopped or asleep is not reported, and one "
-    "that lacks tasks has `service-replicas`. Ports are checked only on nodes that run the reverse proxy.",
+    "that lacks tasks has `service-replicas`.",
     remedy="Name the program's port in the route, and have the program listen on 0.0.0.0. Scale the service up, or "
     "stop it with `flota service stop SERVICE`.",
     delay=30,
@@ -47,7 +51,8 @@ MISCONFIGURED = Code(
     "route",
     WARNING,
     meaning="A route is closed (403) because something that it names is missing or unsupported, or HAProxy refuses "
-    "it (503), or part of a service's labels has no effect.",
+    "it (503), or part of a service's labels has no effect, or a service publishes port 80 or 443 and gets the "
+    "requests for all routes.",
     remedy="`flota route ls` shows the state of every route. Correct the route or the labels, and deploy again.",
     delay=30,
 )
@@ -55,9 +60,10 @@ PROXY_DOWN = Code(
     "proxy-down",
     "route",
     CRITICAL,
-    meaning="A node that should answer routes does not, no running node fulfils --front-door-constraint, or nodes "
-    "cannot pass requests for the dashboard to a manager.",
-    remedy="The problem names the cause. Usually HAProxy is not installed, or another program has port 80 or 443.",
+    meaning="A node that should answer routes does not, no running node fulfils --front-door-constraint, a floating "
+    "address is on a node that does not fulfil it, or nodes cannot pass requests for the dashboard to a manager.",
+    remedy="The problem names the cause. Usually HAProxy is not installed, or another program has port 80 or 443. "
+    "If HAProxy hangs, end its process, and flota starts a new one.",
 )
 FLOATING_ADDRESS = Code(
     "floating-address-unassigned",
@@ -114,6 +120,11 @@ async def routes(view: View) -> AsyncFindings:
     if any(service.spec.routes for service in routed):
         for finding in _proxies(view, proxies, ready):
             yield finding
+    # A Traefik that still publishes the ports answers the routes of labels itself.
+    if any(not route.HasField("router") for service in routed for route in service.spec.routes):
+        async for service in each(store.services):
+            for finding in _taken_ports(service):
+                yield finding
     faults: dict[str, list[str]] = {}
     for what, why in sorted({fault for node in ready for fault in node.description.door_faults.items()}):
         service_id, _, title = what.partition(" ")
@@ -129,6 +140,15 @@ async def routes(view: View) -> AsyncFindings:
         if lines:
             text = f"service {service.spec.annotations.name}: {'; '.join(lines)}"
             yield MISCONFIGURED.problem(service, text, "flota route ls")
+
+
+def _taken_ports(service: Service) -> Findings:
+    everywhere = (one for one in service.endpoint.ports if not (one.host_address or one.interface))
+    if taken := [one for one in everywhere if takes_proxy_port(one)]:
+        name, ports = service.spec.annotations.name, " and ".join(str(one.published_port) for one in taken)
+        text = f"no route answers on port {ports}: service {name} publishes it"
+        fix = f"flota service update {' '.join(f'--publish-rm {one.target_port}' for one in taken)} {name}"
+        yield MISCONFIGURED.problem(service, text, fix, part="ports")
 
 
 def _needs_catalog(service: Service) -> bool:
@@ -147,11 +167,45 @@ def _proxies(view: View, proxies: list[Node], ready: list[Node]) -> Findings:
             cause, _, fix = node.description.door_trouble.partition(": ")
             name = node_name(node)
             yield PROXY_DOWN.problem(node, f"{name} answers no routes: {cause}", fix or f"on {name}: flota doctor")
+    yield from _addresses_without_proxy(view, proxies)
     names = sorted(node_name(node) for node in ready if DASHBOARD in node.description.door_faults)
     if names and (cluster := view.store.cluster) is not None and (host := host_of(cluster)):
         text = f"the dashboard at https://{host} answers 503 on {', '.join(names)}: no manager serves it to them"
         fix = f"open TCP port {cluster.spec.dashboard.port} of the managers to the nodes, or see their logs"
         yield PROXY_DOWN.problem(SWARM, text, fix, part="dashboard")
+
+
+def _addresses_without_proxy(view: View, proxies: list[Node]) -> Findings:
+    """Floating addresses that have failed over to a node without a reverse proxy, where only published ports work."""
+    proxy_ids = {node.id for node in proxies}
+    for cluster in view.store.clusters:
+        for held in cluster.floating_addresses:
+            holder = view.store.nodes.get(held.node_id)
+            # An address in a subnet without any reverse proxy is meant for published ports.
+            able = [node for node in proxies if fits(held.address, node.description.subnets)]
+            if holder is not None and holder.id not in proxy_ids and able and not any(map(_answers_routes, able)):
+                text = f"no route answers at {held.address}: it is on {node_name(holder)}, which runs no reverse proxy"
+                fix = "start {0} if it is down; on {0}: flota doctor".format(min(map(node_name, able)))
+                yield PROXY_DOWN.problem(Subject("address", held.address), text, fix)
+
+
+def _answers_routes(node: Node) -> bool:
+    return node.status.state != NodeState.NODE_STATE_DOWN and not node.description.door_trouble
+
+
+@each_node
+def hanging_proxy(view: View, node: Node) -> Findings:
+    """The subject of the node's condition is HAProxy's process id."""
+    for condition in node.description.conditions:
+        if condition.code != PROXY_DOWN.name:
+            continue
+        if node.status.state == NodeState.NODE_STATE_READY:
+            name, pid = node_name(node), condition.subject
+            fix = f"kill -KILL {pid}" if re.fullmatch("[1-9][0-9]+", pid) else "flota doctor"
+            text = f"{name} answers no routes: HAProxy hangs: {condition.cause}"
+            yield PROXY_DOWN.problem(node, text, f"on {name}: {fix}", part="hangs")
+        elif node.status.state != NodeState.NODE_STATE_DOWN:
+            yield PROXY_DOWN.undecided(node, "hangs")
 
 
 @whole_swarm("cluster", "node")

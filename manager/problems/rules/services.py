@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 
+from flota.manager.clock import seconds
 from flota.manager.operations.statuses import status_of
 from flota.manager.orchestrator.restart import ended_by_itself, ran_for, stopped_at
 from flota.manager.orchestrator.tasks import serves
@@ -29,7 +30,8 @@ REPLICAS = Code(
     WARNING,
     meaning="A service has fewer ready tasks than it should. A task that fails its health check, or whose node is "
     "down, is not ready. It is critical if no task is ready. A rolling update may take away as many tasks as its "
-    "parallelism, but not all. A global service that publishes a port needs at least one task.",
+    "parallelism, but not all. A global service that publishes a port needs at least one task. The problem stays "
+    "pending while new tasks are within their health check's start period, unless they replace failed ones.",
     remedy="`flota service ps SERVICE` shows why tasks fail, and `flota service explain SERVICE` why they get no node.",
     delay=60,
     short_id=True,
@@ -74,12 +76,26 @@ def replicas(view: View, service: Service) -> Findings:
     if ready and wanted - ready <= _taken_by_update(service):
         yield REPLICAS.undecided(service)
         return
-    if unready:
+    starting = sum(_is_in_start_period(view, task) for task in tasks)
+    if is_expected := ready + starting >= wanted:
+        text = f"service {name} has {ready} of {wanted} replicas: {starting} in the health check's start period"
+    elif unready:
         text = f"service {name} has {ready} of {wanted} replicas ready: the health check fails in {unready}"
     else:
         why = _why_short(view, service, tasks)
         text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
-    yield REPLICAS.problem(service, text, f"flota service ps {name}", severity=WARNING if ready else CRITICAL)
+    severity = WARNING if ready else CRITICAL
+    yield REPLICAS.problem(service, text, f"flota service ps {name}", severity=severity, pending=is_expected)
+
+
+def _is_in_start_period(view: View, task: Task) -> bool:
+    """A restarted task does not count, or a service that never becomes healthy would never raise an alarm."""
+    status = task.status
+    if status.state != TaskState.TASK_STATE_STARTING or task.restarts.attempts:
+        return False
+    # Workers before 0.3.0 do not report the start period.
+    period = status.container.health_start_period.seconds or task.spec.container.healthcheck.start_period.seconds
+    return bool(period) and is_wanted(task) and is_replica(task) and view.now < seconds(status.applied_at) + period
 
 
 def _taken_by_update(service: Service) -> float:

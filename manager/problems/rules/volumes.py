@@ -11,8 +11,10 @@ from flota.manager.problems.model import (
     View,
     each,
     each_service,
+    utc,
     whole_swarm,
 )
+from flota.manager.problems.rules.stalls import STALL_TIMEOUT
 from flota.manager.volumes.homes import awaited_copies
 from flota.manager.volumes.moves.groups import is_wanted
 from flota.specs.node_names import node_name
@@ -124,6 +126,17 @@ async def copies_and_moves(view: View) -> AsyncFindings:
             yield MOVE_FAILED.problem(_volume(view, home), text, f"flota volume inspect {home.name}")
         elif move.failures and move.phase == VolumeMove.PHASE_COPYING:
             yield MOVE_FAILED.undecided(_volume(view, home))
+
+
+@whole_swarm(every=0)
+async def stalled_moves(view: View) -> AsyncFindings:
+    """A move whose tasks still run has no timeout, because it does no harm by waiting."""
+    stalled = {id: last for id, last in view.facts.move_progress().items() if view.now - last > STALL_TIMEOUT}
+    async for home in each(view.store.volume_homes if stalled else ()):
+        if (last := stalled.get(home.move.id)) is not None:
+            text = f"the move of volume {home.name} from {home.hostname} has made no progress since {utc(last)}"
+            fix = f"on {home.hostname}: flota doctor"
+            yield MOVE_FAILED.problem(_volume(view, home), text, fix, part="stalled")
 
 
 @each_service

@@ -71,6 +71,10 @@ class Moves(KeyedController[_Key]):
         finally:
             self.runners, self._waiting = {}, {}
 
+    def progress_times(self) -> dict[str, float]:
+        """For each move that is copying data, by its id: the wall time at which it last made progress."""
+        return {id: one.progressed_at for id, one in self.runners.items() if one.progressed_at is not None}
+
     async def plan(self, group: Group, only: Node | None = None) -> VolumeMove:
         """A move to the best node that can take the group, or to `only`; not stored yet. Raises Refused."""
         snapshot, reasons = await snapshot_of(self._store), []

@@ -49,6 +49,8 @@ class Runner:
 
     def __init__(self, move: VolumeMove, store: Store, clock: Clock, nodes: TransferNodes, rng: Random) -> None:
         self.status = VolumeMoveStatus()
+        # The wall time at which the current pass last made progress; None between passes.
+        self.progressed_at: float | None = None
         self._move = move
         self._store, self._clock, self._nodes, self._rng = store, clock, nodes, rng
         self._waiters: set[asyncio.Event] = set()
@@ -161,6 +163,7 @@ class Runner:
 
     async def _pass(self, one: Pass, serial: int) -> None:
         total, last, loop = self.status.progress, PassProgress(), asyncio.get_running_loop()
+        self.progressed_at = self._clock.now()
         try:
             async with asyncio.timeout(_STALL_LIMIT if serial else None) as limit:
                 async for progress in one(serial):
@@ -169,10 +172,14 @@ class Runner:
                     total.seen_files += progress.seen_files - last.seen_files
                     total.sent_bytes += progress.sent_bytes - last.sent_bytes
                     self.status.sent_bytes += progress.sent_bytes - last.sent_bytes
+                    if progress != last:
+                        self.progressed_at = self._clock.now()
                     last = progress
                 self._users += last.users
         except TimeoutError:
             raise Unavailable(f"the last pass made no progress for {_STALL_LIMIT:g} s") from None
+        finally:
+            self.progressed_at = None
 
     async def _adopt(self, home: VolumeHome, serial: int) -> None:
         self._adopted.append(home)

@@ -466,6 +466,7 @@ class NetworkService(_message.Message):
     CANARY_PERCENT_FIELD_NUMBER: _builtins.int
     TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
     ANSWERS_PROBES_FIELD_NUMBER: _builtins.int
+    ROUTED_PORTS_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     service_id: _builtins.str
     service_name: _builtins.str
@@ -498,6 +499,10 @@ class NetworkService(_message.Message):
     def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With routes: those of the cluster's spec."""
 
+    @_builtins.property
+    def routed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """On the ingress network: the ports of its tasks to which routes lead. Unlike `routes`, every node gets them."""
+
     def __init__(
         self,
         *,
@@ -516,10 +521,11 @@ class NetworkService(_message.Message):
         canary_percent: _builtins.int = ...,
         trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
         answers_probes: _builtins.bool = ...,
+        routed_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sleep_after", b"sleep_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "answers_probes", b"answers_probes", "balance", b"balance", "canary_percent", b"canary_percent", "measured", b"measured", "mode", b"mode", "network_id", b"network_id", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "sleep_after", b"sleep_after", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "answers_probes", b"answers_probes", "balance", b"balance", "canary_percent", b"canary_percent", "measured", b"measured", "mode", b"mode", "network_id", b"network_id", "ports", b"ports", "routed_ports", b"routed_ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "sleep_after", b"sleep_after", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -495,7 +495,7 @@ class AgentServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetDaemonConditions(self, request, context):
-        """The daemon's own conditions, which the worker reports to the managers together with its own.
+        """The conditions of the daemon and of the manager process, which the worker reports to the managers together with its own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1668,6 +1668,11 @@ class ManagerHereStub:
                 request_serializer=flota_dot_v1_dot_local__pb2.WatchManagerRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.ManagerReport.FromString,
                 _registered_method=True)
+        self.ListConditions = channel.unary_unary(
+                '/flota.v1.ManagerHere/ListConditions',
+                request_serializer=flota_dot_v1_dot_local__pb2.ListConditionsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_local__pb2.ListConditionsResponse.FromString,
+                _registered_method=True)
 
 
 class ManagerHereServicer:
@@ -1680,6 +1685,13 @@ class ManagerHereServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListConditions(self, request, context):
+        """What the manager process keeps failing to do, whether or not it leads.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ManagerHereServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -1687,6 +1699,11 @@ def add_ManagerHereServicer_to_server(servicer, server):
                     servicer.WatchManager,
                     request_deserializer=flota_dot_v1_dot_local__pb2.WatchManagerRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.ManagerReport.SerializeToString,
+            ),
+            'ListConditions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListConditions,
+                    request_deserializer=flota_dot_v1_dot_local__pb2.ListConditionsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_local__pb2.ListConditionsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1717,6 +1734,33 @@ class ManagerHere:
             '/flota.v1.ManagerHere/WatchManager',
             flota_dot_v1_dot_local__pb2.WatchManagerRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.ManagerReport.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListConditions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.ManagerHere/ListConditions',
+            flota_dot_v1_dot_local__pb2.ListConditionsRequest.SerializeToString,
+            flota_dot_v1_dot_local__pb2.ListConditionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

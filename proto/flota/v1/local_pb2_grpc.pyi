@@ -110,7 +110,7 @@ class AgentStub:
     """
     Status: _grpc.UnaryUnaryMultiCallable[_local_pb2.AgentStatusRequest, _local_pb2.AgentStatusResponse]
     SetDaemonConditions: _grpc.UnaryUnaryMultiCallable[_local_pb2.SetDaemonConditionsRequest, _local_pb2.SetDaemonConditionsResponse]
-    """The daemon's own conditions, which the worker reports to the managers together with its own."""
+    """The conditions of the daemon and of the manager process, which the worker reports to the managers together with its own."""
     CheckNode: _grpc.UnaryUnaryMultiCallable[_checks_pb2.CheckNodeRequest, _checks_pb2.CheckNodeResponse]
     """NetworkChecks.CheckNode, over the worker's session. UNAVAILABLE without one."""
     RemoveAllTasks: _grpc.UnaryUnaryMultiCallable[_local_pb2.RemoveAllTasksRequest, _local_pb2.RemoveAllTasksResponse]
@@ -166,7 +166,7 @@ class AgentAsyncStub(AgentStub):
     """
     Status: _aio.UnaryUnaryMultiCallable[_local_pb2.AgentStatusRequest, _local_pb2.AgentStatusResponse]  # type: ignore[assignment]
     SetDaemonConditions: _aio.UnaryUnaryMultiCallable[_local_pb2.SetDaemonConditionsRequest, _local_pb2.SetDaemonConditionsResponse]  # type: ignore[assignment]
-    """The daemon's own conditions, which the worker reports to the managers together with its own."""
+    """The conditions of the daemon and of the manager process, which the worker reports to the managers together with its own."""
     CheckNode: _aio.UnaryUnaryMultiCallable[_checks_pb2.CheckNodeRequest, _checks_pb2.CheckNodeResponse]  # type: ignore[assignment]
     """NetworkChecks.CheckNode, over the worker's session. UNAVAILABLE without one."""
     RemoveAllTasks: _aio.UnaryUnaryMultiCallable[_local_pb2.RemoveAllTasksRequest, _local_pb2.RemoveAllTasksResponse]  # type: ignore[assignment]
@@ -237,7 +237,7 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.SetDaemonConditionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.SetDaemonConditionsResponse, _abc.Awaitable[_local_pb2.SetDaemonConditionsResponse]]:
-        """The daemon's own conditions, which the worker reports to the managers together with its own."""
+        """The conditions of the daemon and of the manager process, which the worker reports to the managers together with its own."""
 
     @_abc_1.abstractmethod
     def CheckNode(
@@ -454,6 +454,8 @@ class ManagerHereStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ManagerHereAsyncStub: ...
     WatchManager: _grpc.UnaryStreamMultiCallable[_local_pb2.WatchManagerRequest, _local_pb2.ManagerReport]
+    ListConditions: _grpc.UnaryUnaryMultiCallable[_local_pb2.ListConditionsRequest, _local_pb2.ListConditionsResponse]
+    """What the manager process keeps failing to do, whether or not it leads."""
 
 @_typing.type_check_only
 class ManagerHereAsyncStub(ManagerHereStub):
@@ -461,6 +463,8 @@ class ManagerHereAsyncStub(ManagerHereStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     WatchManager: _aio.UnaryStreamMultiCallable[_local_pb2.WatchManagerRequest, _local_pb2.ManagerReport]  # type: ignore[assignment]
+    ListConditions: _aio.UnaryUnaryMultiCallable[_local_pb2.ListConditionsRequest, _local_pb2.ListConditionsResponse]  # type: ignore[assignment]
+    """What the manager process keeps failing to do, whether or not it leads."""
 
 class ManagerHereServicer(metaclass=_abc_1.ABCMeta):
     """ManagerHere is the manager process's own socket; only the daemon calls it."""
@@ -471,5 +475,13 @@ class ManagerHereServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.WatchManagerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_local_pb2.ManagerReport], _abc.AsyncIterator[_local_pb2.ManagerReport]]: ...
+
+    @_abc_1.abstractmethod
+    def ListConditions(
+        self,
+        request: _local_pb2.ListConditionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_local_pb2.ListConditionsResponse, _abc.Awaitable[_local_pb2.ListConditionsResponse]]:
+        """What the manager process keeps failing to do, whether or not it leads."""
 
 def add_ManagerHereServicer_to_server(servicer: ManagerHereServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -146,6 +146,26 @@ class NodeDescription(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ClosedPublishedPortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HOSTNAME_FIELD_NUMBER: _builtins.int
     PLATFORM_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
@@ -173,6 +193,7 @@ class NodeDescription(_message.Message):
     CONFIRMED_AT_FIELD_NUMBER: _builtins.int
     BRIDGE_SUBNETS_FIELD_NUMBER: _builtins.int
     CONDITIONS_FIELD_NUMBER: _builtins.int
+    CLOSED_PUBLISHED_PORTS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -252,6 +273,10 @@ class NodeDescription(_message.Message):
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeCondition]:
         """What the node keeps failing to do, sorted by code and subject. Workers before 0.3.0 report none."""
 
+    @_builtins.property
+    def closed_published_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Like silent_ports, for the target ports of published TCP ports."""
+
     def __init__(
         self,
         *,
@@ -282,10 +307,11 @@ class NodeDescription(_message.Message):
         confirmed_at: _builtins.int = ...,
         bridge_subnets: _abc.Iterable[_builtins.str] | None = ...,
         conditions: _abc.Iterable[Global___NodeCondition] | None = ...,
+        closed_published_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from urllib.parse import quote
 
-from flota.v1.front_door import BY_SERVER_NAME, allowed_of, place_of
+from flota.v1.front_door import BY_SERVER_NAME, USUAL_PORT, allowed_of, place_of
 from flota.v1.route_patterns import literal
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition, RouteStep
 
@@ -28,6 +28,13 @@ def resolution_of(route: HttpRoute) -> Resolution:
     if route.HasField("router") or route.auth:
         return Resolution(closed="it needs managers of this release", http=True, https=True)
     return Resolution(http=True, https=True, steps=own_steps(route))
+
+
+def backend_port(route: HttpRoute) -> int:
+    """The port of the tasks to which a resolved route sends requests; 0 if the reverse proxy answers all itself."""
+    resolution = route.resolution
+    only_redirects = not resolution.https and any(step.HasField("to_https") for step in resolution.steps)
+    return 0 if route.auth_only or route.redirect or resolution.closed or only_redirects else route.port or USUAL_PORT
 
 
 def own_steps(route: HttpRoute) -> list[RouteStep]:

@@ -1866,6 +1866,7 @@ class ContainerStatus(_message.Message):
     LOCAL_RESTARTS_FIELD_NUMBER: _builtins.int
     FIRST_ENDED_AT_FIELD_NUMBER: _builtins.int
     RUNNING_AT_FIELD_NUMBER: _builtins.int
+    HEALTH_START_PERIOD_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
@@ -1889,6 +1890,10 @@ class ContainerStatus(_message.Message):
 
     @_builtins.property
     def running_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def health_start_period(self) -> _duration_pb2.Duration:
+        """While the task waits for its first successful health check: the check's start period, which may be the image's."""
+
     def __init__(
         self,
         *,
@@ -1902,10 +1907,11 @@ class ContainerStatus(_message.Message):
         local_restarts: _builtins.int = ...,
         first_ended_at: _timestamp_pb2.Timestamp | None = ...,
         running_at: _timestamp_pb2.Timestamp | None = ...,
+        health_start_period: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "healthy", b"healthy", "local_restarts", b"local_restarts", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "local_restarts", b"local_restarts", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,7 +16,7 @@ import structlog
 
 from flota.base import conditions
 from flota.overlay import Network, OverlayError
-from flota.overlay.data_path import prober
+from flota.overlay.data_path import listeners, prober, sending
 from flota.overlay.liveness.readiness import Readiness
 from flota.v1.dispatcher_pb2 import AssignmentsMessage
 from flota.v1.objects_pb2 import Task
@@ -37,8 +37,17 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
             return {"seconds": took}
         case "probe":
             if not request.get("real_time"):
-                prober.INTERVAL, prober._BURST_INTERVAL, prober._TIMEOUT = 0.25, 0.1, 0.05
+                prober.INTERVAL, prober._BURST_INTERVAL, sending.TIMEOUT = 0.25, 0.1, 0.05
+                listeners.INTERVAL = 0.1
             PROBING.append(asyncio.create_task(network.data_path.run(READINESS.ready, lambda: True)))
+            PROBING.append(
+                asyncio.create_task(network.listeners.run(lambda: set().union(*READINESS.ready.values()), lambda: None))
+            )
+            return {}
+        case "closed_ports":
+            return {"routed": network.listeners.closed_routed, "published": network.listeners.closed_published}
+        case "forward":
+            await network.ingress.forward_ports(request["ports"])
             return {}
         case "processor":
             return {"seconds": time.process_time()}

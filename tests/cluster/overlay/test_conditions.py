@@ -1,7 +1,13 @@
 """A node reports the changes that its kernel refuses, and the paths that lose its probes. Needs root."""
 
+import os
+import select
+import socket
+
 import pytest
 
+from flota.overlay.kernel.namespaces import entered
+from flota.overlay.kernel.threads import open_home
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.types_pb2 import PortConfig
 from tests.cluster.overlay.clusters import Running, fixture_of
@@ -9,15 +15,22 @@ from tests.cluster.overlay.machines import network, peer, removal, run, task, up
 from tests.cluster.overlay.programs import SERVER
 from tests.cluster.waiting import wait_until
 
-INGRESS, APP = network(0, "ingress", ingress=True, ipv6_enabled=True), network(1, "app")
+INGRESS, APP = network(0, "ingress", ingress=True, ipv6_enabled=True), network(1, "app", ipv6_enabled=True)
 WEBS = [
-    task(f"web{n}", "web", n, (APP, f"10.90.1.1{n}/24"), (INGRESS, f"10.90.0.1{n}/24", f"fd00:90::1{n}/64"))
+    task(
+        f"web{n}",
+        "web",
+        n,
+        (APP, f"10.90.1.1{n}/24", f"fd00:90:1::1{n}/64"),
+        (INGRESS, f"10.90.0.1{n}/24", f"fd00:90::1{n}/64"),
+    )
     for n in (1, 2)
 ]
 WEB = {"service_id": "svcweb", "service_name": "web", "answers_probes": True}
+PORTS = [PortConfig(target_port=80, published_port=8080)]
 SERVICES = [
-    NetworkService(network_id=INGRESS.id, ports=[PortConfig(target_port=80, published_port=8080)], **WEB),
-    NetworkService(network_id=APP.id, virtual_ip="10.90.1.2/24", **WEB),
+    NetworkService(network_id=INGRESS.id, ports=PORTS, routed_ports=[80], **WEB),
+    NetworkService(network_id=APP.id, virtual_ip="10.90.1.2/24", virtual_ipv6="fd00:90:1::2/64", **WEB),
 ]
 
 
@@ -78,6 +91,7 @@ def test_probes_reach_the_tasks_kernel_but_not_its_program(cluster):
     cluster.a.call("probe")
     far = WEBS[1], cluster.b
     wait_until(lambda: cluster.counted(*far, "IcmpInEchos") > 50, "echo requests")
+    wait_until(lambda: cluster.counted(*far, "Icmp6InEchos") > 50, "echo requests by IPv6")
     wait_until(lambda: cluster.counted(*far, "TcpExtEmbryonicRsts") > 10, "SYNs through the published port")
     assert cluster.counted(*far, "TcpPassiveOpens") == 0
     assert cluster.conditions() == []
@@ -94,8 +108,8 @@ def test_probes_reach_the_tasks_kernel_but_not_its_program(cluster):
 )
 def test_a_path_that_loses_packets_is_reported_until_it_recovers(cluster, rule, cause):
     cluster.start()
-    cluster.a.call("probe")
     cluster.b.sh(drop(rule))
+    cluster.a.call("probe")
     assert cause in cluster.finds(("data-path-loss", cluster.b.node_id))[0]
     cluster.b.sh(HEAL)
     cluster.finds()
@@ -103,8 +117,8 @@ def test_a_path_that_loses_packets_is_reported_until_it_recovers(cluster, rule, 
 
 def test_a_missing_return_route_of_published_ports_is_found(cluster):
     cluster.start()
-    cluster.a.call("probe")
     cluster.inside(cluster.b, INGRESS, "nft flush map inet flota entries")
+    cluster.a.call("probe")
     assert cluster.finds(("data-path-loss", cluster.b.node_id)) == ["on network ingress, all of the probes are lost"]
     # A task that is no longer ready is not expected to answer.
     cluster.a.apply(removal(peer(WEBS[1], cluster.b, INGRESS)))
@@ -113,13 +127,80 @@ def test_a_missing_return_route_of_published_ports_is_found(cluster):
 
 def test_a_published_port_or_virtual_address_that_leads_nowhere_is_found(cluster):
     cluster.start()
-    cluster.a.call("probe")
     cluster.inside(cluster.a, INGRESS, "nft flush chain inet flota pub_tcp_8080")
     cluster.a.inside(WEBS[0], "nft flush map ip flota services")
+    cluster.a.call("probe")
     cluster.finds(
         ("load-balancer-loss", "published port 8080 of service web"),
         ("load-balancer-loss", "virtual address 10.90.1.2 of service web"),
     )
+
+
+@pytest.mark.parametrize(
+    ("rule", "cause"),
+    [
+        ("tcp dport 8080 meta length gt 1400", "all of the probes got no answer"),
+        ("tcp dport 8080 meta nfproto ipv6", "all of the IPv6 probes got no answer"),
+    ],
+    ids=["large", "ipv6"],
+)
+def test_a_published_port_is_probed_at_full_size_and_by_both_ip_versions(cluster, rule, cause):
+    cluster.start()
+    cluster.inside(cluster.a, INGRESS, drop(rule))
+    cluster.a.call("probe")
+    wait_until(lambda: cluster.finds(("load-balancer-loss", "published port 8080 of service web")) == [cause], cause)
+    cluster.inside(cluster.a, INGRESS, HEAL)
+    cluster.finds()
+
+
+@pytest.mark.parametrize(("place", "prefix"), [(INGRESS, "fd00:90::/64"), (APP, "fd00:90:1::/64")], ids=["in", "app"])
+def test_a_path_that_loses_only_ipv6_is_found(cluster, place, prefix):
+    cluster.start()
+    cluster.b.inside(WEBS[1], drop(f"ip6 daddr {prefix}"))
+    cluster.a.call("probe")
+    cause = f"on network {place.spec.annotations.name}, all of the IPv6 probes are lost"
+    assert cluster.finds(("data-path-loss", cluster.b.node_id)) == [cause]
+    cluster.b.inside(WEBS[1], HEAL)
+    cluster.finds()
+
+
+def test_a_port_of_the_reverse_proxy_that_leads_nowhere_is_found(cluster):
+    cluster.start()
+    cluster.a.call("forward", ports=[80])
+    cluster.a.call("probe")
+    cluster.finds(("load-balancer-loss", "port 80 of the reverse proxy"))
+    with entered(cluster.a.run_directory / f"netns/net-{INGRESS.id}", home := open_home()):
+        proxy = socket.create_server(("::", 80), family=socket.AF_INET6, dualstack_ipv6=True)
+    os.close(home)
+    with proxy:
+        cluster.finds()
+        assert select.select([proxy], [], [], 0)[0] == []
+
+
+LISTENER = """
+import socket, time
+server = socket.create_server(({!r}, 80), family=socket.{}, dualstack_ipv6={})
+print("ready", flush=True)
+time.sleep(600)
+"""
+
+
+def test_a_task_that_does_not_listen_where_connections_arrive_is_found(cluster):
+    cluster.start()
+    cluster.a.call("probe")
+    closed, none = {WEBS[0].id: 80}, {}
+    for listener, wanted in [
+        (("127.0.0.1", "AF_INET", False), closed),
+        (("10.90.0.11", "AF_INET", False), none),
+        (("10.90.1.11", "AF_INET", False), closed),
+        (("::", "AF_INET6", True), none),
+        (("::", "AF_INET6", False), closed),
+        (("", "AF_INET", False), none),
+    ]:
+        cluster.serve(WEBS[0], cluster.a, LISTENER.format(*listener))
+        results = {"routed": wanted, "published": wanted}
+        wait_until(lambda results=results: cluster.a.call("closed_ports") == results, f"{results} with {listener}")
+    assert cluster.counted(WEBS[0], cluster.a, "TcpPassiveOpens") == 0
 
 
 def test_a_refused_entry_is_reported_and_does_not_block_the_others(cluster):

@@ -47,6 +47,7 @@ WITHOUT_ROW = {
     "backup-damaged": "needs a weekly check: tests/unit/manager/test_backups.py",
     "backup-shrunk": "needs several scheduled backups: tests/unit/manager/test_backups.py",
     "check-failed": "needs a defect in a rule: tests/simulation/orchestration/test_problems.py",
+    "port-no-backend": "tests/cluster/overlay/test_conditions.py and tests/unit/problems/test_rules.py",
     "manager-stalled": "needs a disk that hangs: tests/unit/problems/test_rules.py",
     "recovery-unfinished": "needs a lost swarm: tests/unit/manager/test_recovery.py",
     "protection-tunnels": "needs an older swarm with public addresses: tests/unit/problems/test_protections.py",

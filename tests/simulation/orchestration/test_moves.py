@@ -20,6 +20,7 @@ from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults
 from tests.simulation.scenes import in_scene
 from tests.simulation.virtual_time import run
+from tests.unit.problems.support import found
 
 ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
 
@@ -183,6 +184,19 @@ async def test_a_task_runs_during_the_copy_and_goes_on_with_its_data(world, disk
     assert new.machine is not home
     assert new.started - old.ended < 2
     assert world.store.services.get(db).update_status.state != UpdateStatus.STATE_PAUSED
+
+
+@with_database
+async def test_a_copy_without_progress_is_a_problem_until_it_continues(world, disks, db, home) -> None:
+    def problems():
+        return found(world.store, world.clock.now(), "volume-move-failed", move_progress=disks.moves.progress_times)
+
+    disks.first_pass = 200.0
+    await disks.move("data", other(world, home))
+    for seconds, count in ((100, 0), (50, 1), (70, 0)):
+        await asyncio.sleep(seconds)
+        assert len(await problems()) == count
+    assert disks.last().phase == VolumeMove.PHASE_DONE
 
 
 @pytest.mark.parametrize("case", ["measure", "image", "pass", "last pass", "adopt", "adopt's answer", "room"])

@@ -5,10 +5,11 @@ import asyncio
 import pytest
 
 from flota.base import background, conditions
-from flota.base.conditions import CAUSE_INTERVAL, MAX_LISTED, MAX_TEXT_LENGTH, PERSISTENCE, Code, Conditions
+from flota.base.conditions import CARRY_OVER, CAUSE_INTERVAL, MAX_LISTED, MAX_TEXT_LENGTH, PERSISTENCE, Code, Conditions
 from flota.manager.dispatcher import sanitizing
 from flota.v1.objects_pb2 import NodeCondition, NodeDescription
 from flota.worker.agent.clock_skew import skew
+from flota.worker.saved_conditions import SavedConditions
 
 CODE = Code.NETWORK_NOT_APPLIED
 
@@ -68,6 +69,31 @@ def test_retain_ends_only_other_subjects_of_the_same_code():
         node.report(code, subject, "", after=0)
     node.retain(CODE, {"a"})
     assert [(one.code, one.subject) for one in node.listed()] == [(CODE, "a"), (Code.TASK_STUCK, "b")]
+
+
+def test_a_new_worker_lists_the_saved_conditions_until_it_knows_better(tmp_path):
+    old = SavedConditions(tmp_path)
+    old.save(NodeDescription(conditions=[NodeCondition(code=CODE, subject=one, cause=one) for one in "abc"]))
+    old.close()
+    old.save(NodeDescription())
+    node = Node()
+    node.carry_over(SavedConditions(tmp_path).load().conditions)
+    node.retain(CODE)
+    node.report(CODE, "a", "found again")
+    node.clear(CODE, "b")
+    assert node.causes_after(0) == ["a", "c"]
+    assert node.causes_after(PERSISTENCE) == ["found again", "c"]
+    node.retain(CODE)
+    assert node.causes_after(0) == ["c"]
+    assert node.causes_after(CARRY_OVER - PERSISTENCE) == []
+
+
+def test_nothing_is_saved_once_all_is_well(tmp_path):
+    saved = SavedConditions(tmp_path)
+    saved.save(NodeDescription(hostname="w1", silent_ports={"t": 80}))
+    assert SavedConditions(tmp_path).load() == NodeDescription(silent_ports={"t": 80})
+    saved.save(NodeDescription(hostname="w1"))
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_many_conditions_of_one_code_do_not_hide_the_daemons():

@@ -8,7 +8,6 @@ from typing import NamedTuple, TypeVar
 import pytest
 
 from flota.door import door as module
-from flota.door import listening
 from flota.door.configuration import Configuration
 from flota.door.door import Door
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
@@ -156,32 +155,4 @@ async def test_a_node_without_haproxy_says_so_to_managers_and_complains_only_of_
     await told(service("a.example.com"))
     await told(service("a.example.com"), task("t1"))
     assert said == [door.trouble]
-    running.cancel()
-
-
-async def test_people_hear_of_tasks_of_this_node_that_do_not_listen_where_a_route_leads(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(module, "Proxy", Proxy)
-    monkeypatch.setattr(module, "installed", lambda: "haproxy")
-    monkeypatch.setattr(listening, "REPORT_AFTER", 0.05)
-    news = asyncio.Event()
-    overlay = Overlay()
-    overlay.connects = True
-    door = Door(tmp_path, overlay, news.set, node_id="here")
-    running = asyncio.create_task(door.run())
-    peers = [
-        NetworkPeer(network_id="in", task_id=id, service_id="s", addresses=["127.0.0.1/8"], ready=True, node_id=node_id)
-        for id, node_id in (("t1", "here"), ("t2", "there"))
-    ]
-    told = NetworkService(network_id="in", service_id="s", service_name="shop")
-    told.routes.add(host="a.example.com", port=1)
-    door.apply([AssignmentChange(service=told), *(AssignmentChange(peer=peer) for peer in peers)], complete=True)
-    while not door.silent_ports:
-        await asyncio.wait_for(news.wait(), 30)
-        news.clear()
-    assert door.silent_ports == {"t1": 1}
-    door.apply([], complete=True)
-    await door.applied()
-    assert door.silent_ports == {}
     running.cancel()

@@ -4,19 +4,15 @@ import asyncio
 import socket
 from collections.abc import Callable
 
-import pytest
-
-from flota.door import listening
 from flota.door.listening import Endpoint, Probes
 
 
-async def test_a_program_that_comes_late_is_noticed_when_it_is_missed_and_when_it_is_there(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(listening, "REPORT_AFTER", 0.05)
+async def test_a_program_that_starts_late_is_noticed() -> None:
+    attempts = asyncio.Queue[None]()
     news = asyncio.Event()
 
     async def inside(make: Callable[[], socket.socket]) -> socket.socket:
+        attempts.put_nowait(None)
         return make()
 
     async def heard() -> None:
@@ -28,14 +24,12 @@ async def test_a_program_that_comes_late_is_noticed_when_it_is_missed_and_when_i
         late, other = Endpoint("t1", "127.0.0.1", program.getsockname()[1]), Endpoint("t2", "127.0.0.1", 1)
         polls = Probes(inside, news.set)
         polls.watch([late])
-        await heard()
-        assert (polls.listening, polls.silent) == (set(), {late})
+        for _ in range(2):
+            await asyncio.wait_for(attempts.get(), 30)
+        assert polls.listening == set()
         program.listen()
         await heard()
-        assert (polls.listening, polls.silent) == ({late}, set())
+        assert polls.listening == {late}
         polls.watch([other])
         assert polls.listening == set()
-        await heard()
-        assert polls.silent == {other}
         polls.close()
-        assert polls.silent == set()

@@ -1,12 +1,15 @@
 """Which paths are probed, and when lost probes count as lost traffic."""
 
+import socket
 from random import Random
 
 import pytest
 
 from flota.manager.dispatcher.networks.peers import services_of
+from flota.overlay.data_path.listeners import without_ranges
 from flota.overlay.data_path.loss import Burst, LossHistory
-from flota.overlay.data_path.sampling import MAX_CANDIDATES, MAX_NETWORKS, MAX_PATHS, Sampler
+from flota.overlay.data_path.sampling import MAX_EXTRA_NETWORKS, MAX_NETWORKS, MAX_NODES, Sampler
+from flota.overlay.kernel.sock_diag import ipv4_listeners
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ContainerSpec
@@ -19,12 +22,8 @@ def history_of(*losses, small_passes=False):
     return history
 
 
-def peers(network_id, nodes, each=1):
-    return {
-        f"t{node}.{n}": NetworkPeer(network_id=network_id, task_id=f"t{node}.{n}", node_id=f"n{node}")
-        for node in range(nodes)
-        for n in range(each)
-    }
+def peers(network_id, nodes):
+    return {f"n{node}": NetworkPeer(network_id=network_id, node_id=f"n{node}") for node in nodes}
 
 
 @pytest.mark.parametrize(
@@ -52,23 +51,44 @@ def test_only_a_total_loss_of_large_packets_is_blamed_on_the_mtu():
 
 
 def test_a_small_swarm_is_covered_by_every_sample():
-    chosen = Sampler(Random(1)).tasks([peers("a", 4, 5), peers("b", 3)], lambda peer: peer.node_id != "n0")
+    chosen = Sampler(Random(1)).tasks(lambda: {"a": peers("a", (1, 2, 3)), "b": peers("b", (1, 2))}, ["a", "b"])
     assert sorted((peer.network_id, peer.node_id) for peer in chosen) == [
         *(("a", f"n{node}") for node in (1, 2, 3)),
         *(("b", f"n{node}") for node in (1, 2)),
     ]
 
 
-def test_every_node_is_probed_before_any_is_probed_again():
-    sampler, networks = Sampler(Random(1)), [peers("a", 3 * MAX_PATHS), peers("b", 3 * MAX_PATHS)]
-    probed = [peer.node_id for _ in range(3) for peer in sampler.tasks(networks, lambda _: True)]
-    assert len(set(probed)) == len(probed) == 3 * MAX_PATHS
+def test_any_three_samples_in_a_row_cover_384_nodes_whichever_networks_have_their_turn():
+    sampler, paths = Sampler(Random(1)), {"a": peers("a", range(300)), "b": peers("b", range(200, 384))}
+    samples = [{peer.node_id for peer in sampler.tasks(lambda: paths, ["a"])} for _ in range(8)]
+    assert [len(set().union(*samples[first : first + 3])) for first in range(6)] == [384] * 6
 
 
 def test_the_work_of_a_sample_does_not_grow_with_the_swarm():
-    examined = []
-    chosen = Sampler(Random(1)).tasks([peers("a", 1000, 5)], lambda peer: examined.append(peer) or True)
-    assert (len(examined), len(chosen)) == (MAX_CANDIDATES, MAX_PATHS)
+    sampler, passes = Sampler(Random(1)), []
+    for _ in range(20):
+        assert len(sampler.tasks(lambda: passes.append(1) or {"a": peers("a", range(20 * MAX_NODES))}, ["a"])) == 128
+    assert len(passes) == 1
+    chosen = sampler.tasks(lambda: {f"net{node}": peers(f"net{node}", [node]) for node in range(99)}, ["net0"])
+    assert len(chosen) == 1 + MAX_EXTRA_NETWORKS
+
+
+def test_a_node_with_one_task_among_thousands_is_probed():
+    tasks = [NetworkPeer(node_id="busy", service_id="s")] * 5000
+    tasks += [NetworkPeer(node_id="quiet", service_id="s"), NetworkPeer(node_id="filtered", service_id="vpn")]
+    assert Sampler(Random(1)).by_node(tasks, {"s"}).keys() == {"busy", "quiet"}
+
+
+def test_only_sockets_that_listen_for_ipv4_are_listed():
+    with socket.socket() as plain, socket.socket() as only_bound:
+        for one in (plain, only_bound):
+            one.bind(("127.0.0.1", 0))
+        plain.listen()
+        assert {plain.getsockname(), only_bound.getsockname()} & ipv4_listeners() == {plain.getsockname()}
+
+
+def test_a_range_of_ports_needs_no_listener():
+    assert without_ranges({21, 80, 81, *range(21000, 21011)}) == {21, 80, 81}
 
 
 def test_networks_take_turns():

@@ -5,6 +5,8 @@ import time
 import pytest
 
 from flota.base.conditions import Code
+from flota.manager.problems.evaluator import Evaluator
+from flota.manager.problems.model import Undecided, View
 from flota.v1.objects_pb2 import Node, NodeCondition
 from flota.v1.types_pb2 import NodeState
 from tests.unit.control.cluster import Cluster
@@ -72,3 +74,19 @@ async def test_a_node_that_nobody_reaches_is_one_problem(swarm):
     for name in ("m1", "w1", "w2"):
         await swarm.loses(name, "w3")
     assert await swarm.said() == [("data-path-loss", "traffic between node w3 and m1, w1, w2 is lost: why")]
+
+
+async def test_a_lossy_path_is_undecided_while_one_of_its_nodes_registers_again(swarm):
+    await swarm.loses("w1", "w2")
+    [problem] = await found(swarm.store, time.time(), Code.PATH_LOSS)
+    await swarm.report("w2", state=NodeState.NODE_STATE_UNKNOWN)
+    await (evaluator := Evaluator()).evaluate(View(swarm.store, time.time()))
+    assert evaluator.findings()[problem.id] == Undecided(problem.id)
+
+
+async def test_a_hanging_proxy_is_not_also_a_port_that_loses_traffic(swarm):
+    await swarm.report("w1", (Code.BALANCER_LOSS, "port 80 of the reverse proxy", "lost"))
+    assert [code for code, _ in await swarm.said()] == ["load-balancer-loss"]
+    await swarm.report("w1", (Code.PROXY_DOWN, "4321", "no answer"))
+    [problem] = await found(swarm.store, time.time(), *Code)
+    assert (problem.code, problem.fix) == ("proxy-down", "on w1: kill -KILL 4321")

@@ -187,6 +187,71 @@ async def test_a_route_to_a_port_where_nothing_listens(swarm):
 
 
 @pytest.mark.parametrize(
+    ("targets", "closed", "severity"), [([80], 2, "critical"), ([80], 1, "warning"), ([80, 443], 2, "warning")]
+)
+async def test_a_published_port_where_nothing_listens(swarm, targets, closed, severity):
+    tasks = await swarm.add(replicas=2, running=2)
+    for port in targets:
+        ports = f"ports {{ target_port: {port} published_port: {8000 + port} }}"
+        await swarm.change(swarm.service("web"), f"endpoint {{ {ports} }}")
+    assert await swarm.said("port-no-backend") == []
+    for task in tasks[:closed]:
+        ports = f'closed_published_ports {{ key: "{task.id}" value: 80 }}'
+        await swarm.change(swarm.node("m1"), f"description {{ {ports} }}")
+    text = f"published port 8080 refuses connections: no program listens at port 80 in {closed} of 2 tasks"
+    assert await swarm.said("port-no-backend") == [f"{severity}: {text} of service web → flota service ps web"]
+
+
+@pytest.mark.parametrize(("spec", "count"), [("", 1), ("stopped: true", 0)])
+async def test_a_published_port_of_a_service_that_is_scaled_to_zero_is_no_alarm(swarm, spec, count):
+    await swarm.add(spec, replicas=0)
+    await swarm.change(swarm.service("web"), "endpoint { ports { target_port: 80 published_port: 8080 } }")
+    line = "advice: published port 8080 refuses connections: service web is scaled to zero → flota service scale web=1"
+    assert await swarm.said("port-no-backend", "service-replicas") == [line] * count
+
+
+@pytest.mark.parametrize(("port", "count"), [(80, 1), (8080, 0)])
+async def test_a_published_port_that_takes_the_requests_for_routes(swarm, port, count):
+    await swarm.add('routes { host: "shop.test" }', running=1)
+    ports = f"endpoint {{ ports {{ target_port: 8000 published_port: {port} }} }}"
+    await swarm.put(Merge(f'spec {{ annotations {{ name: "old" }} }} {ports}', Service(id="s2")))
+    line = "warning: no route answers on port 80: service old publishes it → flota service update --publish-rm 8000 old"
+    assert await swarm.said("route-misconfigured") == [line] * count
+
+
+async def test_a_floating_address_that_has_failed_over_to_a_node_without_a_reverse_proxy(swarm):
+    await swarm.add('routes { host: "shop.test" }', running=1)
+    for name, subnet in (("w1", "10.0.0.0/24"), ("w2", "10.0.9.0/24")):
+        await swarm.add_node(name)
+        await swarm.change(swarm.node(name), f'description {{ subnets: "{subnet}" }}')
+    held = f'floating_addresses {{ address: "10.0.0.9/24" node_id: "{swarm.own_id}" }}'
+    await swarm.change(swarm.store.cluster, f'{held} spec {{ front_door_constraints: "node.role==worker" }}')
+    assert await swarm.said("proxy-down") == []
+    await swarm.change(swarm.node("w1"), "status { state: NODE_STATE_DOWN }")
+    (line,) = await swarm.said("proxy-down")
+    assert line.startswith("critical: no route answers at 10.0.0.9/24: it is on m1, which runs no reverse proxy")
+
+
+@pytest.mark.parametrize(
+    ("task", "after", "state"),
+    [
+        ("spec { container { healthcheck { start_period { seconds: 300 } } } }", 200, "pending"),
+        ("status { container { health_start_period { seconds: 300 } } }", 200, "pending"),
+        ("status { container { health_start_period { seconds: 300 } } }", 310, "active"),
+        ("status { container { health_start_period { seconds: 300 } } } restarts { attempts: 1 }", 200, "active"),
+        ("", 200, "active"),
+    ],
+)
+async def test_a_new_task_raises_no_alarm_within_its_start_period(swarm, task, after, state):
+    (starting,) = await swarm.add(running=1)
+    await swarm.change(starting, f"status {{ state: TASK_STATE_STARTING applied_at {{ seconds: 1000 }} }} {task}")
+    tracker = Tracker([])
+    for now in (1000, 1000 + after):
+        tracker.advance({one.id: one for one in await found(swarm.store, now, "service-replicas")}, now)
+    assert list(map(state_word, tracker.listed({}, now))) == [state]
+
+
+@pytest.mark.parametrize(
     ("mount", "spec", "count"),
     [
         ("", "", 1),
@@ -202,6 +267,14 @@ async def test_a_written_volume_needs_a_copy_or_a_backup(swarm, mount, spec, cou
         f'task {{ container {{ mounts {{ type: TYPE_VOLUME source: "db" target: "/d" {mount} }} }} }} {spec}'
     )
     assert len(await swarm.said("volume-unprotected")) == count
+
+
+@pytest.mark.parametrize(("progress", "count"), [({}, 0), ({"m1": 900}, 0), ({"m1": 870}, 1), ({"other": 0}, 0)])
+async def test_a_move_that_makes_no_progress(swarm, progress, count):
+    await swarm.put(VolumeHome(id="h1", name="db", hostname="w1", move={"id": "m1"}))
+    problems = await found(swarm.store, 1000, "volume-move-failed", move_progress=lambda: progress)
+    text = "the move of volume db from w1 has made no progress since 1970-01-01 00:14:30 UTC"
+    assert [one.text for one in problems] == [text] * count
 
 
 async def test_missing_copies(swarm):

@@ -69,7 +69,7 @@ def rules_of_a_port_are_removed(scene):
     scene.flota("service", "update", "--force", "near")
 
 
-@row("network-not-applied", "conditions", "m1", "cannot apply network ingress: neighbour entry")
+@row("network-not-applied", "conditions", "m1", "cannot apply network ingress: neighbour entry", stage=1)
 def kernel_refuses_a_neighbour(scene):
     scene.service("first", "-p", "8083:80", *on("w2"))
     in_ingress(scene, "m1", "sysctl", "-w", "net.ipv6.conf.br0.disable_ipv6=1")

@@ -1,0 +1,52 @@
+"""Published ports that refuse connections although their service has all the tasks it should have."""
+
+from collections.abc import Iterable
+
+from flota.manager.orchestrator.tasks import serves
+from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import is_idle, is_job
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.types_pb2 import PortConfig
+
+NO_BACKEND = Code(
+    "port-no-backend",
+    "network",
+    CRITICAL,
+    meaning="A service's tasks do not listen on the target of a published TCP port, so connections are refused. "
+    "It is a warning if other tasks or other ports of the service work, and advice if the service is scaled to zero. "
+    "Ranges of three or more ports are not checked, because programs often open those on demand.",
+    remedy="Publish the port that the program listens on, and have it listen on 0.0.0.0. Remove a port that is not "
+    "needed with `flota service update --publish-rm`. Give a program that starts slowly a health check.",
+    grace=20,
+    delay=30,
+)
+
+
+@each_service
+def published_ports(view: View, service: Service) -> Findings:
+    ports = service.endpoint.ports
+    if not ports or is_idle(service) or is_job(service):
+        return
+    name = service.spec.annotations.name
+    running = list(filter(serves, view.store.tasks.by("service", service.id)))
+    closed = [port for task in running if (port := _closed_port(view, task))]
+    if closed and (affected := [one for one in ports if one.target_port == min(closed)]):
+        where = f"port {min(closed)} in {closed.count(min(closed))} of {len(running)} tasks of service {name}"
+        text = f"{_named(affected)} refuses connections: no program listens at {where}"
+        is_down = len(closed) == len(running) and len({one.target_port for one in ports}) == 1
+        yield NO_BACKEND.problem(service, text, f"flota service ps {name}", severity=CRITICAL if is_down else WARNING)
+    elif service.spec.HasField("replicated") and not replicas_of(service):
+        text = f"{_named(ports)} refuses connections: service {name} is scaled to zero"
+        yield NO_BACKEND.problem(service, text, f"flota service scale {name}=1", part="replicas", severity=ADVICE)
+
+
+def _closed_port(view: View, task: Task) -> int:
+    node = view.store.nodes.get(task.node_id)
+    return node.description.closed_published_ports.get(task.id, 0) if node is not None else 0
+
+
+def _named(ports: Iterable[PortConfig]) -> str:
+    """A port in host mode may have no fixed number."""
+    number = min((one.published_port for one in ports if one.published_port), default=0)
+    return f"published port {number}" if number else "a published port"

@@ -1,0 +1,131 @@
+"""Finds the tasks of this node that do not listen where a route or a published port sends connections.
+
+The kernel lists each task's listening sockets, so programs see no connection. Every node checks its own tasks, whether
+or not it runs the reverse proxy.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import structlog
+
+from flota.overlay.addresses import task_namespace
+from flota.overlay.desired_state import DesiredState
+from flota.overlay.errors import OverlayError
+from flota.overlay.kernel.sock_diag import ANY_ADDRESS, Listener, ipv4_listeners
+from flota.overlay.kernel.threads import NamespaceThreads
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import PortConfig
+
+_log = structlog.get_logger("overlay")
+
+# Seconds between rounds, and the number of consecutive failed checks after which a task is reported.
+INTERVAL, _MAX_FAILURES = 5.0, 3
+# Tasks in one round: those that are new or have failed a check, and the others.
+_MAX_URGENT, _MAX_ROUTINE = 16, 8
+# This many consecutive ports are a range, such as that of passive FTP, which a program opens on demand.
+_MIN_RANGE = 3
+
+
+class _Expected(NamedTuple):
+    """The ports on which a task should listen, and the addresses to which their connections go."""
+
+    routed: Collection[int]
+    published: Collection[int]
+    addresses: Collection[str]
+
+
+class ListenerCheck:
+    """Owned by one Network. The results map a task's id to its first port without a listener."""
+
+    def __init__(self, run_directory: Path, wanted: DesiredState, threads: NamespaceThreads) -> None:
+        self._run_directory = run_directory
+        self._wanted = wanted
+        self._threads = threads
+        self.closed_routed: dict[str, int] = {}
+        self.closed_published: dict[str, int] = {}
+        # Consecutive failed checks of each task. The task that was checked least recently comes first.
+        self._failures: dict[str, int] = {}
+
+    def restore(self, routed: Mapping[str, int], published: Mapping[str, int]) -> None:
+        """Start with the results of the previous worker."""
+        self.closed_routed, self.closed_published = dict(routed), dict(published)
+        self._failures = dict.fromkeys((*routed, *published), _MAX_FAILURES)
+
+    async def run(self, serving: Callable[[], Iterable[str]], on_change: Callable[[], None]) -> None:
+        """Check until cancelled. `serving` returns the ids of the tasks that should accept connections now."""
+        while True:
+            before = dict(self.closed_routed), dict(self.closed_published)
+            if self._wanted.model.complete:
+                await self._check_some(serving())
+            if before != (self.closed_routed, self.closed_published):
+                on_change()
+            await asyncio.sleep(INTERVAL)
+
+    async def _check_some(self, serving: Iterable[str]) -> None:
+        attached = self._wanted.tasks
+        tasks = {task_id: attached[task_id] for task_id in serving if task_id in attached}
+        for task_id in self._failures.keys() - tasks.keys():
+            self._record(task_id, 0, 0)
+            del self._failures[task_id]
+        urgent = [*(tasks.keys() - self._failures.keys()), *(one for one, count in self._failures.items() if count)]
+        routine = [one for one, count in self._failures.items() if not count]
+        for task_id in urgent[:_MAX_URGENT] + routine[:_MAX_ROUTINE]:
+            self._record(task_id, *await self._closed_ports(tasks[task_id]))
+
+    async def _closed_ports(self, task: Task) -> tuple[int, int]:
+        """The first routed and the first published port without a listener; 0 if there is none, or if it is unknown."""
+        expected = self._expected(task)
+        if not (expected.routed or expected.published):
+            return 0, 0
+        try:
+            found = await self._threads.quickly_inside(task_namespace(self._run_directory, task.id), ipv4_listeners)
+        except (OverlayError, OSError) as error:
+            _log.debug("cannot list the listeners of a task", task=task.id, reason=str(error))
+            return 0, 0
+        routed, published = (
+            _first_closed(ports, found, expected.addresses) for ports in (expected.routed, expected.published)
+        )
+        return routed, published
+
+    def _expected(self, task: Task) -> _Expected:
+        ingress = self._wanted.ingress()
+        found = (self._wanted.model.by_id(network_id)[1].get(task.service_id) for network_id in ingress)
+        services = [one for one in found if one is not None]
+        in_mesh = [port for service in services for port in service.ports if not _is_in_host_mode(port)]
+        in_host_mode = list(filter(_is_in_host_mode, task.endpoint.ports))
+        published = {one.target_port for one in in_mesh + in_host_mode if one.protocol == PortConfig.PROTOCOL_TCP}
+        # Ports in host mode may lead to any network of the task, all others lead to the ingress network.
+        networks = (one for one in task.networks if in_host_mode or one.network_id in ingress)
+        return _Expected(
+            {port for service in services for port in service.routed_ports},
+            without_ranges(published),
+            {address.partition("/")[0] for one in networks for address in one.addresses},
+        )
+
+    def _record(self, task_id: str, routed: int, published: int) -> None:
+        before = self._failures.pop(task_id, 0)
+        failures = self._failures[task_id] = before + 1 if routed or published else 0
+        for results, port in ((self.closed_routed, routed), (self.closed_published, published)):
+            if port and failures >= _MAX_FAILURES:
+                results[task_id] = port
+            else:
+                results.pop(task_id, None)
+
+
+def _is_in_host_mode(port: PortConfig) -> bool:
+    return port.publish_mode == PortConfig.PUBLISH_MODE_HOST
+
+
+def _first_closed(ports: Iterable[int], listeners: Iterable[Listener], addresses: Collection[str]) -> int:
+    """The lowest of `ports` that accepts connections at none of `addresses`; 0 if there is none."""
+    reached = {one.port for one in listeners if one.address == ANY_ADDRESS or one.address in addresses}
+    return min(set(ports) - reached, default=0)
+
+
+def without_ranges(ports: Collection[int]) -> set[int]:
+    """The ports that are not part of a range."""
+    starts = (port for port in ports if all(port + step in ports for step in range(_MIN_RANGE)))
+    return set(ports) - {start + step for start in starts for step in range(_MIN_RANGE)}

@@ -1,0 +1,73 @@
+"""Lists the listening TCP sockets of the calling thread's network namespace, as `ss -lt` does (sock_diag(7)). Blocking.
+
+/proc/net/tcp has the same data, but reading it scans the connections of the whole machine.
+"""
+
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple
+
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
+_DUMP_REQUEST = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
+_NLMSG_ERROR, _NLMSG_DONE = 2, 3
+_TCP_LISTEN, _INET_DIAG_SKV6ONLY = 10, 11
+# struct nlmsghdr, struct inet_diag_req_v2 and struct nlattr; and the local port and address in struct inet_diag_msg.
+_HEADER, _REQUEST, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BB2xI48x"), struct.Struct("=HH")
+_SOCKET = struct.Struct("!4xH2x16s48x")
+_TIMEOUT = 2.0
+ANY_ADDRESS = "0.0.0.0"
+
+
+class Listener(NamedTuple):
+    """A port, and the IPv4 address at which it accepts connections; ANY_ADDRESS for all."""
+
+    address: str
+    port: int
+
+
+def ipv4_listeners() -> set[Listener]:
+    """The sockets that accept IPv4 connections, including dual-stack ones. Raises OSError."""
+    found = set()
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
+        netlink.settimeout(_TIMEOUT)
+        for message in _dump(netlink, socket.AF_INET):
+            port, address = _SOCKET.unpack_from(message)
+            found.add(Listener(socket.inet_ntoa(address[:4]), port))
+        for message in _dump(netlink, socket.AF_INET6):
+            port, address = _SOCKET.unpack_from(message)
+            # The wildcard address "::", or an IPv4-mapped one.
+            if (not any(address) or address[:12] == bytes(10) + b"\xff\xff") and not _is_ipv6_only(message):
+                found.add(Listener(socket.inet_ntoa(address[12:]), port))
+    return found
+
+
+def _dump(netlink: socket.socket, family: int) -> Iterator[bytes]:
+    header = _HEADER.pack(_HEADER.size + _REQUEST.size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, 0, 0)
+    netlink.send(header + _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_LISTEN))
+    while True:
+        data = netlink.recv(1 << 15)
+        while data:
+            length, kind, *_ = _HEADER.unpack_from(data)
+            message, data = data[_HEADER.size : length], data[_aligned(length) :]
+            if kind in (_NLMSG_ERROR, _NLMSG_DONE):
+                # A kernel without the module tcp_diag answers with an error, which must not pass for an empty list.
+                if code := -struct.unpack_from("=i", message)[0]:
+                    raise OSError(code, os.strerror(code))
+                return
+            yield message
+
+
+def _is_ipv6_only(message: bytes) -> bool:
+    offset = _SOCKET.size
+    while offset < len(message):
+        length, kind = _ATTRIBUTE.unpack_from(message, offset)
+        if kind == _INET_DIAG_SKV6ONLY:
+            return bool(message[offset + _ATTRIBUTE.size])
+        offset += _aligned(length)
+    return False
+
+
+def _aligned(length: int) -> int:
+    return (length + 3) & ~3
