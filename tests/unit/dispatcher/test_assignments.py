@@ -398,6 +398,7 @@ async def test_only_nodes_that_the_front_door_is_for_hear_of_routes_and_certific
         for node_id in ("w1", "w2"):
             held = world.tell(node_id)
             assert held == world.anew(node_id)
+            assert held["service", "n0", "shop"].routed_ports == [80]
             has_routes = bool(held["service", "n0", "shop"].routes)
             assert (held.ids("secret"), held.ids("config")) == (({"c"}, {"p"}) if has_routes else (set(), set()))
             found |= {node_id} if has_routes else set()

@@ -372,6 +372,8 @@ async def test_failures_in_the_start_period_do_not_count() -> None:
     results = iter([*[Completed(1, "")] * 8, *[Completed(0, "")] * 1000])
     node = Node(health=lambda: next(results))
     one = Life(node, task_with(health(interval=30, start_period=20, start_interval=2, retries=2)))
+    await asyncio.sleep(5)
+    assert one.controller.status.container.health_start_period.seconds == 20
     assert (await one.until("RUNNING"))[0] == 18.0
 
 
