@@ -39,8 +39,10 @@ from flota.manager.raft.node import RaftNode
 from flota.manager.recovery.suspension import until_resumed
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import Store
+from flota.manager.volumes.backups.in_place import InPlaceRestores
 from flota.manager.volumes.backups.jobs import BackupJobs
-from flota.manager.volumes.backups.loop import BackupLoop
+from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
+from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.home_tracker import Homes
 
 
@@ -80,6 +82,7 @@ class ManagerParts:
     node_calls: NodeCalls
     control: Control
     backups: BackupJobs
+    restore_tests: RestoreTests
     problems: Problems
     # Other loops that also answer RPCs. They live as long as the process, and reset their state when `run` ends.
     servicers: Sequence[LeaderLoop]
@@ -127,6 +130,8 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         _alone(lambda: Features(store, lambda: raft.members, parts.level_of, parts.node_id)),
         _alone(lambda: UnjoinedNodeReaper(store, raft, clock, lambda: raft.members)),
         external(_alone(lambda: BackupLoop(parts.backups))),
+        external(_alone(lambda: RestoreTestLoop(parts.backups, parts.restore_tests))),
+        _alone(lambda: InPlaceRestores(parts.backups, rng)),
         _alone(lambda: RootRotator(store)),
         external(_alone(lambda: Notifications(store, clock, parts.problems))),
         external(_alone(lambda: Deliveries(store, clock))),

@@ -58,6 +58,7 @@ from flota.manager.store import Store, WatchClosed
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
 from flota.manager.volumes.copies.service import VolumeCopies
@@ -167,6 +168,7 @@ class Manager:
         swarm_file = partial(self._control.CreateBackup, CreateBackupRequest(), None)
         images = ImageBackups(self.store, self._node_calls, self._dispatcher.image_holders)
         self._backups = BackupJobs(self.store, clock, self._node_calls, config.node_id, swarm_file, images)
+        self._restore_tests = RestoreTests(self._backups, self._dispatcher.registry_auth)
         transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
         self._moves = Moves(self.store, clock, transfers, rng)
         state, run = Path(config.raft_directory).parent, Path(config.socket).parent
@@ -267,7 +269,7 @@ class Manager:
         tasks_pb2_grpc.add_NodeCallsServicer_to_server(self._node_calls, server)
         tasks_pb2_grpc.add_TasksServicer_to_server(TaskCalls(self.store, self._node_calls), server)
         audit_pb2_grpc.add_AuditServicer_to_server(self._audit, server)
-        backups = BackupCalls(self._backups, self._operations)
+        backups = BackupCalls(self._backups, self._operations, self._restore_tests)
         backups_pb2_grpc.add_BackupsServicer_to_server(backups, server)
         recoveries = RecoveryCalls(self._operations, backups, self._node_calls)
         backups_pb2_grpc.add_RecoveriesServicer_to_server(recoveries, server)
@@ -359,6 +361,7 @@ class Manager:
             node_calls=self._node_calls,
             control=self._control,
             backups=self._backups,
+            restore_tests=self._restore_tests,
             problems=self._problems,
             servicers=[
                 self._leases,

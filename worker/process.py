@@ -87,6 +87,7 @@ from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.state_machine import is_over
 from flota.worker.tasks.tasks import Tasks
 from flota.worker.tasks.template import NodeFacts, as_it_runs
+from flota.worker.verification.calls import RestoreTestServicer
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.calls import VolumeCalls
 from flota.worker.volumes.copies.calls import RoundCalls
@@ -197,6 +198,7 @@ class Worker:
         )
         self._leases = Leases(lambda: self._runtime.watchdogs)
         of_tasks = replace(parts, managers_take_over=self._managers_take_over, leases=self._leases)
+        self._restore_tests = RestoreTestServicer(state, self._runtime, parts)
         self._tasks = Tasks(of_tasks, self._journal, self._report, self._forgotten)
         self._containers = Containers(
             state / "containers", replace(parts, again=True), self._bridges, self._history, self._runtime
@@ -293,7 +295,7 @@ class Worker:
         remembered = self._journal.open()
         stack.callback(self._journal.close)
         self._bridges.start()
-        found = await self._runtime.adopt(self._containers.ids)
+        found = await self._restore_tests.remove_containers(await self._runtime.adopt(self._containers.ids))
         await self._network.adopt({task_id for task_id, one in found.items() if one.phase != Phase.ENDED})
         self._bridges.restore()
         stack.push_async_callback(self._tasks.stop)
@@ -338,13 +340,15 @@ class Worker:
             self._runtime, self._images, containers, container_calls, changes, self._history, removed
         )
         add_ContainersServicer_to_server(calls, server)
-        backups = BackupServicer(state, self._description.hostname, self._runtime, self._snapshots.take)
+        backups = BackupServicer(state, self._description.hostname, self._runtime, self._snapshots.take, self._copies)
         stack.push_async_callback(cancel, essential(backups.clean_up(), "removing unfinished backups"))
+        stack.push_async_callback(cancel, essential(self._restore_tests.clean_up(), "removing scratch space"))
         way_to = self._network.wan.way_to
         self._reverse_calls = ReverseCalls(
             {
                 "flota.v1.Agent": agent,
                 "flota.v1.NodeBackups": backups,
+                "flota.v1.NodeRestoreTests": self._restore_tests,
                 "flota.v1.Tasks": task_calls,
                 "flota.v1.NetworkChecks": NetworkChecks(
                     self._network,

@@ -6,11 +6,17 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+import grpc
+from google.protobuf.empty_pb2 import Empty
+
 from flota.cli.session import Session
+from flota.cli.volumes.backups import last_verified
 from flota.client.human import natural
 from flota.client.names import STACK_LABEL
 from flota.client.problems import list_problems
+from flota.rpc.errors import FlotaError
 from flota.specs.problems import NO_LEADER_CODE, no_leader
+from flota.specs.volumes.backup_status import state
 from flota.v1.control_pb2 import (
     GetClusterRequest,
     ListNodesRequest,
@@ -22,17 +28,19 @@ from flota.v1.objects_pb2 import ManagerStatus, Node, Service
 from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, UpdateStatus
 
+_BACKUPS_TIMEOUT = 3.0
 _UPDATING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 
 
 async def overview(session: Session) -> tuple[dict[str, Any], list[Problem]]:
     control = session.control
-    cluster, listed_nodes, listed_services, counted, problems = await asyncio.gather(
+    cluster, listed_nodes, listed_services, counted, problems, backups = await asyncio.gather(
         control.GetCluster(GetClusterRequest()),
         control.ListNodes(ListNodesRequest()),
         control.ListServices(ListServicesRequest()),
         control.ListServiceStatuses(ListServiceStatusesRequest()),
         list_problems(session),
+        _backups(session),
     )
     nodes, services = list(listed_nodes.nodes), list(listed_services.services)
     managers = [node for node in nodes if node.role == NodeRole.NODE_ROLE_MANAGER]
@@ -55,7 +63,29 @@ async def overview(session: Session) -> tuple[dict[str, Any], list[Problem]]:
         },
         "Tasks": {key: sum(stack[key] for stack in stacks) for key in ("Running", "Desired")},
         "Stacks": stacks,
+        "Backups": backups,
     }, problems
+
+
+async def _backups(session: Session) -> list[dict[str, Any]]:
+    """The backups of volumes with their last restore test that passed, the oldest test first."""
+    try:
+        statuses = (await session.backups.ListBackupStatuses(Empty(), timeout=_BACKUPS_TIMEOUT)).statuses
+    except (FlotaError, grpc.RpcError):
+        # Only a leader answers, and the status is needed most when there is none.
+        return []
+    return [
+        {
+            "Volume": one.volume,
+            "Target": one.target,
+            "State": state(one),
+            "Verified": last_verified(one.restore_test),
+            "VerifiedAt": one.restore_test.passed_at.ToJsonString() if one.restore_test.HasField("passed_at") else "",
+            "RestoreSeconds": one.restore_test.duration.ToMilliseconds() / 1000,
+        }
+        for one in sorted(statuses, key=lambda one: one.restore_test.passed_at.seconds)
+        if one.volume
+    ]
 
 
 def _is_reachable(node: Node) -> bool:

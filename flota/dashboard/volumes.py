@@ -15,7 +15,7 @@ from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
 from flota.dashboard.pages import CLUSTER, session_of, show, visitor_of
 from flota.dashboard.resources import tabs, used_by
-from flota.specs.volumes.backup_status import state, subject
+from flota.specs.volumes.backup_status import remark, state, subject, time_taken
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupStatus
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
@@ -36,6 +36,14 @@ class BackupRow(NamedTuple):
     node: str
     tone: str
     words: str
+
+    @property
+    def remark(self) -> str:
+        return remark(self.status)
+
+    @property
+    def restore_time(self) -> str:
+        return time_taken(self.status.restore_test)
 
 
 class VolumeRow(NamedTuple):

@@ -129,7 +129,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
 
     async def ask(self, node_id: str, method: str, request: Message, kind: type[M]) -> M:
         """Call a method with one request and one answer. Raises what `call` raises."""
-        async with aclosing(self.call(node_id, method, _only(request))) as answers:
+        async with aclosing(self.call(node_id, method, only(request))) as answers:
             async for answer in answers:
                 return kind.FromString(answer)
         raise Internal(f"node {self._name_of(node_id)} gave no answer to {method}")
@@ -214,7 +214,8 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
             await asyncio.gather(taking, return_exceptions=True)
 
 
-async def _only(message: Message) -> AsyncIterator[bytes]:
+async def only(message: Message) -> AsyncIterator[bytes]:
+    """The requests of a call that has one."""
     yield message.SerializeToString()
 
 

@@ -70,6 +70,11 @@ def of_backup(status: BackupStatus, change: Change) -> Summary:
     made = {"name": status.volume or "(swarm)", "target": status.target, "service": status.service}
     if status.failures > before.failures:
         return "failed", made | {"error": status.error}
+    test = status.restore_test
+    if test.error and test.failed_at != before.restore_test.failed_at:
+        return "verify-failed", made | {"error": test.error}
+    if test.passed_at != before.restore_test.passed_at:
+        return "verified", made | {"node": test.node, "warning": test.warning}
     if status.last.id != before.last.id:
         return "complete", made | {"backup": status.last.id, "node": status.last.node, "warning": status.warning}
     return ("overdue", made | {"due": status.due_at.ToJsonString()}) if status.overdue and not before.overdue else None

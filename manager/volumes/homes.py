@@ -276,6 +276,9 @@ def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
         places = _places(name, service, writers, tables)
         rule = _rule(name, mount, service, writers, tables)
         home = _home_for(name, service, tables)
+        if home is not None and home.restore.active:
+            found.append(Binding(name, (), (home.hostname,), obstacle="it is being restored from a backup"))
+            continue
         if home is not None and _is_irreplaceable(home, rule, tables) and is_missing(home, tables):
             if rule != OnLoss.ON_LOSS_EMPTY:
                 found.append(Binding(name, (), (home.hostname,), obstacle=_lost_in_words(home, tables)))

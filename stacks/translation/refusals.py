@@ -36,7 +36,8 @@ SERVICE: Table = {
     "depends_on.*": ("depends_on.*", ""),
     "backups.*": ("x-flota.backups.*", ""),
     **{
-        f"backups.*.{key}": (f"x-flota.backups.*.{key}", "") for key in ("path", "to", "schedule", "time_zone", "pause")
+        f"backups.*.{key}": (f"x-flota.backups.*.{key}", "")
+        for key in ("path", "to", "schedule", "time_zone", "pause", "verify", "verify_command")
     },
     "balance": ("x-flota.balance", "{allowed}"),
     "endpoint.ports": (

@@ -65,7 +65,7 @@ LAYERS = {
         runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
         runtime.shares runtime.user_namespace
         images volumes.users volumes.copy_up volumes.driver_mounts volumes.store volumes.leases
-        runtime disk_use volumes tasks building calls standalone
+        runtime disk_use volumes tasks verification building calls standalone
         addresses autonomy container_metrics handover load enrolment process __main__
     """.split(),  # noqa: SIM905
 }

@@ -6,6 +6,7 @@ import signal
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from pathlib import Path
 
 from flota.overlay import Sandbox
 from flota.v1.containers_pb2 import HostOptions
@@ -69,6 +70,8 @@ class Container:
     # Its input stays open when an attached client leaves.
     keeps_input: bool = False
     options: HostOptions | None = None
+    # Directories that anonymous volumes use instead of new ones, by the index of their mount.
+    volume_data: Mapping[int, Path] = field(default_factory=dict)
 
     @property
     def id(self) -> str:

@@ -187,6 +187,8 @@ class Maker:
             )
         elif mount.HasField("volume_driver"):
             raise BadContainer(f"invalid mount at {mount.target}: driver options need a volume with a name")
+        elif number in container.volume_data:
+            data = container.volume_data[number]
         else:
             data = paths.state / "volumes" / str(number) / "_data"
             there = data.exists()

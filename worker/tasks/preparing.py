@@ -1,5 +1,8 @@
 """Prepares a task until its program can be started: image, secrets, networks, container."""
 
+from collections.abc import Mapping
+from pathlib import Path
+
 from flota.specs.rules.images import same_registry
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
@@ -13,8 +16,8 @@ from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.template import expanded, render_payload
 
 
-async def prepare(task: Task, parts: TaskDependencies) -> PreparedTask:
-    """Create the task's container. After a failure the caller must clean up: see Controller.
+async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int, Path] | None = None) -> PreparedTask:
+    """Create the task's container (for `volume_data`, see Container). After a failure the caller must clean up.
 
     Raises ContainerError, OverlayError, FlotaError. A retry does not help after some of them, such as BadContainer,
     BadAddress and ImageNotFound.
@@ -65,6 +68,7 @@ async def prepare(task: Task, parts: TaskDependencies) -> PreparedTask:
             {name: one.layers for name, one in mounted.items()},
             parts.keeps_input,
             parts.options,
+            volume_data or {},
         )
     )
     return prepared

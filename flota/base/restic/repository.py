@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qsl, urlencode
 
 from flota.base.restic import program
 from flota.base.restic.access import ResticError, parse_url, restic_settings
@@ -25,6 +26,8 @@ _LOCK_TIMEOUT = timedelta(minutes=6)
 _PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
 _SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
+# All tags are one argument of restic, which Linux limits to 128 KiB.
+_MAX_TAG = 48 << 10
 # Part of the error of a backup whose repository failed a check. Workers of 0.2.0 use the same words.
 CHECK_FAILED = "the check of its repository failed"
 
@@ -111,6 +114,7 @@ class Repository:
         tags += [f"plan={scheduled_by}"] if scheduled_by else []
         tags += [f"set={snapshot.set_id}", f"with={'+'.join(snapshot.other_volumes)}"] if snapshot.set_id else []
         tags += [f"image={image.snapshot_id}:{image.reference}" for image in snapshot.images]
+        tags += _volume_tags(snapshot)
         command = ["backup", "--json", "--host", snapshot.cluster_id, "--tag", ",".join(tags)]
         if isinstance(source, Path):
             # By name: with "." the directory's own owner and mode would be lost.
@@ -149,6 +153,15 @@ class Repository:
                 await self._run(["forget", "--quiet", "--prune", "--group-by", "host", *among, *keep], _LONG_TIMEOUT)
         except ResticError as error:
             made.error = "; ".join(filter(None, [f"the backup is written, but {failure}: {error}", made.error]))
+
+    async def damage(self) -> str:
+        """Read back all data, and return what is wrong with it; empty if nothing is. The caller prevents other jobs."""
+        try:
+            await self._run(["--no-lock", "check", "--quiet", "--read-data"], _LONG_TIMEOUT)
+        except ResticError as error:
+            # A target that has stopped answering is not damaged.
+            return f"{CHECK_FAILED}: {error}" if await self.id() else ""
+        return ""
 
     async def snapshots(self) -> list[BackupSnapshot]:
         """The oldest first."""
@@ -220,6 +233,13 @@ def _parsed(line: bytes) -> Any:
         raise ResticError(f"restic's answer is not JSON: {line[:100]!r}") from None
 
 
+def _volume_tags(snapshot: BackupSnapshot) -> list[str]:
+    """Labels and options as query strings, which contain no comma: restic separates tags with commas."""
+    fields = (("labels", snapshot.labels), ("options", snapshot.options))
+    tags = (f"{name}={urlencode(sorted(values.items()))}" for name, values in fields if values)
+    return [tag for tag in tags if len(tag) <= _MAX_TAG]
+
+
 def _snapshot(listed: Any) -> BackupSnapshot:
     tags = dict(tag.partition("=")[::2] for tag in listed.get("tags") or ())
     snapshot = BackupSnapshot(
@@ -231,6 +251,8 @@ def _snapshot(listed: Any) -> BackupSnapshot:
         scheduled="plan" in tags,
         set_id=tags.get("set", ""),
         other_volumes=filter(None, tags.get("with", "").split("+")),
+        labels=dict(parse_qsl(tags.get("labels", ""), keep_blank_values=True)),
+        options=dict(parse_qsl(tags.get("options", ""), keep_blank_values=True)),
     )
     for tag in listed.get("tags") or ():
         if tag.startswith("image="):

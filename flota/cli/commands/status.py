@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from flota.v1.problems_pb2 import Problem
 
 # Lines of each list: together they fit one screen.
-_MAX_STACKS, _MAX_PROBLEMS, _MAX_ADVICE = 8, 10, 3
+_MAX_STACKS, _MAX_BACKUPS, _MAX_PROBLEMS, _MAX_ADVICE = 8, 4, 10, 3
 
 
 @click.command(
@@ -74,6 +74,14 @@ def _summary(shape: dict[str, Any], everything: bool) -> list[str]:
         shown = stacks if everything else stacks[:_MAX_STACKS]
         rows = [[one["Name"] or "(none)", str(one["Services"]), f"{one['Running']}/{one['Desired']}"] for one in shown]
         lines += ["", *align([["STACK", "SERVICES", "TASKS"], *rows]).splitlines(), *_more(stacks, shown)]
+    if backups := shape["Backups"]:
+        shown = backups if everything else backups[:_MAX_BACKUPS]
+        rows = [[one["Volume"], one["Target"], one["State"], one["Verified"]] for one in shown]
+        lines += [
+            "",
+            *align([["BACKUP OF", "TARGET", "STATE", "VERIFIED"], *rows]).splitlines(),
+            *_more(backups, shown),
+        ]
     return lines
 
 

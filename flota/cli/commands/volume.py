@@ -11,6 +11,7 @@ _LAZY = {
     "create": Lazy("flota.cli.commands.volume_create", "create", "Create a volume on a node"),
     "inspect": Lazy("flota.cli.commands.volume_ls", "inspect", "Show volumes in detail"),
     "promote": Lazy("flota.cli.commands.volume_promote", "promote", "Go on from a copy after the loss of its home"),
+    "verify": Lazy("flota.cli.commands.volume_backup", "verify_copy", "Test that a service starts from a copy"),
     "move": Lazy("flota.cli.commands.volume_move", "move", "Move a volume and its tasks to another node"),
     "moves": Lazy("flota.cli.commands.volume_move", "moves", "List the moves of volumes"),
     "rm": Lazy("flota.cli.commands.volume_rm", "rm", "Remove volumes"),

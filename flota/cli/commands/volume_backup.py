@@ -1,14 +1,18 @@
-"""`flota volume backup`: saves volumes with restic, lists their backups, and restores them."""
+"""`flota volume backup`: saves volumes with restic, and lists, tests and restores their backups.
+
+`flota volume verify` runs the same test on a copy.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import confirmed, force_option, format_option, quiet_option, result_format_option
-from flota.cli.groups import Group
+from flota.cli.groups import Command, Group
 from flota.cli.session import Session, talks
 from flota.cli.volumes import backups
 from flota.client import lookup
@@ -97,6 +101,7 @@ async def ls(session: Session, volume: str, target: str, node: str, form: str | 
     "restore",
     examples=[
         "flota volume backup restore shop_db shop_db_restored",
+        "flota volume backup restore --in-place --set shop_db",
         "flota volume backup restore --from offsite --backup 4f1c09aa --node w2 shop_db",
     ],
 )
@@ -106,18 +111,25 @@ async def ls(session: Session, volume: str, target: str, node: str, form: str | 
 @click.option(
     "--set", "whole_set", is_flag=True, help="Also restore the volumes that were backed up together with VOLUME."
 )
+@click.option("--in-place", is_flag=True, help="Replace VOLUME's data and restart its tasks. The former data is kept.")
 @_volume
 @click.argument("name", required=False, default="", metavar="[NEW_VOLUME]")
 @talks
-async def restore(session: Session, volume: str, name: str, target: str, id: str, node: str, whole_set: bool) -> None:
-    """Restore a backup of VOLUME into a new volume. No existing volume is changed.
+async def restore(
+    session: Session, volume: str, name: str, target: str, id: str, node: str, whole_set: bool, in_place: bool
+) -> None:
+    """Restore a backup of VOLUME into a new volume, or with --in-place into VOLUME itself.
 
     Without NEW_VOLUME it gets its old name, which must be free: in another swarm, or once its lost node is removed.
+    Only --in-place changes an existing volume: its tasks stop once the backup is downloaded, the former data becomes
+    the volume VOLUME.replaced-TIME, and the tasks start again.
     """
     from flota.v1.backups_pb2 import RestoreVolumeRequest
 
     location = await _location(session, target, volume, node)
-    request = RestoreVolumeRequest(location=location, snapshot_id=id, name=name or volume, whole_set=whole_set)
+    request = RestoreVolumeRequest(
+        location=location, snapshot_id=id, name=name or volume, whole_set=whole_set, in_place=in_place
+    )
     answer = await session.backups.RestoreVolume(request)
     for restored, snapshot in ((request.name, answer.snapshot), *sorted(answer.others.items())):
         click.echo(f"Volume {restored} restored on {answer.hostname} from backup {backups.described(snapshot)}.")
@@ -127,6 +139,65 @@ async def restore(session: Session, volume: str, name: str, target: str, id: str
             f"of set {answer.snapshot.set_id}, which `--set` restores and `volume backup ls --format json` shows",
             err=True,
         )
+    for restored, kept in sorted(answer.kept.items()):
+        click.echo(f"The former data of {restored} is in volume {kept}.")
+    if answer.service_ids:
+        await _wait_for_restart(session, answer.service_ids)
+
+
+async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> None:
+    from flota.cli.service.outcome import FollowOptions
+    from flota.v1.control_pb2 import ListServicesRequest
+    from flota.v1.task_states import is_terminal
+
+    listed = (await session.control.ListServices(ListServicesRequest())).services
+    follow = FollowOptions(quiet=True)
+    # Tasks that failed on the former data do not count.
+    history = [task for task in await follow.history(session, *service_ids) if is_terminal(task)]
+    await follow.wait(session, [service for service in listed if service.id in service_ids], history)
+
+
+@backup.command(
+    "verify",
+    examples=[
+        "flota volume backup verify shop_db",
+        "flota volume backup verify --command /checks/count-orders.sh shop_db",
+    ],
+)
+@backups.from_option
+@click.option("--node", default="", metavar="NODE", help="Node that runs the test (default: one with room).")
+@backups.command_option
+@_volume
+@talks
+async def verify(session: Session, volume: str, target: str, node: str, command: str) -> None:
+    """Test that VOLUME's service starts from the newest backup. The service and its volumes are not touched.
+
+    The backup and the others of its set are restored into scratch space. The service's image runs on them without a
+    network, and must pass its health check and the command. Everything is removed afterwards.
+    """
+    from flota.v1.backups_pb2 import VerifyRequest
+
+    location = await _location(session, target, volume, node)
+    answer = await session.backups.VerifyBackup(VerifyRequest(location=location, command=command))
+    backups.print_test(answer, f"backup {backups.described(answer.snapshot)}")
+
+
+@click.command(cls=Command, examples=["flota volume verify dbdata", "flota volume verify --node w2 dbdata"])
+@click.option("--node", default="", metavar="NODE", help="Test this node's copy instead of the newest.")
+@backups.command_option
+@_volume
+@talks
+async def verify_copy(session: Session, volume: str, node: str, command: str) -> None:
+    """Test that VOLUME's service starts from a copy. The service, its volumes and their copies are not touched.
+
+    The copy's node duplicates it into scratch space. The service's image runs on that without a network, and must
+    pass its health check and the command. Everything is removed afterwards.
+    """
+    from flota.v1.backups_pb2 import VerifyRequest
+
+    location = await _location(session, "", volume, node)
+    answer = await session.backups.VerifyCopy(VerifyRequest(location=location, command=command))
+    backups.print_test(answer, "that node's copy")
 
 
 @backup.command("rm", examples=["flota volume backup rm shop_db 4f1c09aa"])

@@ -12,7 +12,8 @@ from flota.cli.output.tables import Column, print_rows
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
-    from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupSnapshot
+    from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupSnapshot, VerifyResponse
+    from flota.v1.objects_pb2 import RestoreTest
 
 TARGET_HELP = "Backup target (default: the planned one, or the only one)."
 from_option = click.option("--from", "target", default="", metavar="TARGET", help=TARGET_HELP)
@@ -21,9 +22,12 @@ new_repository_option = click.option(
     is_flag=True,
     help="Continue although the repository with the earlier backups is gone or replaced.",
 )
+command_option = click.option(
+    "--command", default="", metavar="COMMAND", help="Run this once the service is healthy (default: the plan's)."
+)
 _SHORT_ID = 8
 _SNAPSHOT = ("ID", "Created", "Size", "Node", "Kind", "Origin")
-_STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State")
+_STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State", "Verified")
 
 
 def _row(snapshot: BackupSnapshot) -> dict[str, str]:
@@ -44,6 +48,26 @@ def _row(snapshot: BackupSnapshot) -> dict[str, str]:
 def described(snapshot: BackupSnapshot) -> str:
     """Id, time and size."""
     return "{ID} ({Created}, {Size})".format_map(_row(snapshot))
+
+
+def last_verified(test: RestoreTest) -> str:
+    """When a restore test last passed, and how long the restore took."""
+    from flota.client.human import since
+    from flota.specs.volumes.backup_status import time_taken
+
+    return f"{since(test.passed_at)}, in {time_taken(test)}" if test.HasField("passed_at") else "never"
+
+
+def print_test(answer: VerifyResponse, source: str) -> None:
+    """Report a restore test that has passed on the data of `source`."""
+    from flota.specs.volumes.backup_status import time_taken
+
+    click.echo(
+        f"Restore test passed on {answer.test.node}: service {answer.service} was ready after "
+        f"{time_taken(answer.test)} with {', '.join(answer.volumes)} from {source}."
+    )
+    if answer.test.warning:
+        click.echo(f"flota: warning: {answer.test.warning}", err=True)
 
 
 async def create(session: Session, request: BackUpRequest, form: str | None) -> None:
@@ -86,7 +110,7 @@ async def print_statuses(session: Session, target: str, node_id: str, form: str 
 
     from flota.cli.output.tasks import hostnames
     from flota.client.human import since
-    from flota.specs.volumes.backup_status import state
+    from flota.specs.volumes.backup_status import remark, state
     from flota.v1.control_pb2 import ListNodesRequest
 
     names = hostnames((await session.control.ListNodes(ListNodesRequest())).nodes)
@@ -99,7 +123,8 @@ async def print_statuses(session: Session, target: str, node_id: str, form: str 
             "Last": since(one.last.time) if one.HasField("last") else "never",
             "Next": f"{one.due_at.ToDatetime():%Y-%m-%dT%H:%M:%SZ}" if one.HasField("due_at") else "",
             "State": state(one),
-            "Error": one.error or one.warning,
+            "Verified": last_verified(one.restore_test) if one.volume else "",
+            "Error": remark(one),
         }
         for one in (await session.backups.ListBackupStatuses(Empty())).statuses
         if target in ("", one.target) and node_id in ("", one.only_node_id or one.node_id) and (one.volume or not quiet)

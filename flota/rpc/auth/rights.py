@@ -36,7 +36,7 @@ Control/ApplyStack Control/RollbackStack Control/RemoveStack Control/FollowStack
 Control/SuspendStack
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
-Backups/BackUp Backups/ListBackups
+Backups/BackUp Backups/ListBackups Backups/VerifyBackup Backups/VerifyCopy
 NodeDisks/GetDiskUsage
 """
 # Exec and Attach among them: a container may have been given a hold on its node by an admin.

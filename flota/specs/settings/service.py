@@ -249,7 +249,7 @@ _LISTS = (
     _entries("task.container.env", "-e --env", "KEY=VALUE",
         "Environment variable; KEY alone takes its value from this shell.", "environment"),
     _entries("backups", "--backup", "PLAN",
-        "Back up a volume: to=TARGET,schedule=CRON,keep-daily=N,before=COMMAND,path=PATH, …; named by TARGET[:PATH].",
+        "Back up a volume: to=TARGET,schedule=CRON,keep-daily=N,verify=CRON,path=PATH, …; named by TARGET[:PATH].",
         "x-flota.backups"),
     _entries("task.placement.constraints", "--constraint", "EXPRESSION",
         "node.role==manager, node.labels.disk!=hdd, service.NAME==same-node|other-node, …",

@@ -50,20 +50,25 @@ def check_backups(spec: ServiceSpec) -> None:
 
 def check_plan(plan: BackupPlan) -> None:
     """The rules that need no service. Raises SpecError."""
-    if plan.schedule:
-        # Workers import the rules, and need no time zones.
-        from flota.specs.cron import check_cron
+    for key, schedule in (("schedule", plan.schedule), ("verify", plan.verify)):
+        if schedule:
+            # Workers import the rules, and need no time zones.
+            from flota.specs.cron import check_cron
 
-        check_cron(plan.schedule, plan.time_zone, "schedule")
-    else:
+            check_cron(schedule, plan.time_zone, key)
+    if not plan.schedule:
         for field, value in plan.ListFields():
-            if field.name == "time_zone" or field.name.startswith("keep_"):
+            if (field.name == "time_zone" and not plan.verify) or field.name.startswith("keep_"):
                 name = f"{field.name.replace('_', '-')} of a backup"
                 raise SpecError.of(field.name, name, value, "it applies to a schedule, and there is none")
-    for name, command in (("before", plan.before), ("after", plan.after)):
+    for key, name, command in (
+        ("before", "command before a backup", plan.before),
+        ("after", "command after a backup", plan.after),
+        ("verify_command", "command of a restore test", plan.verify_command),
+    ):
         if len(command) > _MAX_COMMAND or "\0" in command:
             allowed = f"at most {_MAX_COMMAND} characters, and no NUL"
-            raise SpecError.of(name, f"command {name} a backup", command[:40], allowed)
+            raise SpecError.of(key, name, command[:40], allowed)
     if plan.HasField("pause"):
         pause = nanoseconds_of(plan.pause)
         if plan.live or not _MIN_PAUSE <= pause <= _MAX_PAUSE:

@@ -2,7 +2,9 @@
 
 import time
 
+from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
+from flota.v1.objects_pb2 import RestoreTest
 
 # A backup has shrunk if it is empty, or this many times smaller than one of at least _MIN_COMPARED_SIZE bytes.
 _SHRINK_FACTOR, _MIN_COMPARED_SIZE = 10, 1 << 20
@@ -15,13 +17,26 @@ def subject(status: BackupStatus) -> str:
 
 def state(status: BackupStatus) -> str:
     """One word: failed, overdue, running, ok or planned."""
-    if status.error:
+    if status.error or status.restore_test.error:
         return "failed"
     if status.overdue:
         return "overdue"
     if status.running:
         return "running"
     return "ok" if status.HasField("last") else "planned"
+
+
+def remark(status: BackupStatus) -> str:
+    """The most important error or warning; empty if there is none."""
+    test = status.restore_test
+    if test.error and not status.error:
+        return f"the restore test failed: {test.error}"
+    return status.error or status.warning or test.warning
+
+
+def time_taken(test: RestoreTest) -> str:
+    """How long the last test that passed took to make its service ready, rounded up to seconds."""
+    return format_duration(-(-nanoseconds_of(test.duration) // NANO) * NANO)
 
 
 def problem(status: BackupStatus) -> str:

@@ -15,6 +15,7 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.stalls import STALL_TIMEOUT
+from flota.manager.volumes.copies.plan import is_wanted_copied
 from flota.manager.volumes.homes import awaited_copies
 from flota.manager.volumes.moves.groups import is_wanted
 from flota.specs.node_names import node_name
@@ -70,6 +71,23 @@ BACKUP_DAMAGED = Code(
     "problem prints makes a backup and checks all data.",
     short_id=True,
 )
+BACKUP_TEST_FAILED = Code(
+    "backup-restore-failed",
+    "backup",
+    CRITICAL,
+    meaning="The last restore test of a volume's backup has failed, or no node could run it. The service may not come "
+    "back from its backups.",
+    remedy="Remove the cause that the problem names, make a new backup if the data was at fault, and run the test with "
+    "the command that the problem prints. Only a test that passes clears the problem.",
+)
+COPY_TEST_FAILED = Code(
+    "volume-copy-test-failed",
+    "copies",
+    WARNING,
+    meaning="The last restore test of a volume's copy has failed. The service may not come back after a promotion.",
+    remedy="Remove the cause that the problem names, and run `flota volume verify VOLUME`. Only a test that passes "
+    "clears the problem.",
+)
 BACKUP_SHRUNK = Code(
     "backup-shrunk",
     "backup",
@@ -120,6 +138,9 @@ async def copies_and_moves(view: View) -> AsyncFindings:
         if home.copy_trouble:
             text = f"the copies of volume {home.name} are behind: {home.copy_trouble}"
             yield COPIES_BEHIND.problem(_volume(view, home), text, f"flota volume inspect {home.name}")
+        if home.copy_test.error and home.copies and is_wanted_copied(home, view.store):
+            text = f"the restore test of the copy of volume {home.name} failed: {home.copy_test.error}"
+            yield COPY_TEST_FAILED.problem(_volume(view, home), text, f"flota volume verify {home.name}")
         move = home.move
         if move.cause and move.phase == VolumeMove.PHASE_FAILED:
             text = f"volume {home.name} cannot leave {home.hostname}: {move.error}"
@@ -176,6 +197,21 @@ async def backups(view: View) -> AsyncFindings:
             yield BACKUP_SHRUNK.problem(subject, warning, fix)
         else:
             yield BACKUP_WARNING.problem(subject, warning, "flota volume backup ls")
+
+
+@whole_swarm("backup_status", "service")
+async def restore_tests(view: View) -> AsyncFindings:
+    async for status in each(view.store.backup_statuses):
+        # Without its service, no test can clear the problem.
+        if status.restore_test.error and (service := view.store.services.by_name(status.service)) is not None:
+            owner, node = Subject.of(service), view.store.nodes.get(status.only_node_id)
+            text = (
+                f"the restore test of volume {status.volume} from {status.target} failed: {status.restore_test.error}"
+            )
+            place = f" --node {node_name(node)}" if node is not None else ""
+            fix = f"flota volume backup verify --from {status.target}{place} {status.volume}"
+            subject = Subject("volume", status.volume, status.id, owner.stack, owner.muted)
+            yield BACKUP_TEST_FAILED.problem(subject, text, fix)
 
 
 @each_service

@@ -2,25 +2,27 @@
 
 import asyncio
 import copy
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
 
-from flota.base.restic.access import ResticError
 from flota.base.restic.repository import choose
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
 from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import find_target, remove_target, repository_of, set_target
 from flota.manager.store import ReadTables, Transaction, WatchClosed
 from flota.manager.volumes import homes
+from flota.manager.volumes.backups import in_place
+from flota.manager.volumes.backups.finder import Finder, not_found, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
+from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
 from flota.manager.volumes.backups.series import on_request, planned, running_task
+from flota.manager.volumes.copies.plan import is_ready, may_run
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
 from flota.specs.errors import SpecError
 from flota.specs.node_names import node_name
 from flota.specs.rules.mounts import check_mount
@@ -28,10 +30,8 @@ from flota.specs.volumes.backup_rules import check_plan
 from flota.v1 import backups_pb2_grpc
 from flota.v1.backups_pb2 import (
     BackupLocation,
-    BackupRepository,
     BackUpRequest,
     BackUpResponse,
-    BackupSnapshot,
     BackupTarget,
     ForgetSnapshotsRequest,
     ListBackupsResponse,
@@ -39,10 +39,11 @@ from flota.v1.backups_pb2 import (
     ListBackupTargetsResponse,
     RemoveBackupsRequest,
     RemoveBackupTargetRequest,
-    RestoreSnapshotRequest,
     RestoreVolumeRequest,
     RestoreVolumeResponse,
     SetBackupTargetRequest,
+    VerifyRequest,
+    VerifyResponse,
 )
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import BackupPlan
@@ -55,8 +56,9 @@ _REPORT_TIMEOUT = 60.0
 class BackupCalls(backups_pb2_grpc.BackupsServicer):
     """Register it on a manager's servers."""
 
-    def __init__(self, jobs: BackupJobs, operations: Operations) -> None:
+    def __init__(self, jobs: BackupJobs, operations: Operations, tests: RestoreTests | None = None) -> None:
         self._jobs, self._store, self._operations = jobs, jobs.store, operations
+        self._finder, self._tests = Finder(jobs), tests or RestoreTests(jobs)
 
     async def SetBackupTarget(self, request: SetBackupTargetRequest, context: Any) -> BackupTarget:
         """Raises what `set_target` raises."""
@@ -102,8 +104,9 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
     async def ListBackups(self, request: BackupLocation, context: Any) -> ListBackupsResponse:
         """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, Unavailable (the node)."""
         target = await self._target(request)
-        repository = repository_of(self._store, target, request.volume)
-        return await self._list(self._node(request, target), repository)
+        return ListBackupsResponse(
+            snapshots=await self._finder.list(self._node(request, target), target, request.volume)
+        )
 
     async def RemoveBackups(self, request: RemoveBackupsRequest, context: Any) -> Empty:
         """All of them or none. Raises what ListBackups raises."""
@@ -113,8 +116,8 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         target = await self._target(location)
         node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
         async with self._jobs.turn(target.name, location.volume):
-            snapshots = (await self._list(node, repository)).snapshots
-            with _not_found(location.volume, target):
+            snapshots = await self._finder.list(node, target, location.volume)
+            with not_found(location.volume, target):
                 ids = [choose(snapshots, id).id for id in request.ids]
             forget = ForgetSnapshotsRequest(repository=repository, ids=ids)
             return await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ForgetSnapshots", forget, Empty)
@@ -125,23 +128,24 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         _check_name(location.volume)
         _check_name(name)
         target = await self._target(location)
-        node = self._node(location, target)
-        if request.whole_set and name != location.volume:
-            raise InvalidArgument("a set is restored under its volumes' own names: leave out the new name")
+        if (request.whole_set or request.in_place) and name != location.volume:
+            raise InvalidArgument("--set and --in-place restore volumes under their own names: leave out the new name")
+        if request.in_place:
+            return await in_place.restore(self._jobs, target, request)
         _check_restorable(self._store, name)
-        snapshot = await self._find(node, target, location.volume, lambda found: choose(found, request.snapshot_id))
-        answer = RestoreVolumeResponse(snapshot=snapshot, hostname=node.description.hostname)
-        for other in snapshot.other_volumes if request.whole_set else ():
-            _check_name(other)
-            answer.others[other].CopyFrom(await self._find(node, target, other, partial(_of_set, snapshot)))
-        restores = [(location.volume, name, snapshot), *((other, other, one) for other, one in answer.others.items())]
-        async with self._jobs.turns(target.name, (volume for volume, _, _ in restores)):
+        node = await self._restore_node(location, target)
+        found = await self._finder.find(node, target, location.volume, request.snapshot_id, request.whole_set)
+        restores = [(volume, name if volume == location.volume else volume, one) for volume, one in found.items()]
+        async with self._jobs.turns(target.name, found):
             for _, new_name, _ in restores:
+                _check_name(new_name)
                 _check_restorable(self._store, new_name)
             for volume, new_name, one in restores:
-                repository = repository_of(self._store, target, volume)
-                restore = RestoreSnapshotRequest(repository=repository, snapshot=one, name=new_name)
+                restore = restore_request(self._store, target, volume, one, new_name)
                 await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
+        answer = RestoreVolumeResponse(
+            snapshot=found.pop(location.volume), others=found, hostname=node.description.hostname
+        )
         names = [new_name for _, new_name, _ in restores]
         for new_name in names:
             await self._until_reported(new_name, node)
@@ -151,9 +155,9 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
     async def restore_on_node(self, location: BackupLocation, snapshot_id: str, name: str) -> None:
         """Restore one backup, regardless of the volumes of other nodes. Raises what RestoreVolume raises."""
         target = await self._target(location)
-        node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
-        snapshot = await self._find(node, target, location.volume, lambda found: choose(found, snapshot_id))
-        restore = RestoreSnapshotRequest(repository=repository, snapshot=snapshot, name=name)
+        node, volume = self._node(location, target), location.volume
+        found = await self._finder.find(node, target, volume, snapshot_id, whole_set=False)
+        restore = restore_request(self._store, target, volume, found[volume], name)
         async with self._jobs.turn(target.name, location.volume):
             await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
 
@@ -163,17 +167,41 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         if with_home:
             await self._store.update(lambda tx: _take_homes(tx, [name], node))
 
-    async def _find(
-        self,
-        node: Node,
-        target: BackupTarget,
-        volume: str,
-        select: Callable[[Sequence[BackupSnapshot]], BackupSnapshot],
-    ) -> BackupSnapshot:
-        async with self._jobs.turn(target.name, volume):
-            listed = await self._list(node, repository_of(self._store, target, volume))
-        with _not_found(volume, target):
-            return select(listed.snapshots)
+    async def VerifyBackup(self, request: VerifyRequest, context: Any) -> VerifyResponse:
+        """Raises what ListBackups raises."""
+        location = request.location
+        _check_name(location.volume)
+        target = await self._target(location)
+        _check_command(request.command)
+        try:
+            series = on_request(self._store, target.name, location.volume, "")
+        except FailedPrecondition:
+            # Each node has a volume of this name, with its own backups.
+            series = on_request(self._store, target.name, location.volume, location.node_id)
+        return await self._tests.of_backup(series, location.node_id, request.command)
+
+    async def VerifyCopy(self, request: VerifyRequest, context: Any) -> VerifyResponse:
+        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition."""
+        location = request.location
+        _check_name(location.volume)
+        await self._store.catch_up()
+        group = copied_group(location.volume, self._store)
+        check_stack(current_caller(), stack_of(group.service.spec.annotations), f"the volume {location.volume}")
+        _check_command(request.command)
+        return await self._tests.of_copy(group, location.node_id, request.command)
+
+    async def _restore_node(self, location: BackupLocation, target: BackupTarget) -> Node:
+        """Prefer a node on which the volume's services may run, if it sees the backups."""
+        default = self._node(location, target)
+        services = services_of(location.volume, self._store)
+        ready = sorted(filter(is_ready, self._store.nodes), key=lambda node: (node.id != default.id, node.id))
+        suitable = next((node for node in ready if all(may_run(one, node) for one in services)), default)
+        if location.node_id or not services or suitable.id == default.id:
+            return default
+        with suppress(FlotaError):
+            if await self._finder.list(suitable, target, location.volume):
+                return suitable
+        return default
 
     async def _until_reported(self, name: str, node: Node) -> None:
         """A task that is placed before then would get an empty volume on another node."""
@@ -187,9 +215,6 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
                 f"volume {name} is restored on {node.description.hostname}, which has not reported it yet: "
                 "use it only when `flota volume ls` shows it"
             ) from None
-
-    async def _list(self, node: Node, repository: BackupRepository) -> ListBackupsResponse:
-        return await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ListSnapshots", repository, ListBackupsResponse)
 
     async def _target(self, location: BackupLocation) -> BackupTarget:
         """Also checks that the volume is the caller's."""
@@ -244,6 +269,12 @@ def _check_name(name: str) -> None:
         raise InvalidArgument(str(error)) from None
 
 
+def _check_command(command: str) -> None:
+    if command and not is_admin(caller := current_caller()):
+        raise needs_role(caller, "a command in a restore test")
+    _with_options(BackupPlan(verify_command=command), BackupPlan())
+
+
 def _with_options(plan: BackupPlan, options: BackupPlan) -> BackupPlan:
     changed = copy.deepcopy(plan)
     changed.before, changed.after = options.before or plan.before, options.after or plan.after
@@ -257,20 +288,6 @@ def _with_options(plan: BackupPlan, options: BackupPlan) -> BackupPlan:
     except SpecError as error:
         raise InvalidArgument(str(error)) from None
     return changed
-
-
-@contextmanager
-def _not_found(volume: str, target: BackupTarget) -> Iterator[None]:
-    try:
-        yield
-    except ResticError as error:
-        raise NotFound(f"{volume or 'the swarm'} at {target.name}: {error}") from None
-
-
-def _of_set(member: BackupSnapshot, snapshots: Sequence[BackupSnapshot]) -> BackupSnapshot:
-    if (found := next((one for one in snapshots if one.set_id == member.set_id), None)) is None:
-        raise ResticError(f"no backup was taken together with {member.id[:8]}: choose another one with --backup ID")
-    return found
 
 
 def _check_restorable(tables: ReadTables, name: str) -> None:

@@ -90,22 +90,24 @@ class BackupJobs:
             _log.warning("a backup failed", volume=series.volume, target=series.plan.to, reason=why)
             with suppress(StoreError, FlotaError):
                 for one in members:
-                    await self._note(one, lambda status, now: statuses.note_failure(status, why, now))
+                    await self.note(one, lambda status, now: statuses.note_failure(status, why, now))
             raise
         finally:
             self._running -= running
 
     async def _after_handover(self, series: Series, home_id: str) -> Series:
-        """The series on its volume's present home, once a move that has stopped the tasks is over.
+        """The series on its volume's present home, once a move or restore that has stopped the tasks is over.
 
         A backup would keep the volume from that move while the tasks wait, and would lack the plan's commands.
         """
-        while (home := self.store.volume_homes.get(home_id)) is not None and home.move.phase in _HANDOVER:
+        while (home := self.store.volume_homes.get(home_id)) and (home.move.phase in _HANDOVER or home.restore.active):
             with suppress(WatchClosed), self.store.watch("volume_home") as changes:
                 await changes.next()
         return series if home is None else replace(series, node_id=home.node_id)
 
-    async def _note(self, series: Series, change: Callable[[BackupStatus, float], None]) -> None:
+    async def note(self, series: Series, change: Callable[[BackupStatus, float], None]) -> None:
+        """Apply `change`, which also gets the time, to the series' status."""
+
         def write(tx: Transaction) -> None:
             stored, now = tx.backup_statuses.get(series.id), self.clock.now()
             # The plan may have changed during the job.
@@ -123,7 +125,7 @@ class BackupJobs:
             made.CopyFrom(reported)
             statuses.note_backup(status, made, node_id, request.repository.url, request.check, now)
 
-        await self._note(series, change)
+        await self.note(series, change)
 
     def _request(self, series: Series, scheduled: bool, new_repository: bool) -> SaveVolumeRequest:
         assert self.store.cluster is not None

@@ -1,6 +1,6 @@
-"""The leader's loop that starts scheduled backups and keeps a BackupStatus for each series.
+"""The leader's loops that start scheduled backups and restore tests, and keep a BackupStatus for each series.
 
-A status says what is due, so a new leader makes up for a backup that was missed or interrupted, once.
+A status says what is due, so a new leader makes up for a job that was missed or interrupted, once.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, StoreError, Transaction
 from flota.manager.volumes.backups import statuses
 from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.backups.restore_tests import RestoreTestFailed, RestoreTests
 from flota.manager.volumes.backups.series import Series, planned
 from flota.rpc.errors import FlotaError
 from flota.v1.backups_pb2 import BackupStatus
@@ -21,6 +22,8 @@ from flota.v1.backups_pb2 import BackupStatus
 _POLL_INTERVAL = 5.0
 _MAX_JOBS_PER_NODE = 2
 _BATCH_SIZE = 100
+# Seconds until the wall clock is read again: it may be set meanwhile.
+_MAX_TEST_DELAY = 60.0
 # The key that updates the statuses and enqueues the backups that are due.
 _PLANNING = "planning"
 
@@ -102,9 +105,41 @@ class BackupLoop(KeyedController[str]):
                 (tx.create if stored is None else tx.update)(status)
 
 
+class RestoreTestLoop(KeyedController[str]):
+    """The keys are the ids of backup series. Scheduled tests run one at a time, because each loads a node."""
+
+    name = "restore tests"
+    kinds = ("backup_status",)
+    max_concurrency = 1
+
+    def __init__(self, jobs: BackupJobs, tests: RestoreTests) -> None:
+        super().__init__(jobs.store, jobs.clock)
+        self._tests = tests
+
+    def _all_keys(self) -> list[str]:
+        return [status.id for status in self._store.backup_statuses]
+
+    def _keys_of(self, event: Event) -> list[str]:
+        return [event.object.id]
+
+    async def _reconcile(self, key: str) -> float | None:
+        status = self._store.backup_statuses.get(key)
+        # A test that is due before the first backup waits for it.
+        if status is None or not status.restore_test.HasField("due_at") or not status.HasField("last"):
+            return None
+        if (delay := seconds(status.restore_test.due_at) - self._clock.now()) > 0:
+            return min(delay, _MAX_TEST_DELAY)
+        if (series := planned(self._store).get(key)) is not None:
+            with suppress(RestoreTestFailed):
+                await self._tests.of_backup(series, scheduled=True)
+        return _POLL_INTERVAL
+
+
 def _still_matters(status: BackupStatus, tx: Transaction) -> bool:
     """Whether a status without a plan still has its target and its volume."""
-    if tx.backup_targets.by_name(status.target) is None or not (status.HasField("last") or status.error):
+    if tx.backup_targets.by_name(status.target) is None or not (
+        status.HasField("last") or status.error or status.restore_test.error
+    ):
         return False
     holders = tx.nodes.by("volume", status.volume)
     return not status.volume or any(status.only_node_id in ("", node.id) for node in holders)

@@ -1,6 +1,7 @@
 """When a backup is due or overdue, and what a job's outcome makes of its BackupStatus. Pure."""
 
 import copy
+import math
 from collections.abc import Iterable
 
 from flota.base.backoff import doubled
@@ -11,6 +12,7 @@ from flota.specs.cron import parse_cron
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.backup_status import has_shrunk
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupTarget
+from flota.v1.objects_pb2 import RestoreTest
 
 # Seconds. A backup is late after one period of its schedule, within these bounds.
 _MIN_GRACE, _MAX_GRACE = 60.0, 3600.0
@@ -28,8 +30,8 @@ def current(stored: BackupStatus | None, series: Series, now: float) -> BackupSt
     status.target, status.volume = plan.to, series.volume
     status.only_node_id = series.node_id if series.per_node else ""
     status.service = series.service.spec.annotations.name if series.service is not None else ""
-    has_zone = plan.schedule and plan.time_zone and "TZ=" not in plan.schedule
-    schedule = f"CRON_TZ={plan.time_zone} {plan.schedule}" if has_zone else plan.schedule
+    _schedule_tests(status, _in_zone(plan.verify, plan.time_zone), now)
+    schedule = _in_zone(plan.schedule, plan.time_zone)
     if schedule != status.schedule:
         status.schedule = schedule
         # Another schedule does not make up for a backup that is owed.
@@ -45,10 +47,48 @@ def current(stored: BackupStatus | None, series: Series, now: float) -> BackupSt
 def unplanned(stored: BackupStatus) -> BackupStatus:
     """The status after its plan has gone."""
     status = copy.deepcopy(stored)
+    _schedule_tests(status, "", 0.0)
     if status.schedule:
         status.schedule, status.error, status.failures = "", status.damage, 0
         _plan_next(status, 0.0)
     return status
+
+
+def _in_zone(schedule: str, zone: str) -> str:
+    return f"CRON_TZ={zone} {schedule}" if schedule and zone and "TZ=" not in schedule else schedule
+
+
+def _schedule_tests(status: BackupStatus, schedule: str, now: float) -> None:
+    if schedule != status.restore_test.schedule:
+        status.restore_test.schedule = schedule
+        _plan_next_test(status.restore_test, now)
+
+
+def _plan_next_test(test: RestoreTest, now: float, latest: float = math.inf) -> None:
+    if test.schedule and (due := parse_cron(test.schedule).next_after(now)) is not None:
+        test.due_at.CopyFrom(timestamp(min(due, latest)))
+    else:
+        test.ClearField("due_at")
+
+
+def note_test(test: RestoreTest, outcome: RestoreTest, now: float, has_run: bool = True) -> None:
+    """Record the outcome in `test`. A test that no node could run is retried after a minute, then hourly."""
+    retry = math.inf if has_run else _MAX_RETRY if test.error else _FIRST_RETRY
+    if outcome.error:
+        test.error = outcome.error
+        test.failed_at.CopyFrom(timestamp(now))
+    else:
+        test.error, test.node, test.warning = "", outcome.node, outcome.warning
+        test.ClearField("failed_at")
+        test.duration.CopyFrom(outcome.duration)
+        test.passed_at.CopyFrom(timestamp(now))
+    _plan_next_test(test, now, now + retry)
+
+
+def note_damage(status: BackupStatus, damage: str, now: float) -> None:
+    """Record that a check outside a backup has failed."""
+    status.damage = status.error = damage
+    status.damaged_at.CopyFrom(timestamp(now))
 
 
 def _next(status: BackupStatus, after: float) -> int | None:

@@ -74,8 +74,8 @@ def move_target(home: VolumeHome) -> str:
 
 
 def is_handed_over(home: VolumeHome) -> bool:
-    """Whether the writer is stopped for a move, which a round must not delay."""
-    return home.move.phase == VolumeMove.PHASE_STOPPING
+    """Whether the writer is stopped for a move or a restore in place, which a round must not delay."""
+    return home.move.phase == VolumeMove.PHASE_STOPPING or home.restore.active
 
 
 def is_ready(node: Node | None) -> bool:

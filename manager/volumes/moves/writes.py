@@ -33,6 +33,8 @@ def begin(tx: Transaction, group: Group, move: VolumeMove, now: float) -> Volume
         gives_way = not move.cause and home.move.cause and home.move.phase == VolumeMove.PHASE_COPYING
         if is_unfinished(home.move) and not gives_way:
             raise FailedPrecondition(f"volume {home.name} is being moved to {name_of(home.move.target_id, tx)}")
+        if home.restore.active:
+            raise FailedPrecondition(f"volume {home.name} is being restored")
         if home.epoch != seen.epoch or (tx.volume_homes.get(home.id) is None and home.HasField("meta")):
             raise FailedPrecondition(f"volume {home.name} has got another home meanwhile")
     begun = _in_phase(move, VolumeMove.PHASE_FAILED if move.error else VolumeMove.PHASE_COPYING, now)
@@ -53,12 +55,17 @@ def stop_tasks(tx: Transaction, move: VolumeMove, now: float, rng: Random) -> No
     if decide(move, tx, now, caught_up=True).action is not Action.STOP:
         return
     stored = homes_in(move, tx)
-    group, world = group_of(stored[0], tx), World(tx, now, rng)
+    group = group_of(stored[0], tx)
     stopping = _in_phase(stored[0].move, VolumeMove.PHASE_STOPPING, now)
     if any(map(serves, group.placed)):
         stopping.stopped_at.CopyFrom(timestamp(now))
     _write(tx, stored, stopping)
-    why = f"volume {', '.join(group.names)} moves to {name_of(move.target_id, tx)}"
+    replace_tasks(tx, group, f"volume {', '.join(group.names)} moves to {name_of(move.target_id, tx)}", now, rng)
+
+
+def replace_tasks(tx: Transaction, group: Group, why: str, now: float, rng: Random) -> None:
+    """Stop the group's tasks and create their replacements. This does not count as a restart."""
+    world = World(tx, now, rng)
     has_successor = {(task.service_id, task.slot) for task in group.tasks if is_wanted(task) and not task.node_id}
     for task in filter(is_wanted, group.placed):
         tx.update(wanted(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))

@@ -6,10 +6,12 @@ repository ids, damage and backup sets are level 5.
 """
 
 from collections import abc as _abc
+from flota.v1 import objects_pb2 as _objects_pb2
 from flota.v1 import recovery_pb2 as _recovery_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
@@ -103,6 +105,7 @@ class BackupStatus(_message.Message):
     DAMAGE_FIELD_NUMBER: _builtins.int
     DAMAGED_AT_FIELD_NUMBER: _builtins.int
     BEFORE_SHRINKING_FIELD_NUMBER: _builtins.int
+    RESTORE_TEST_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     target: _builtins.str
     volume: _builtins.str
@@ -150,6 +153,8 @@ class BackupStatus(_message.Message):
     def before_shrinking(self) -> Global___BackupSnapshot:
         """The backup after which scheduled backups became empty or far smaller. Unset once they have grown again."""
 
+    @_builtins.property
+    def restore_test(self) -> _objects_pb2.RestoreTest: ...
     def __init__(
         self,
         *,
@@ -176,10 +181,11 @@ class BackupStatus(_message.Message):
         damage: _builtins.str = ...,
         damaged_at: _timestamp_pb2.Timestamp | None = ...,
         before_shrinking: Global___BackupSnapshot | None = ...,
+        restore_test: _objects_pb2.RestoreTest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "checked_at", b"checked_at", "damaged_at", b"damaged_at", "due_at", b"due_at", "failed_at", b"failed_at", "last", b"last", "meta", b"meta", "overdue_at", b"overdue_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "checked_at", b"checked_at", "damaged_at", b"damaged_at", "due_at", b"due_at", "failed_at", b"failed_at", "last", b"last", "meta", b"meta", "overdue_at", b"overdue_at", "restore_test", b"restore_test"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "checked_at", b"checked_at", "damage", b"damage", "damaged_at", b"damaged_at", "due_at", b"due_at", "error", b"error", "failed_at", b"failed_at", "failures", b"failures", "id", b"id", "last", b"last", "meta", b"meta", "node_id", b"node_id", "only_node_id", b"only_node_id", "overdue", b"overdue", "overdue_at", b"overdue_at", "repository_id", b"repository_id", "repository_url", b"repository_url", "running", b"running", "schedule", b"schedule", "service", b"service", "target", b"target", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "checked_at", b"checked_at", "damage", b"damage", "damaged_at", b"damaged_at", "due_at", b"due_at", "error", b"error", "failed_at", b"failed_at", "failures", b"failures", "id", b"id", "last", b"last", "meta", b"meta", "node_id", b"node_id", "only_node_id", b"only_node_id", "overdue", b"overdue", "overdue_at", b"overdue_at", "repository_id", b"repository_id", "repository_url", b"repository_url", "restore_test", b"restore_test", "running", b"running", "schedule", b"schedule", "service", b"service", "target", b"target", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -191,6 +197,46 @@ class BackupSnapshot(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class OptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
@@ -201,6 +247,8 @@ class BackupSnapshot(_message.Message):
     SET_ID_FIELD_NUMBER: _builtins.int
     OTHER_VOLUMES_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """restic's."""
     cluster_id: _builtins.str
@@ -222,6 +270,12 @@ class BackupSnapshot(_message.Message):
     def images(self) -> _containers.RepeatedCompositeFieldContainer[_recovery_pb2.BackupImage]:
         """Of a backup of the swarm: the images that belong to it."""
 
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The volume's labels and driver options, without the credentials of a share."""
+
+    @_builtins.property
+    def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
         self,
         *,
@@ -235,10 +289,12 @@ class BackupSnapshot(_message.Message):
         set_id: _builtins.str = ...,
         other_volumes: _abc.Iterable[_builtins.str] | None = ...,
         images: _abc.Iterable[_recovery_pb2.BackupImage] | None = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "id", b"id", "images", b"images", "node", b"node", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -507,12 +563,15 @@ class RestoreVolumeRequest(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     WHOLE_SET_FIELD_NUMBER: _builtins.int
+    IN_PLACE_FIELD_NUMBER: _builtins.int
     snapshot_id: _builtins.str
     """An id or its beginning. Empty = the newest, if all are of one origin."""
     name: _builtins.str
     """Of the new volume."""
     whole_set: _builtins.bool
     """Also restore the other volumes of the backup's set, under their own names and on the same node."""
+    in_place: _builtins.bool
+    """Replace the data of the existing volumes, and restart their tasks. The former data is kept under other names."""
     @_builtins.property
     def location(self) -> Global___BackupLocation:
         """Its node gets the new volume."""
@@ -524,10 +583,11 @@ class RestoreVolumeRequest(_message.Message):
         snapshot_id: _builtins.str = ...,
         name: _builtins.str = ...,
         whole_set: _builtins.bool = ...,
+        in_place: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["location", b"location"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["location", b"location", "name", b"name", "snapshot_id", b"snapshot_id", "whole_set", b"whole_set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_place", b"in_place", "location", b"location", "name", b"name", "snapshot_id", b"snapshot_id", "whole_set", b"whole_set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -558,9 +618,31 @@ class RestoreVolumeResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class KeptEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     HOSTNAME_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    SERVICE_IDS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     @_builtins.property
     def snapshot(self) -> Global___BackupSnapshot: ...
@@ -568,20 +650,91 @@ class RestoreVolumeResponse(_message.Message):
     def others(self) -> _containers.MessageMap[_builtins.str, Global___BackupSnapshot]:
         """With whole_set: the backups from which the other volumes were restored, by name."""
 
+    @_builtins.property
+    def kept(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """With in_place: the volumes that have the former data, by the names of the restored ones."""
+
+    @_builtins.property
+    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With in_place: the services whose tasks were stopped, and start again."""
+
     def __init__(
         self,
         *,
         snapshot: Global___BackupSnapshot | None = ...,
         hostname: _builtins.str = ...,
         others: _abc.Mapping[_builtins.str, Global___BackupSnapshot] | None = ...,
+        kept: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        service_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "others", b"others", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "kept", b"kept", "others", b"others", "service_ids", b"service_ids", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreVolumeResponse: _TypeAlias = RestoreVolumeResponse  # noqa: Y015
+
+@_typing.final
+class VerifyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCATION_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    command: _builtins.str
+    """Replaces the verify_command of the volume's plan."""
+    @_builtins.property
+    def location(self) -> Global___BackupLocation:
+        """Its node runs the test; empty = any that has room. A copy has no target."""
+
+    def __init__(
+        self,
+        *,
+        location: Global___BackupLocation | None = ...,
+        command: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["location", b"location"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "location", b"location"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerifyRequest: _TypeAlias = VerifyRequest  # noqa: Y015
+
+@_typing.final
+class VerifyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEST_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    @_builtins.property
+    def test(self) -> _objects_pb2.RestoreTest: ...
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """All volumes that the test had."""
+
+    @_builtins.property
+    def snapshot(self) -> Global___BackupSnapshot:
+        """Unset for a copy."""
+
+    def __init__(
+        self,
+        *,
+        test: _objects_pb2.RestoreTest | None = ...,
+        service: _builtins.str = ...,
+        volumes: _abc.Iterable[_builtins.str] | None = ...,
+        snapshot: Global___BackupSnapshot | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot", "test", b"test"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service", "snapshot", b"snapshot", "test", b"test", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerifyResponse: _TypeAlias = VerifyResponse  # noqa: Y015
 
 @_typing.final
 class PlanRecoveryRequest(_message.Message):
@@ -871,6 +1024,108 @@ class ForgetSnapshotsRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ForgetSnapshotsRequest: _TypeAlias = ForgetSnapshotsRequest  # noqa: Y015
+
+@_typing.final
+class RunTestRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_FIELD_NUMBER: _builtins.int
+    SECRETS_FIELD_NUMBER: _builtins.int
+    CONFIGS_FIELD_NUMBER: _builtins.int
+    BACKUPS_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    COMMANDS_FIELD_NUMBER: _builtins.int
+    MONITOR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def task(self) -> _objects_pb2.Task:
+        """A task of the service, with the names of its volumes expanded. The node isolates it."""
+
+    @_builtins.property
+    def secrets(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Secret]: ...
+    @_builtins.property
+    def configs(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Config]: ...
+    @_builtins.property
+    def backups(self) -> _containers.RepeatedCompositeFieldContainer[Global___RestoreSnapshotRequest]:
+        """The data: either backups, or the names of volumes of which the node has a copy."""
+
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For /bin/sh. Each must exit with 0."""
+
+    @_builtins.property
+    def monitor(self) -> _duration_pb2.Duration:
+        """How long the service must keep running once it is healthy."""
+
+    def __init__(
+        self,
+        *,
+        task: _objects_pb2.Task | None = ...,
+        secrets: _abc.Iterable[_objects_pb2.Secret] | None = ...,
+        configs: _abc.Iterable[_objects_pb2.Config] | None = ...,
+        backups: _abc.Iterable[Global___RestoreSnapshotRequest] | None = ...,
+        copies: _abc.Iterable[_builtins.str] | None = ...,
+        commands: _abc.Iterable[_builtins.str] | None = ...,
+        monitor: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["monitor", b"monitor", "task", b"task"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "commands", b"commands", "configs", b"configs", "copies", b"copies", "monitor", b"monitor", "secrets", b"secrets", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunTestRequest: _TypeAlias = RunTestRequest  # noqa: Y015
+
+@_typing.final
+class RunTestMessage(_message.Message):
+    """RunTestMessage is sent without an outcome once the repositories are no longer needed, and with one after the cleanup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class DamageEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    DAMAGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def outcome(self) -> _objects_pb2.RestoreTest:
+        """Has the duration and the warning, or the error."""
+
+    @_builtins.property
+    def damage(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By volume: how its repository failed the check that follows a failed restore."""
+
+    def __init__(
+        self,
+        *,
+        outcome: _objects_pb2.RestoreTest | None = ...,
+        damage: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["damage", b"damage", "outcome", b"outcome"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunTestMessage: _TypeAlias = RunTestMessage  # noqa: Y015
 
 @_typing.final
 class RestoreSnapshotRequest(_message.Message):

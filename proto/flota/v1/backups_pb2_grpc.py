@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from flota.v1 import backups_pb2 as flota_dot_v1_dot_backups__pb2
+from flota.v1 import objects_pb2 as flota_dot_v1_dot_objects__pb2
 from flota.v1 import recovery_pb2 as flota_dot_v1_dot_recovery__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 
@@ -77,6 +78,16 @@ class BackupsStub:
                 request_serializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
                 _registered_method=True)
+        self.VerifyBackup = channel.unary_unary(
+                '/flota.v1.Backups/VerifyBackup',
+                request_serializer=flota_dot_v1_dot_backups__pb2.VerifyRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.VerifyResponse.FromString,
+                _registered_method=True)
+        self.VerifyCopy = channel.unary_unary(
+                '/flota.v1.Backups/VerifyCopy',
+                request_serializer=flota_dot_v1_dot_backups__pb2.VerifyRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.VerifyResponse.FromString,
+                _registered_method=True)
 
 
 class BackupsServicer:
@@ -133,6 +144,19 @@ class BackupsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def VerifyBackup(self, request, context):
+        """Run a restore test of the newest backup, or of a copy. FAILED_PRECONDITION says why it failed. A caller that leaves ends it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def VerifyCopy(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BackupsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -175,6 +199,16 @@ def add_BackupsServicer_to_server(servicer, server):
                     servicer.RestoreVolume,
                     request_deserializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeRequest.FromString,
                     response_serializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.SerializeToString,
+            ),
+            'VerifyBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.VerifyBackup,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.VerifyRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.VerifyResponse.SerializeToString,
+            ),
+            'VerifyCopy': grpc.unary_unary_rpc_method_handler(
+                    servicer.VerifyCopy,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.VerifyRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.VerifyResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -404,6 +438,60 @@ class Backups:
             metadata,
             _registered_method=True)
 
+    @staticmethod
+    def VerifyBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Backups/VerifyBackup',
+            flota_dot_v1_dot_backups__pb2.VerifyRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.VerifyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def VerifyCopy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Backups/VerifyCopy',
+            flota_dot_v1_dot_backups__pb2.VerifyRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.VerifyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
 
 class RecoveriesStub:
     """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress.
@@ -598,6 +686,11 @@ class NodeBackupsStub:
                 request_serializer=flota_dot_v1_dot_backups__pb2.RestoreSnapshotRequest.SerializeToString,
                 response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
                 _registered_method=True)
+        self.SwapVolumes = channel.unary_unary(
+                '/flota.v1.NodeBackups/SwapVolumes',
+                request_serializer=flota_dot_v1_dot_objects__pb2.VolumeRestore.SerializeToString,
+                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+                _registered_method=True)
 
 
 class NodeBackupsServicer:
@@ -628,6 +721,13 @@ class NodeBackupsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SwapVolumes(self, request, context):
+        """May be repeated. After FAILED_PRECONDITION no volume has changed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NodeBackupsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -649,6 +749,11 @@ def add_NodeBackupsServicer_to_server(servicer, server):
             'RestoreSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.RestoreSnapshot,
                     request_deserializer=flota_dot_v1_dot_backups__pb2.RestoreSnapshotRequest.FromString,
+                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            ),
+            'SwapVolumes': grpc.unary_unary_rpc_method_handler(
+                    servicer.SwapVolumes,
+                    request_deserializer=flota_dot_v1_dot_objects__pb2.VolumeRestore.FromString,
                     response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
             ),
     }
@@ -761,6 +866,108 @@ class NodeBackups:
             '/flota.v1.NodeBackups/RestoreSnapshot',
             flota_dot_v1_dot_backups__pb2.RestoreSnapshotRequest.SerializeToString,
             google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SwapVolumes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NodeBackups/SwapVolumes',
+            flota_dot_v1_dot_objects__pb2.VolumeRestore.SerializeToString,
+            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class NodeRestoreTestsStub:
+    """Restore tests on a node. An error means that this node cannot run the test; a test that fails has an outcome.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.RunTest = channel.unary_stream(
+                '/flota.v1.NodeRestoreTests/RunTest',
+                request_serializer=flota_dot_v1_dot_backups__pb2.RunTestRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.RunTestMessage.FromString,
+                _registered_method=True)
+
+
+class NodeRestoreTestsServicer:
+    """Restore tests on a node. An error means that this node cannot run the test; a test that fails has an outcome.
+    """
+
+    def RunTest(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_NodeRestoreTestsServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'RunTest': grpc.unary_stream_rpc_method_handler(
+                    servicer.RunTest,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.RunTestRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.RunTestMessage.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'flota.v1.NodeRestoreTests', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('flota.v1.NodeRestoreTests', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class NodeRestoreTests:
+    """Restore tests on a node. An error means that this node cannot run the test; a test that fails has an outcome.
+    """
+
+    @staticmethod
+    def RunTest(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/flota.v1.NodeRestoreTests/RunTest',
+            flota_dot_v1_dot_backups__pb2.RunTestRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.RunTestMessage.FromString,
             options,
             channel_credentials,
             insecure,

@@ -7,6 +7,7 @@ repository ids, damage and backup sets are level 5.
 
 from collections import abc as _abc
 from flota.v1 import backups_pb2 as _backups_pb2
+from flota.v1 import objects_pb2 as _objects_pb2
 from flota.v1 import recovery_pb2 as _recovery_pb2
 from google.protobuf import empty_pb2 as _empty_pb2
 from grpc import aio as _aio
@@ -47,6 +48,9 @@ class BackupsStub:
     RemoveBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupsRequest, _empty_pb2.Empty]
     RestoreVolume: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreVolumeRequest, _backups_pb2.RestoreVolumeResponse]
     """Answers when the managers know the new volume."""
+    VerifyBackup: _grpc.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]
+    """Run a restore test of the newest backup, or of a copy. FAILED_PRECONDITION says why it failed. A caller that leaves ends it."""
+    VerifyCopy: _grpc.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]
 
 @_typing.type_check_only
 class BackupsAsyncStub(BackupsStub):
@@ -63,6 +67,9 @@ class BackupsAsyncStub(BackupsStub):
     RemoveBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupsRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     RestoreVolume: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreVolumeRequest, _backups_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
     """Answers when the managers know the new volume."""
+    VerifyBackup: _aio.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]  # type: ignore[assignment]
+    """Run a restore test of the newest backup, or of a copy. FAILED_PRECONDITION says why it failed. A caller that leaves ends it."""
+    VerifyCopy: _aio.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]  # type: ignore[assignment]
 
 class BackupsServicer(metaclass=_abc_1.ABCMeta):
     """What users call."""
@@ -124,6 +131,21 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.RestoreVolumeResponse, _abc.Awaitable[_backups_pb2.RestoreVolumeResponse]]:
         """Answers when the managers know the new volume."""
+
+    @_abc_1.abstractmethod
+    def VerifyBackup(
+        self,
+        request: _backups_pb2.VerifyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.VerifyResponse, _abc.Awaitable[_backups_pb2.VerifyResponse]]:
+        """Run a restore test of the newest backup, or of a copy. FAILED_PRECONDITION says why it failed. A caller that leaves ends it."""
+
+    @_abc_1.abstractmethod
+    def VerifyCopy(
+        self,
+        request: _backups_pb2.VerifyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.VerifyResponse, _abc.Awaitable[_backups_pb2.VerifyResponse]]: ...
 
 def add_BackupsServicer_to_server(servicer: BackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
@@ -190,6 +212,8 @@ class NodeBackupsStub:
     ListSnapshots: _grpc.UnaryUnaryMultiCallable[_backups_pb2.BackupRepository, _backups_pb2.ListBackupsResponse]
     ForgetSnapshots: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ForgetSnapshotsRequest, _empty_pb2.Empty]
     RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]
+    SwapVolumes: _grpc.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]
+    """May be repeated. After FAILED_PRECONDITION no volume has changed."""
 
 @_typing.type_check_only
 class NodeBackupsAsyncStub(NodeBackupsStub):
@@ -200,6 +224,8 @@ class NodeBackupsAsyncStub(NodeBackupsStub):
     ListSnapshots: _aio.UnaryUnaryMultiCallable[_backups_pb2.BackupRepository, _backups_pb2.ListBackupsResponse]  # type: ignore[assignment]
     ForgetSnapshots: _aio.UnaryUnaryMultiCallable[_backups_pb2.ForgetSnapshotsRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]  # type: ignore[assignment]
+    SwapVolumes: _aio.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]  # type: ignore[assignment]
+    """May be repeated. After FAILED_PRECONDITION no volume has changed."""
 
 class NodeBackupsServicer(metaclass=_abc_1.ABCMeta):
     """What the leader asks of a node's worker (NodeCalls in tasks.proto). A node has the credentials only during the call."""
@@ -232,4 +258,40 @@ class NodeBackupsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]: ...
 
+    @_abc_1.abstractmethod
+    def SwapVolumes(
+        self,
+        request: _objects_pb2.VolumeRestore,
+        context: _ServicerContext,
+    ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
+        """May be repeated. After FAILED_PRECONDITION no volume has changed."""
+
 def add_NodeBackupsServicer_to_server(servicer: NodeBackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class NodeRestoreTestsStub:
+    """Restore tests on a node. An error means that this node cannot run the test; a test that fails has an outcome."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> NodeRestoreTestsAsyncStub: ...
+    RunTest: _grpc.UnaryStreamMultiCallable[_backups_pb2.RunTestRequest, _backups_pb2.RunTestMessage]
+
+@_typing.type_check_only
+class NodeRestoreTestsAsyncStub(NodeRestoreTestsStub):
+    """Restore tests on a node. An error means that this node cannot run the test; a test that fails has an outcome."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    RunTest: _aio.UnaryStreamMultiCallable[_backups_pb2.RunTestRequest, _backups_pb2.RunTestMessage]  # type: ignore[assignment]
+
+class NodeRestoreTestsServicer(metaclass=_abc_1.ABCMeta):
+    """Restore tests on a node. An error means that this node cannot run the test; a test that fails has an outcome."""
+
+    @_abc_1.abstractmethod
+    def RunTest(
+        self,
+        request: _backups_pb2.RunTestRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_backups_pb2.RunTestMessage], _abc.AsyncIterator[_backups_pb2.RunTestMessage]]: ...
+
+def add_NodeRestoreTestsServicer_to_server(servicer: NodeRestoreTestsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -68,6 +68,8 @@ CREATION_INDEX = Feature(5, "the order of objects by Raft index")
 BACKUP_SETS = Feature(5, "a backup of several volumes under one freeze")
 ORDERED_RELEASES = Feature(5, "a release of a stack that can be held or rolled back")
 RECOVERY = Feature(5, "the recovery of a swarm")
+RESTORE_TESTS = Feature(5, "a restore test")
+RESTORES_IN_PLACE = Feature(5, "a restore in place")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

@@ -14,6 +14,7 @@ from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from flota.v1 import users_pb2 as _users_pb2
 from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
@@ -2154,6 +2155,8 @@ class VolumeHome(_message.Message):
     COPY_TROUBLE_FIELD_NUMBER: _builtins.int
     FORMER_HOMES_FIELD_NUMBER: _builtins.int
     PROMOTED_FIELD_NUMBER: _builtins.int
+    COPY_TEST_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     """The volume's. Services that wrote to one name on different nodes before there were homes have a home each."""
@@ -2188,6 +2191,14 @@ class VolumeHome(_message.Message):
     def promoted(self) -> Global___VolumeCopy:
         """The copy that was promoted last."""
 
+    @_builtins.property
+    def copy_test(self) -> Global___RestoreTest:
+        """The outcome of `volume verify`."""
+
+    @_builtins.property
+    def restore(self) -> Global___VolumeRestore:
+        """The restore in place that is in progress, or the last one."""
+
     def __init__(
         self,
         *,
@@ -2204,11 +2215,132 @@ class VolumeHome(_message.Message):
         copy_trouble: _builtins.str = ...,
         former_homes: _abc.Iterable[Global___VolumeCopy] | None = ...,
         promoted: Global___VolumeCopy | None = ...,
+        copy_test: Global___RestoreTest | None = ...,
+        restore: Global___VolumeRestore | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "move", b"move", "promoted", b"promoted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "restore", b"restore", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeHome: _TypeAlias = VolumeHome  # noqa: Y015
+
+@_typing.final
+class RestoreTest(_message.Message):
+    """RestoreTest is the outcome of the restore tests of a backup series, or of a volume's copies. Feature level 5."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PASSED_AT_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    DURATION_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    FAILED_AT_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    DUE_AT_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    warning: _builtins.str
+    """What that test has not shown."""
+    error: _builtins.str
+    """Why the last test failed, and when. Only a test that passes clears them."""
+    schedule: _builtins.str
+    """The plan's schedule for tests, and when the next one is due."""
+    @_builtins.property
+    def passed_at(self) -> _timestamp_pb2.Timestamp:
+        """When a test last passed, and the hostname of its node."""
+
+    @_builtins.property
+    def duration(self) -> _duration_pb2.Duration:
+        """From the start of that test until its service was ready."""
+
+    @_builtins.property
+    def failed_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def due_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        passed_at: _timestamp_pb2.Timestamp | None = ...,
+        node: _builtins.str = ...,
+        duration: _duration_pb2.Duration | None = ...,
+        warning: _builtins.str = ...,
+        error: _builtins.str = ...,
+        failed_at: _timestamp_pb2.Timestamp | None = ...,
+        schedule: _builtins.str = ...,
+        due_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "duration", b"duration", "failed_at", b"failed_at", "passed_at", b"passed_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "duration", b"duration", "error", b"error", "failed_at", b"failed_at", "node", b"node", "passed_at", b"passed_at", "schedule", b"schedule", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreTest: _TypeAlias = RestoreTest  # noqa: Y015
+
+@_typing.final
+class VolumeRestore(_message.Message):
+    """VolumeRestore is a restore in place. The homes of a backup set have the same one. Feature level 5."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    ACTIVE_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SWAPS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    active: _builtins.bool
+    """While it is set, no task starts with the volumes."""
+    node_id: _builtins.str
+    """The node that has the volumes and the restored data."""
+    error: _builtins.str
+    """Why the volumes have kept their data; empty after a success."""
+    @_builtins.property
+    def swaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeSwap]: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        active: _builtins.bool = ...,
+        node_id: _builtins.str = ...,
+        swaps: _abc.Iterable[Global___VolumeSwap] | None = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "error", b"error", "id", b"id", "node_id", b"node_id", "swaps", b"swaps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeRestore: _TypeAlias = VolumeRestore  # noqa: Y015
+
+@_typing.final
+class VolumeSwap(_message.Message):
+    """VolumeSwap replaces the data of one volume."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    restored: _builtins.str
+    """The volume into which the backup was restored. The swap removes it."""
+    kept: _builtins.str
+    """The new volume that gets the former data."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        restored: _builtins.str = ...,
+        kept: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept", b"kept", "name", b"name", "restored", b"restored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeSwap: _TypeAlias = VolumeSwap  # noqa: Y015

@@ -557,6 +557,8 @@ class BackupPlan(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     PAUSE_FIELD_NUMBER: _builtins.int
     LIVE_FIELD_NUMBER: _builtins.int
+    VERIFY_FIELD_NUMBER: _builtins.int
+    VERIFY_COMMAND_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """Where the volume is mounted. Empty = the service's only named volume."""
     to: _builtins.str
@@ -577,6 +579,10 @@ class BackupPlan(_message.Message):
     after: _builtins.str
     live: _builtins.bool
     """Read the files while they are written: no freeze and no local copy, and no consistent state."""
+    verify: _builtins.str
+    """A cron expression for restore tests. Empty = only on request."""
+    verify_command: _builtins.str
+    """A command for /bin/sh that a restore test runs once the service is healthy."""
     @_builtins.property
     def pause(self) -> _duration_pb2.Duration:
         """For how long the volume's writers may be frozen. Unset = 5 s."""
@@ -598,10 +604,12 @@ class BackupPlan(_message.Message):
         after: _builtins.str = ...,
         pause: _duration_pb2.Duration | None = ...,
         live: _builtins.bool = ...,
+        verify: _builtins.str = ...,
+        verify_command: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pause", b"pause"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "keep_daily", b"keep_daily", "keep_hourly", b"keep_hourly", "keep_last", b"keep_last", "keep_monthly", b"keep_monthly", "keep_weekly", b"keep_weekly", "keep_yearly", b"keep_yearly", "live", b"live", "path", b"path", "pause", b"pause", "schedule", b"schedule", "time_zone", b"time_zone", "to", b"to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "keep_daily", b"keep_daily", "keep_hourly", b"keep_hourly", "keep_last", b"keep_last", "keep_monthly", b"keep_monthly", "keep_weekly", b"keep_weekly", "keep_yearly", b"keep_yearly", "live", b"live", "path", b"path", "pause", b"pause", "schedule", b"schedule", "time_zone", b"time_zone", "to", b"to", "verify", b"verify", "verify_command", b"verify_command"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

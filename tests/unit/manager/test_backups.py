@@ -12,9 +12,12 @@ from flota.base.background import cancel
 from flota.base.restic.repository import CHECK_FAILED
 from flota.manager.operations import Operations
 from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.in_place import InPlaceRestores
 from flota.manager.volumes.backups.jobs import BackupJobs
-from flota.manager.volumes.backups.loop import BackupLoop
+from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
+from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.backups.series import planned
+from flota.manager.volumes.homes import bindings
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.simulation.virtual_time import VirtualClock, run
@@ -26,10 +29,14 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import (
     BackUpRequest,
     BackUpResponse,
+    ListBackupsResponse,
     RemoveBackupsRequest,
     RemoveBackupTargetRequest,
     RestoreVolumeRequest,
+    RunTestMessage,
+    RunTestRequest,
     SetBackupTargetRequest,
+    VerifyRequest,
 )
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest, RemoveSecretRequest
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
@@ -349,3 +356,145 @@ async def test_a_node_is_told_whose_locks_may_be_abandoned(swarm: Swarm) -> None
     await swarm.add_node("w2", state=NodeState.NODE_STATE_DOWN)
     await swarm.back_up()
     assert swarm.asked[0][2].lost_hosts == ["w2"]
+
+
+class Restores:
+    """Stands in for the nodes in restore tests and restores in place."""
+
+    def __init__(self, swarm: Swarm) -> None:
+        self.swarm, swarm.jobs.nodes = swarm, self
+        self.tests, self.swaps, self.full = [], 0, set()
+        self.last, self.swap_error = RunTestMessage(outcome={"duration": {"seconds": 7}}), None
+
+    async def ask(self, node_id, method, request, kind):
+        if method.endswith("ListSnapshots"):
+            return ListBackupsResponse(snapshots=[{"id": "older"}, {"id": "newest"}])
+        if method.endswith("SwapVolumes"):
+            self.swaps += 1
+            if self.swap_error is not None:
+                raise self.swap_error
+        return await self.swarm.ask(node_id, method, request, kind) if method.endswith("SaveVolume") else None
+
+    async def call(self, node_id, method, requests):
+        hostname = self.swarm.store.nodes.get(node_id).description.hostname
+        if hostname in self.full:
+            raise FailedPrecondition("too little room")
+        self.tests.append((hostname, RunTestRequest.FromString(await anext(requests))))
+        yield RunTestMessage().SerializeToString()
+        await asyncio.sleep(600)
+        yield self.last.SerializeToString()
+
+    @asynccontextmanager
+    async def leading(self):
+        jobs = self.swarm.jobs
+        loops = BackupLoop(jobs), RestoreTestLoop(jobs, RestoreTests(jobs)), InPlaceRestores(jobs, self.swarm.random)
+        tasks = [asyncio.create_task(loop.run()) for loop in loops]
+        yield
+        assert not any(task.done() for task in tasks)
+        await cancel(*tasks)
+
+
+@in_virtual_time
+async def test_a_failed_restore_test_is_a_problem_until_one_passes(swarm: Swarm) -> None:
+    nodes = Restores(swarm)
+    await swarm.holder("w1", "data")
+    await swarm.create(plan="to=nas,schedule=@hourly,verify=30 */2 * * *,verify-command=check")
+    nodes.last.outcome.error = "the command ended with status 1"
+    async with nodes.leading():
+        await asyncio.sleep(3 * HOUR + 300)
+        [(hostname, request)] = nodes.tests[-1:]
+        assert (hostname, request.commands, request.backups[0].snapshot.id) == ("w1", ["check"], "newest")
+        assert not swarm.status.error
+        assert (state(swarm.status), await swarm.problems()) == ("failed", ["backup-restore-failed"])
+        nodes.last.outcome.error = ""
+        await asyncio.sleep(2 * HOUR)
+    assert (state(swarm.status), await swarm.problems()) == ("ok", [])
+    assert swarm.status.restore_test.duration.seconds == 7
+
+
+@in_virtual_time
+async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_room(swarm: Swarm) -> None:
+    nodes = Restores(swarm)
+    await swarm.holder("w1", "data")
+    await swarm.holder("w2")
+    await swarm.create(plan="to=nas,verify=@hourly")
+    await swarm.back_up()
+    async with nodes.leading():
+        await asyncio.sleep(HOUR + 60)
+    assert not swarm.status.restore_test.HasField("passed_at")
+    nodes.full = {"w1"}
+    async with nodes.leading():
+        await asyncio.sleep(700)
+    assert [hostname for hostname, _ in nodes.tests] == ["w1", "w2"]
+    assert swarm.status.restore_test.node == "w2"
+
+
+@in_virtual_time
+async def test_a_passed_restore_test_does_not_clear_the_damage_that_an_earlier_one_found(swarm: Swarm) -> None:
+    nodes, request = Restores(swarm), VerifyRequest(location={"volume": "data"})
+    await swarm.holder("w1", "data")
+    await swarm.create(plan="to=nas")
+    await swarm.back_up()
+    passed, nodes.last = nodes.last, RunTestMessage(outcome={"error": "no pack"}, damage={"data": CHECK_FAILED})
+    with pytest.raises(FailedPrecondition, match="no pack"):
+        await swarm.calls.VerifyBackup(request, None)
+    nodes.last = passed
+    await swarm.calls.VerifyBackup(request, None)
+    assert await swarm.problems() == ["backup-damaged"]
+    await swarm.back_up()
+    assert not await swarm.problems()
+
+
+@in_virtual_time
+async def test_an_operator_runs_only_the_planned_test_of_its_own_stack(swarm: Swarm) -> None:
+    Restores(swarm)
+    await swarm.holder("w1", "data", "books")
+    await swarm.create(plan="to=nas")
+    await swarm.create(source="books,copies=2", plan="to=nas", stack="office")
+    home = VolumeHome(id="h", name="books", node_id=swarm.node("w1").id, epoch=1, writers=["office_db"])
+    await swarm.store.update(lambda tx: tx.create(home))
+    await swarm.become_operator("shop")
+    await swarm.calls.VerifyBackup(VerifyRequest(location={"volume": "data"}), None)
+    for call, volume, command in (
+        (swarm.calls.VerifyBackup, "data", "id"),
+        (swarm.calls.VerifyBackup, "books", ""),
+        (swarm.calls.VerifyCopy, "books", ""),
+    ):
+        with pytest.raises(PermissionDenied):
+            await call(VerifyRequest(location={"volume": volume}, command=command), None)
+
+
+@in_virtual_time
+async def test_a_restore_in_place_holds_the_task_until_a_later_leader_has_swapped_the_data(swarm: Swarm) -> None:
+    nodes, request = Restores(swarm), RestoreVolumeRequest(location={"volume": "data"}, name="data", in_place=True)
+    await swarm.holder("w1", "data")
+    await swarm.create(plan="to=nas")
+    [service] = swarm.store.services
+    task = Task(service_id=service.id, service_annotations=service.spec.annotations, spec=service.spec.task, slot=1)
+    nodes.swap_error = Unavailable("the connection broke")
+    async with nodes.leading():
+        caller = asyncio.create_task(swarm.calls.RestoreVolume(request, None))
+        await asyncio.sleep(60)
+        assert not caller.done()
+        await cancel(caller)
+    assert [one.node_ids for one in bindings(task, swarm.store)] == [()]
+    nodes.swap_error, nodes.swaps = None, 0
+    again = asyncio.create_task(swarm.calls.RestoreVolume(request, None))
+    await asyncio.sleep(1)
+    async with nodes.leading():
+        assert (await again).kept["data"].startswith("data.replaced-")
+    [home] = swarm.store.volume_homes
+    assert (nodes.swaps, home.epoch) == (1, 2)
+    assert [one.node_ids for one in bindings(task, swarm.store)] == [(swarm.node("w1").id,)]
+
+
+@in_virtual_time
+async def test_a_refused_swap_fails_the_restore_and_releases_the_task(swarm: Swarm) -> None:
+    nodes, request = Restores(swarm), RestoreVolumeRequest(location={"volume": "data"}, name="data", in_place=True)
+    await swarm.holder("w1", "data")
+    nodes.swap_error = FailedPrecondition("volume data is used by abc")
+    async with nodes.leading():
+        with pytest.raises(FailedPrecondition, match="abandoned: volume data is used by abc"):
+            await swarm.calls.RestoreVolume(request, None)
+    [home] = swarm.store.volume_homes
+    assert (home.restore.active, home.epoch) == (False, 1)

@@ -49,7 +49,7 @@ EXAMPLES = {
     "signed": ["-7"], "size or unlimited": ["64m", "-1"], "swappiness": ["0", "7"],
     "--backup": [
         "to=nas,path=/data,schedule=@daily,time-zone=Europe/Madrid,keep-last=1,keep-hourly=2,keep-daily=3,"
-        "keep-weekly=4,keep-monthly=5,keep-yearly=6,before=a,after=b,pause=3s",
+        "keep-weekly=4,keep-monthly=5,keep-yearly=6,before=a,after=b,pause=3s,verify=@weekly,verify-command=c",
         "to=nas,live",
     ],
     "--cap-add": ["NET_ADMIN"], "--cap-drop": ["CHOWN"], "--catch-up": ["7m"],

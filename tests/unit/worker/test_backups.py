@@ -9,7 +9,7 @@ import pytest
 
 from flota.base.restic.access import ResticError
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
-from flota.v1.backups_pb2 import BackUpResponse, RestoreSnapshotRequest, SaveVolumeRequest
+from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, RestoreSnapshotRequest, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import Driver
 from flota.worker.runtime.processes import Completed
@@ -58,12 +58,12 @@ async def test_a_restore_does_not_replace_a_volume_that_was_created_during_the_d
     downloaded.mkdir()
     await runtime.volumes.create("data", Driver(), {})
     with pytest.raises(AlreadyExists, match="a restore replaces nothing"):
-        await BackupServicer(tmp_path, "w1", runtime, None)._install("data", downloaded)
+        await BackupServicer(tmp_path, "w1", runtime, None)._install("data", downloaded, BackupSnapshot())
 
 
 async def test_a_backup_that_does_not_fit_on_the_disk_is_not_restored(tmp_path: Path) -> None:
     request = RestoreSnapshotRequest(name="data", repository={"url": str(tmp_path)}, snapshot={"size_bytes": 1 << 60})
-    with pytest.raises(FailedPrecondition, match="are free"):
+    with pytest.raises(FailedPrecondition, match="too little room"):
         await BackupServicer(tmp_path, "w1", runtime_in(tmp_path), None).RestoreSnapshot(request, None)
 
 

@@ -1,6 +1,7 @@
 """The NodeBackups service: runs restic on this node's volumes.
 
     STATE/backups/cache           restic's
+    STATE/backups/mounts          where a restore mounts the storage of a volume with driver options
     STATE/volumes/.backup-TOKEN   a job's directory: the volume's consistent state and the owed `after`, or a restore
 
 A job holds its volume under that directory's name, so the next worker can release what a killed one has left.
@@ -8,7 +9,6 @@ A job holds its volume under that directory's name, so the next worker can relea
 
 import asyncio
 import secrets
-import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
@@ -24,7 +24,6 @@ from flota.base.background import to_the_end
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
-from flota.specs.syntax.units import format_size
 from flota.v1 import backups_pb2_grpc
 from flota.v1.backups_pb2 import (
     BackupRepository,
@@ -35,14 +34,19 @@ from flota.v1.backups_pb2 import (
     RestoreSnapshotRequest,
     SaveVolumeRequest,
 )
+from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Mount
+from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories
 from flota.worker.images.unpack import total_size
 from flota.worker.runtime import mounts, shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
-from flota.worker.volumes.backups import restored
+from flota.worker.volumes import driver_mounts
+from flota.worker.volumes.backups import external, restored, swap
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
+from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.space import NoRoom
 from flota.worker.volumes.store import Volume, VolumeNotFound, check_name
 
 # Copies volumes into new directories under one freeze, which lasts at most the given number of seconds.
@@ -51,8 +55,6 @@ _log = structlog.get_logger("backups")
 _PREFIX = ".backup-"
 _DEFAULT_PAUSE = 5.0
 _SHARES = ("nfs", "nfs4", "cifs", "smb3")
-# Bytes that a restore leaves free on the volumes' disk.
-_RESERVE = 256 << 20
 
 
 @dataclass(frozen=True)
@@ -83,10 +85,13 @@ class _Job:
 class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
     """One per worker. All calls raise FailedPrecondition with the reason."""
 
-    def __init__(self, state: Path, hostname: str, runtime: Runtime, take_state: TakeState) -> None:
+    def __init__(
+        self, state: Path, hostname: str, runtime: Runtime, take_state: TakeState, copies: Copies | None = None
+    ) -> None:
         self._directory, self._cache = state / "volumes", state / "backups" / "cache"
         self._hostname, self._runtime, self._take_state = hostname, runtime, take_state
-        self._volumes = runtime.volumes
+        self._volumes, self._copies = runtime.volumes, copies or Copies(runtime.volumes)
+        self._mounts = state / "backups" / "mounts"
         self._left = list(self._directory.glob(f"{_PREFIX}*"))
         self._owes_no_command = asyncio.Event()
 
@@ -131,6 +136,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
         repository = Repository(request.repository, self._cache)
         snapshot = BackupSnapshot(cluster_id=request.cluster_id, node=self._hostname, origin=_origin(volume))
+        snapshot.labels.update(volume.labels)
+        snapshot.options.update(_options(volume))
         repository_id = await repository.prepare(request.expected.ids, request.lost_hosts)
         made = BackUpResponse(snapshot=snapshot, repository_id=repository_id)
         return _Job(request, repository, work, data, made)
@@ -170,28 +177,40 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         return Empty()
 
     async def RestoreSnapshot(self, request: RestoreSnapshotRequest, context: Any) -> Empty:
-        """The volume appears when it is whole and on the disk. Also raises AlreadyExists."""
-        repository = Repository(request.repository, self._cache)
+        """The volume appears only when all its data is on the disk. Also raises AlreadyExists."""
+        name, snapshot = request.name, request.snapshot
+        download = partial(restored.download, Repository(request.repository, self._cache), snapshot)
         with self._explained():
-            check_name(request.name)
+            check_name(name)
+            self._check_free(name)
             async with self._workspace() as work:
-                free, needed = shutil.disk_usage(work).free - _RESERVE, request.snapshot.size_bytes
-                if needed > free:
-                    raise ResticError(f"the backup has {format_size(needed)}, and {format_size(max(free, 0))} are free")
-                sparse = await repository.restores_holes()
-                await repository.restore(request.snapshot.id, work, sparse)
-                data = await restored.finish(work, dig_holes=not sparse)
-                await to_the_end(self._install(request.name, data))
+                if snapshot.options:
+                    await external.fill(name, snapshot.options, self._mounts / work.name, download)
+                    (data := work / "_data").mkdir()
+                else:
+                    data = await download(work)
+                await to_the_end(self._install(name, data, snapshot))
         return Empty()
 
-    async def _install(self, name: str, data: Path) -> None:
+    async def SwapVolumes(self, request: VolumeRestore, context: Any) -> Empty:
+        """See `swap.swap`."""
+        await to_the_end(swap.swap(self._copies, request.swaps))
+        return Empty()
+
+    def _check_free(self, name: str) -> None:
+        if self._volumes.get(name) is not None:
+            raise AlreadyExists(f"volume {name} exists on {self._hostname}, and a restore replaces nothing")
+
+    async def _install(self, name: str, data: Path, snapshot: BackupSnapshot) -> None:
         volumes, place = self._volumes, self._volumes.mountpoint(name)
+        # `volume prune` removes anonymous volumes without being asked for --all.
+        labels = {key: value for key, value in snapshot.labels.items() if key != ANONYMOUS}
+        volume = Volume(name, datetime.now(UTC).isoformat(), labels, dict(snapshot.options))
         async with volumes.lock(name):
-            if volumes.get(name) is not None:
-                raise AlreadyExists(f"volume {name} exists on {self._hostname}, and a restore replaces nothing")
+            self._check_free(name)
             place.parent.mkdir(exist_ok=True)
             await asyncio.to_thread(data.rename, place)
-            await asyncio.to_thread(volumes.write, Volume(name, datetime.now(UTC).isoformat()))
+            await asyncio.to_thread(volumes.write, volume)
         volumes.changed()
 
     @asynccontextmanager
@@ -206,13 +225,14 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
 
     async def _discard(self, work: Path) -> None:
         await self._volumes.release(work.name)
+        await external.unmount(self._mounts / work.name)
         await asyncio.to_thread(mounts.delete, work)
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
         try:
             yield
-        except (ResticError, ContainerError, OSError) as error:
+        except (ResticError, ContainerError, NoRoom, OSError) as error:
             raise FailedPrecondition(f"on {self._hostname}: {error}") from None
 
 
@@ -221,6 +241,15 @@ def _mark_as_set(jobs: list[_Job]) -> None:
     for job in jobs:
         job.made.snapshot.set_id = set_id
         job.made.snapshot.other_volumes.extend(other.volume for other in jobs if other is not job)
+
+
+def _options(volume: Volume) -> dict[str, str]:
+    """The driver options for a restore. They are passed on restic's command line, so they have no credentials."""
+    options = dict(volume.options)
+    if "o" in options:
+        options["o"] = driver_mounts.without_credentials(options["o"])[0]
+    # A tmpfs would lose the restored files as soon as it is unmounted.
+    return {} if options.get("type") == "tmpfs" else options
 
 
 def _origin(volume: Volume) -> str:

@@ -1,7 +1,7 @@
 """Runs a backup's commands in the task that has the volume, with its user and environment."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -54,11 +54,13 @@ async def run_owed_command(runtime: Runtime, work: Path) -> str:
 
 
 async def _run(runtime: Runtime, task_id: str, command: str, limit: float) -> str:
-    """How the command failed; empty if it did not."""
-    if not command:
-        return ""
+    return await failure_of(runtime, task_id, ["/bin/sh", "-c", command], limit) if command else ""
+
+
+async def failure_of(runtime: Runtime, container_id: str, argv: Sequence[str], limit: float) -> str:
+    """Run a command for at most `limit` seconds. Returns how it failed; empty if it did not."""
     try:
-        done = await runtime.execute(task_id, ["/bin/sh", "-c", command], limit=limit)
+        done = await runtime.execute(container_id, argv, limit=limit)
     except TimeoutError:
         return f"did not end within {limit:g} s"
     except (ContainerError, OSError) as error:

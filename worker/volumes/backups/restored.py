@@ -1,4 +1,4 @@
-"""Finishes a directory that restic has restored, before it becomes a volume. No container has it yet."""
+"""Restores a backup into a directory that no container has yet."""
 
 import asyncio
 import os
@@ -6,12 +6,24 @@ import stat
 from pathlib import Path
 
 from flota.base.restic.access import ResticError
+from flota.base.restic.repository import Repository
+from flota.v1.backups_pb2 import BackupSnapshot
 from flota.worker.runtime import processes
+from flota.worker.volumes import space
 
 _MIN_SPARSE = 1 << 20
 _TIMEOUT = 3600.0
 _BATCH_SIZE = 200
 _DIG = 'for file; do fallocate --dig-holes -- "$file"; done'
+
+
+async def download(repository: Repository, snapshot: BackupSnapshot, work: Path) -> Path:
+    """Restore into the empty directory `work`, and return the volume's root. Raises ResticError, NoRoom, OSError."""
+    space.require(work, "the restore", snapshot.size_bytes)
+    sparse = await repository.restores_holes()
+    async with space.watching(work, "the restore"):
+        await repository.restore(snapshot.id, work, sparse)
+    return await finish(work, dig_holes=not sparse)
 
 
 async def finish(work: Path, dig_holes: bool) -> Path:

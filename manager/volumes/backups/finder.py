@@ -1,0 +1,86 @@
+"""Finds backups at a target through a node, and describes how each is restored."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from flota.base.restic.access import ResticError
+from flota.base.restic.repository import choose
+from flota.manager.operations.backup_targets import repository_of
+from flota.manager.store import ReadTables
+from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
+from flota.manager.volumes.users import services_naming
+from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.volumes.writers import is_on_server, lasting_volumes
+from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, ListBackupsResponse, RestoreSnapshotRequest
+from flota.v1.objects_pb2 import Node, Service
+
+
+class Finder:
+    """Methods raise NotFound, and what the node raises."""
+
+    def __init__(self, jobs: BackupJobs) -> None:
+        self._jobs = jobs
+
+    async def list(self, node: Node, target: BackupTarget, volume: str) -> Sequence[BackupSnapshot]:
+        """The oldest first."""
+        repository = repository_of(self._jobs.store, target, volume)
+        answer = await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ListSnapshots", repository, ListBackupsResponse)
+        return answer.snapshots
+
+    async def find(
+        self, node: Node, target: BackupTarget, volume: str, id: str, whole_set: bool, origin: str = ""
+    ) -> dict[str, BackupSnapshot]:
+        """By volume: the backup with this id, or the newest of `origin`; with `whole_set` also the rest of its set."""
+        async with self._jobs.turn(target.name, volume):
+            listed = await self.list(node, target, volume)
+        with not_found(volume, target):
+            first = choose([one for one in listed if origin in ("", one.origin)], id)
+        found = {volume: first}
+        for other in first.other_volumes if whole_set else ():
+            async with self._jobs.turn(target.name, other):
+                listed = await self.list(node, target, other)
+            if (member := next((one for one in listed if one.set_id == first.set_id), None)) is None:
+                raise NotFound(f"{other} at {target.name}: no backup was taken together with {first.id[:8]}")
+            found[other] = member
+        return found
+
+
+@contextmanager
+def not_found(volume: str, target: BackupTarget) -> Iterator[None]:
+    """Turn the error of `choose` into NotFound."""
+    try:
+        yield
+    except ResticError as error:
+        raise NotFound(f"{volume or 'the swarm'} at {target.name}: {error}") from None
+
+
+def services_of(volume: str, tables: ReadTables) -> list[Service]:
+    """The services that mount the volume, by name."""
+    names = services_naming({volume}, tables.services, None).get(volume, ())
+    return list(filter(None, map(tables.services.by_name, sorted(names))))
+
+
+def restore_request(
+    tables: ReadTables, target: BackupTarget, volume: str, snapshot: BackupSnapshot, name: str
+) -> RestoreSnapshotRequest:
+    """Restore a backup of `volume` as `name`, with the labels and driver options that it should have."""
+    request = RestoreSnapshotRequest(repository=repository_of(tables, target, volume), snapshot=snapshot, name=name)
+    wanted = request.snapshot
+    if name != volume:
+        # The options name the storage of the original volume.
+        wanted.ClearField("options")
+    services = tables.services.by("volume", name)
+    for mount in (one for service in services for one in lasting_volumes(service.spec.task.container.mounts)):
+        if mount.source != name:
+            continue
+        # Backups of 0.2.0 have no labels. The service's options have the credentials, and may name new storage.
+        for key, value in mount.volume_labels.items():
+            if "{{" not in value:
+                wanted.labels.setdefault(key, value)
+        options = mount.volume_driver.options
+        if options and not any("{{" in value for value in options.values()):
+            wanted.ClearField("options")
+            wanted.options.update(options)
+    if request.repository.read_only and is_on_server(wanted.options):
+        raise FailedPrecondition(f"volume {name} is on a network share, to which a recovery drill does not write")
+    return request

@@ -1,0 +1,203 @@
+"""Restores volumes in place (docs/internals/volumes.md).
+
+    download into NAME.restored-ID ──► VolumeHome.restore is active ──► tasks stop ──► swap ──► tasks start
+
+The call does the download while the tasks run; a repeated call reuses what is complete. Everything after it is in the
+store, so the leader's loop finishes it whatever happens to the caller, the leader or the worker.
+"""
+
+import copy
+import time
+from contextlib import suppress
+from random import Random
+
+from google.protobuf.empty_pb2 import Empty
+
+from flota.manager.keyed_controller import KeyedController
+from flota.manager.store import Event, ReadTables, Store, Transaction, WatchClosed
+from flota.manager.volumes import homes
+from flota.manager.volumes.backups.finder import Finder, restore_request, services_of
+from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
+from flota.manager.volumes.moves.groups import Group, groups_on, is_wanted
+from flota.manager.volumes.moves.readers import is_global_reader, replace_readers
+from flota.manager.volumes.moves.writes import replace_tasks
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
+from flota.specs.node_names import node_name
+from flota.v1 import features
+from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
+from flota.v1.ids import new_id
+from flota.v1.objects_pb2 import Node, VolumeHome, VolumeRestore
+from flota.v1.task_states import is_terminal
+from flota.v1.volume_moves import is_unfinished
+
+# Seconds between checks whether the tasks have stopped.
+_POLL_INTERVAL = 0.2
+
+
+async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolumeRequest) -> RestoreVolumeResponse:
+    """Returns when the tasks may start on the restored data. Raises FlotaError, StoreError."""
+    store, volume = jobs.store, request.location.volume
+    node = _node_of(volume, request.location.node_id, store)
+    for subject in (store.cluster, node):
+        if not features.supports(subject, features.RESTORES_IN_PLACE):
+            raise FailedPrecondition(f"a restore in place needs flota 0.3.0 on all managers and on {node_name(node)}")
+    found = await Finder(jobs).find(node, target, volume, request.snapshot_id, request.whole_set)
+    if not request.whole_set and (others := ", ".join(found[volume].other_volumes)):
+        raise FailedPrecondition(
+            f"this backup is consistent only with those of {others}: add --set to restore them all"
+        )
+    wanted = VolumeRestore(id=new_id(), active=True, node_id=node.id)
+    stamp = time.strftime("%Y%m%d-%H%M%S", time.gmtime(jobs.clock.now()))
+    for name, snapshot in found.items():
+        kept = f"{name}.replaced-{stamp}-{wanted.id[-4:]}"
+        wanted.swaps.add(name=name, restored=f"{name}.restored-{snapshot.id[:8]}", kept=kept)
+    active = next((home.restore for home in store.volume_homes.by("name", volume) if home.restore.active), None)
+    if active is not None and [one.restored for one in active.swaps] == [one.restored for one in wanted.swaps]:
+        # The command was interrupted, and is run again.
+        wanted = active
+    else:
+        _check(wanted, node, store)
+        async with jobs.turns(target.name, found):
+            for swap in wanted.swaps:
+                download = restore_request(store, target, swap.name, found[swap.name], swap.restored)
+                with suppress(AlreadyExists):
+                    await jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", download, Empty)
+            await store.update(lambda tx: _begin(tx, wanted, node))
+    await _until_finished(wanted, store)
+    return RestoreVolumeResponse(
+        snapshot=found.pop(volume),
+        others=found,
+        hostname=node_name(node),
+        kept={swap.name: swap.kept for swap in wanted.swaps},
+        service_ids=sorted({one.id for swap in wanted.swaps for one in services_of(swap.name, store)}),
+    )
+
+
+def _node_of(volume: str, node_id: str, tables: ReadTables) -> Node:
+    holders = [node for node in tables.nodes.by("volume", volume) if node_id in ("", node.id)]
+    home_ids = {home.node_id for home in tables.volume_homes.by("name", volume)}
+    holders = [node for node in holders if node.id in home_ids] if home_ids else holders
+    if not holders:
+        where = "that node" if node_id else "no node"
+        raise NotFound(f"volume {volume} is {'not ' if node_id else ''}on {where}: restore it without --in-place")
+    if len(holders) > 1:
+        names = ", ".join(sorted(map(node_name, holders)))
+        raise FailedPrecondition(f"volume {volume} is on {names}: say which with --node")
+    return holders[0]
+
+
+def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
+    """Refuse before any task is stopped."""
+    reported, names = {one.name: one for one in node.description.volumes}, [swap.name for swap in restore.swaps]
+    for name in names:
+        stored = tables.volume_homes.by("name", name)
+        if stored and all(home.node_id != node.id for home in stored):
+            raise FailedPrecondition(f"volume {name} of the set is on {stored[0].hostname}, not on {node_name(node)}")
+        if name not in reported:
+            command = f"flota volume create --node {node_name(node)} {name}"
+            raise FailedPrecondition(f"volume {name} of the set is missing: first run `{command}`")
+        if reported[name].options:
+            raise FailedPrecondition(
+                f"volume {name} has driver options, so its files cannot be kept under another name"
+            )
+        if any(home.restore.active or is_unfinished(home.move) for home in stored):
+            raise FailedPrecondition(f"volume {name} is being moved or restored: try again when that has finished")
+        for task in homes.mounting(name, tables.tasks.by("node", node.id)):
+            follows = any(home.name == name for home in homes.homes_of(task, tables))
+            if not (follows or is_terminal(task) or is_global_reader(task, names, tables)):
+                service = task.service_annotations.name
+                raise FailedPrecondition(
+                    f"several tasks may write to volume {name}: first run `flota service stop {service}`"
+                )
+
+
+def _begin(tx: Transaction, restore: VolumeRestore, node: Node) -> None:
+    _check(restore, tx.nodes.get(node.id) or Node(id=node.id), tx)
+    for swap in restore.swaps:
+        stored = next((home for home in tx.volume_homes.by("name", swap.name) if home.node_id == node.id), None)
+        home = copy.deepcopy(stored) if stored is not None else homes.first_home(swap.name, node, tx)
+        home.restore.CopyFrom(restore)
+        (tx.create if stored is None else tx.update)(home)
+
+
+def _homes_in(restore: VolumeRestore, tables: ReadTables) -> list[VolumeHome]:
+    named = (home for swap in restore.swaps for home in tables.volume_homes.by("name", swap.name))
+    return [home for home in named if home.restore.id == restore.id]
+
+
+async def _until_finished(restore: VolumeRestore, store: Store) -> None:
+    while any(home.restore.active for home in _homes_in(restore, store)):
+        with suppress(WatchClosed), store.watch("volume_home") as changes:
+            await changes.next()
+    if not (stored := _homes_in(restore, store)):
+        raise Unavailable("the volume was removed or restored again meanwhile: see `flota volume ls`")
+    if error := stored[0].restore.error:
+        restored = ", ".join(swap.restored for swap in restore.swaps)
+        raise FailedPrecondition(f"the restore was abandoned: {error}; the downloaded backup is left in {restored}")
+
+
+class InPlaceRestores(KeyedController[str]):
+    """The keys are the ids of homes. The home of a restore's first volume drives it."""
+
+    name = "restores in place"
+    kinds = ("volume_home",)
+    retry_delays = 0.5, 5.0
+
+    def __init__(self, jobs: BackupJobs, rng: Random) -> None:
+        super().__init__(jobs.store, jobs.clock)
+        self._nodes, self._rng = jobs.nodes, rng
+
+    def _all_keys(self) -> list[str]:
+        return [home.id for home in self._store.volume_homes if home.restore.active]
+
+    def _keys_of(self, event: Event) -> list[str]:
+        home = event.object
+        if not isinstance(home, VolumeHome) or not home.restore.active:
+            return []
+        return [one.id for one in _homes_in(home.restore, self._store)]
+
+    async def _reconcile(self, key: str) -> float | None:
+        restore = (self._store.volume_homes.get(key) or VolumeHome()).restore
+        stored = _homes_in(restore, self._store)
+        if not restore.active or stored[0].id != key:
+            return None
+        error = ""
+        if self._store.nodes.get(restore.node_id) is None or any(home.node_id != restore.node_id for home in stored):
+            error = "the volume's node was lost"
+        elif tasks := [task for group in _groups(restore, self._store) for task in group.placed]:
+            if any(map(is_wanted, tasks)):
+                await self._store.update(lambda tx: self._stop_tasks(tx, restore))
+            return _POLL_INTERVAL
+        else:
+            try:
+                await self._nodes.ask(restore.node_id, f"{NODE_SERVICE}SwapVolumes", restore, Empty)
+            except FailedPrecondition as refusal:
+                error = str(refusal)
+        await self._store.update(lambda tx: _finish(tx, restore, error, self._clock.now()))
+        return None
+
+    def _stop_tasks(self, tx: Transaction, restore: VolumeRestore) -> None:
+        why = f"volume {', '.join(swap.name for swap in restore.swaps)} is restored from a backup"
+        for group in _groups(restore, tx):
+            replace_tasks(tx, group, why, self._clock.now(), self._rng)
+
+
+def _groups(restore: VolumeRestore, tables: ReadTables) -> list[Group]:
+    """The tasks that mount the volumes, and not those that only share another volume with them."""
+    names = [swap.name for swap in restore.swaps]
+    groups = groups_on(restore.node_id, tables)
+    for group in groups:
+        group.tasks = [task for task in group.tasks if any(homes.mounting(name, [task]) for name in names)]
+    return groups
+
+
+def _finish(tx: Transaction, restore: VolumeRestore, error: str, now: float) -> None:
+    """One write releases the tasks of all volumes."""
+    for home in (home for home in _homes_in(restore, tx) if home.restore.active):
+        changed = copy.deepcopy(home)
+        changed.restore.active, changed.restore.error = False, error
+        if not error:
+            # Copies of the former data must be older than those of the restored data.
+            changed.epoch += 1
+            replace_readers(tx, home.node_id, [home.name], f"volume {home.name} was restored", now)
+        tx.update(changed)

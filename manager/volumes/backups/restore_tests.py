@@ -1,0 +1,231 @@
+"""The leader's part of restore tests: chooses the data, the task and the node, and stores the outcome.
+
+The node does the rest (worker/verification). A test ends with its call, so a new leader finds nothing to clean up.
+"""
+
+import copy
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AsyncExitStack, aclosing
+from dataclasses import replace
+from functools import partial
+
+from flota.manager.nodecalls.calls import only
+from flota.manager.operations.backup_targets import find_target, repository_of
+from flota.manager.scheduler.demand import Demand
+from flota.manager.scheduler.filters import first_refusal
+from flota.manager.scheduler.node_snapshot import snapshot_of
+from flota.manager.store import ReadTables, Transaction
+from flota.manager.volumes.backups import statuses
+from flota.manager.volumes.backups.finder import Finder, services_of
+from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.backups.series import Series, planned
+from flota.manager.volumes.copies import plan
+from flota.manager.volumes.homes import mounting
+from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
+from flota.specs.node_names import node_name
+from flota.specs.services.convergence import DEFAULT_MONITOR
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.backup_rules import mount_of
+from flota.specs.volumes.writers import lasting_volumes
+from flota.v1 import features
+from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus, RunTestMessage, RunTestRequest, VerifyResponse
+from flota.v1.objects_pb2 import Node, RestoreTest, Service, Task
+
+_RUN_TEST = "/flota.v1.NodeRestoreTests/RunTest"
+# Seconds for which a healthy service is watched at most, however long its updates are monitored.
+_MAX_MONITOR = 60.0
+_MAX_ATTEMPTS = 5
+_MAX_ERROR = 1000
+
+
+class RestoreTestFailed(FailedPrecondition):
+    """A test has failed or could not run, and that is stored."""
+
+
+class _NoNode(Exception):
+    """No node could run the test. The message has the reasons."""
+
+
+async def _no_credentials(image: str) -> str:
+    return ""
+
+
+class RestoreTests:
+    """`credentials` gives fresh ones for an image's registry. Methods raise RestoreTestFailed, FlotaError."""
+
+    def __init__(self, jobs: BackupJobs, credentials: Callable[[str], Awaitable[str]] = _no_credentials) -> None:
+        self._jobs, self._store, self._credentials = jobs, jobs.store, credentials
+
+    async def of_backup(
+        self, series: Series, node_id: str = "", command: str = "", scheduled: bool = False
+    ) -> VerifyResponse:
+        """Test the series' newest backup with the others of its set, on the given node or any."""
+        self._check_feature()
+        service = series.service or next(iter(services_of(series.volume, self._store)), None)
+        if service is None:
+            raise FailedPrecondition(f"no service mounts volume {series.volume}, so there is no image to test it with")
+        series = replace(series, service=service)
+        task, target = _task_with(series.volume, service, series.node_id, self._store), series.plan.to
+        status = self._store.backup_statuses.get(series.id) or BackupStatus()
+        found: dict[str, BackupSnapshot] = {}
+
+        async def attempt(node: Node) -> RunTestMessage:
+            nonlocal found
+            where = find_target(self._store, target)
+            found = await Finder(self._jobs).find(node, where, series.volume, "", True, status.last.origin)
+            request = await self._request(service, task, found, command)
+            for name, snapshot in found.items():
+                request.backups.add(repository=repository_of(self._store, where, name), snapshot=snapshot, name=name)
+            async with AsyncExitStack() as repositories:
+                await repositories.enter_async_context(self._jobs.turns(target, found))
+                return await self._run(node, request, repositories.aclose)
+
+        # Every node may have another directory at a target's path. Otherwise, spare the live service's node.
+        is_directory = find_target(self._store, target).url.startswith("/")
+        preferred = {status.node_id or series.node_id} if is_directory else {node.id for node in self._store.nodes}
+        preferred -= set() if is_directory else {series.node_id}
+        nodes = sorted(self._nodes(node_id), key=lambda node: node.id not in preferred)
+        try:
+            last, has_run = await self._on_any(nodes, task, attempt), True
+        except _NoNode as error:
+            if not scheduled and (node_id or not status.HasField("last")):
+                # An unsuitable --node, or a volume that was never backed up, says nothing about the backups.
+                raise FailedPrecondition(f"the restore test could not run: {error}") from None
+            last, has_run = RunTestMessage(outcome=RestoreTest(error=f"no node could run it: {error}")), False
+        last.outcome.error = last.outcome.error[:_MAX_ERROR]
+        others = (one for one in planned(self._store).values() if one.volume in found and one.volume != series.volume)
+        for one in (series, *(one for one in others if (one.plan.to, one.node_id) == (target, series.node_id))):
+            await self._jobs.note(one, partial(_note_outcome, last, has_run))
+        _raise_failure(last.outcome, f"volume {series.volume} from {target}")
+        name = service.spec.annotations.name
+        return VerifyResponse(test=last.outcome, service=name, volumes=found, snapshot=found[series.volume])
+
+    async def of_copy(self, group: plan.Group, node_id: str, command: str) -> VerifyResponse:
+        """Test the group's copies on the given node, or the newest ones."""
+        self._check_feature()
+        names = [home.name for home in group.homes]
+        copies = [one for one in plan.common_copies(group.homes) if node_id in ("", one.node_id)]
+        nodes = list(filter(None, (self._store.nodes.get(one.node_id) for one in copies)))
+        if not nodes:
+            raise FailedPrecondition(f"volume {names[0]} has no whole copy{' on that node' if node_id else ''}")
+        task = _task_with(names[0], group.service, group.node_id, self._store)
+        request = await self._request(group.service, task, names, command)
+        request.copies.extend(names)
+        try:
+            outcome = (await self._on_any(nodes, task, lambda node: self._run(node, request))).outcome
+        except _NoNode as error:
+            raise FailedPrecondition(f"the restore test could not run: {error}") from None
+        outcome.error = outcome.error[:_MAX_ERROR]
+
+        def write(tx: Transaction) -> None:
+            for home in filter(None, (tx.volume_homes.get(one.id) for one in group.homes)):
+                changed = copy.deepcopy(home)
+                statuses.note_test(changed.copy_test, outcome, self._jobs.clock.now())
+                tx.update(changed)
+
+        await self._store.update(write)
+        _raise_failure(outcome, f"the copy of volume {names[0]}")
+        return VerifyResponse(test=outcome, service=group.service.spec.annotations.name, volumes=names)
+
+    def _check_feature(self) -> None:
+        if not features.supports(self._store.cluster, features.RESTORE_TESTS):
+            raise FailedPrecondition(features.refusal(self._store.cluster, features.RESTORE_TESTS))
+
+    def _nodes(self, node_id: str) -> list[Node]:
+        """The given node or all, those with few tasks first."""
+        nodes = [node for node in self._store.nodes if node_id in ("", node.id)]
+        if not nodes:
+            raise NotFound(f"node {node_id} not found")
+        return sorted(nodes, key=lambda node: (len(self._store.tasks.by("node", node.id)), node.id))
+
+    async def _on_any(
+        self, nodes: Iterable[Node], task: Task, attempt: Callable[[Node], Awaitable[RunTestMessage]]
+    ) -> RunTestMessage:
+        """Try the nodes in order until one runs the test. The service's secrets go only where its tasks may run."""
+        snapshot = await snapshot_of(self._store)
+        whole = snapshot.demand_of(task)
+        demand = Demand(constraints=whole.constraints, platforms=whole.platforms, memory=whole.memory)
+        failures: list[str] = []
+        refusals: list[str] = []
+        for node in nodes:
+            if (info := snapshot.nodes.nodes.get(node.id)) is None or len(failures) == _MAX_ATTEMPTS:
+                continue
+            name = node_name(node)
+            if (refusal := first_refusal(demand, info, snapshot.nodes)) is not None:
+                reason = refusal.reason(demand, info, snapshot.nodes)
+                refusals.append(f"{name}: {'it does not fulfil ' if refusal.name == 'constraints' else ''}{reason}")
+            elif not features.supports(node, features.RESTORE_TESTS):
+                refusals.append(f"{name}: its flota is too old")
+            else:
+                try:
+                    last = await attempt(node)
+                except FlotaError as error:
+                    failures.append(f"{name}: {str(error).removeprefix(f'on {name}: ')}")
+                else:
+                    last.outcome.node = name
+                    last.outcome.error = last.outcome.error and f"on {name}: {last.outcome.error}"
+                    return last
+        raise _NoNode("; ".join(failures or refusals[:_MAX_ATTEMPTS]))
+
+    async def _request(self, service: Service, task: Task, volumes: Iterable[str], command: str) -> RunTestRequest:
+        spec, names = service.spec, set(volumes)
+        mounts = ((one.verify_command, mount_of(one, spec)) for one in spec.backups)
+        planned_commands = (
+            text for text, mount in mounts if text and mount and expand(mount.source, task, None) in names
+        )
+        request = RunTestRequest(task=task, commands=[command] if command else dict.fromkeys(planned_commands))
+        container = request.task.spec.container
+        container.registry_auth = await self._credentials(container.image) or container.registry_auth
+        request.secrets.extend(filter(None, (self._store.secrets.get(one.secret_id) for one in container.secrets)))
+        request.configs.extend(filter(None, (self._store.configs.get(one.config_id) for one in container.configs)))
+        monitor = spec.update.monitor.ToNanoseconds() / 1e9 if spec.update.HasField("monitor") else DEFAULT_MONITOR
+        request.monitor.FromNanoseconds(int(min(monitor, _MAX_MONITOR) * 1e9))
+        return request
+
+    async def _run(
+        self, node: Node, request: RunTestRequest, on_data_read: Callable[[], Awaitable[None]] | None = None
+    ) -> RunTestMessage:
+        async with aclosing(self._jobs.nodes.call(node.id, _RUN_TEST, only(request))) as answers:
+            async for answer in answers:
+                if (message := RunTestMessage.FromString(answer)).HasField("outcome"):
+                    return message
+                if on_data_read is not None:
+                    await on_data_read()
+        raise Unavailable("the test ended without an outcome")
+
+
+def copied_group(volume: str, tables: ReadTables) -> plan.Group:
+    """The volumes that are copied together with this one. Raises FailedPrecondition."""
+    for group in plan.groups(tables.services, tables):
+        if any(home.name == volume for home in group.homes):
+            return replace(group, homes=tuple(sorted(group.homes, key=lambda home: home.name != volume)))
+    raise FailedPrecondition(f"volume {volume} has no copies; copies=2 on its mount makes one")
+
+
+def _task_with(volume: str, service: Service, node_id: str, tables: ReadTables) -> Task:
+    """A new task for the slot that mounts the volume, with the names of its volumes expanded."""
+    spec = service.spec
+    is_global = spec.HasField("global") or spec.HasField("global_job")
+    slots: Sequence[int] = [0]
+    if not is_global:
+        used = (task.slot for task in tables.tasks.by("service", service.id) if task.slot)
+        slots = sorted({1, *range(1, replicas_of(service) + 1), *used})
+    blank = partial(Task, service_id=service.id, service_annotations=spec.annotations, spec=spec.task, node_id=node_id)
+    task = next((task for slot in slots if mounting(volume, [task := blank(slot=slot)])), None)
+    if task is None:
+        raise FailedPrecondition(f"service {spec.annotations.name} has no slot that mounts volume {volume}")
+    for mount in lasting_volumes(task.spec.container.mounts):
+        mount.source = expand(mount.source, task, None)
+    return task
+
+
+def _note_outcome(last: RunTestMessage, has_run: bool, status: BackupStatus, now: float) -> None:
+    statuses.note_test(status.restore_test, last.outcome, now, has_run)
+    if status.volume in last.damage:
+        statuses.note_damage(status, last.damage[status.volume], now)
+
+
+def _raise_failure(outcome: RestoreTest, subject: str) -> None:
+    if outcome.error:
+        raise RestoreTestFailed(f"the restore test of {subject} failed: {outcome.error}")

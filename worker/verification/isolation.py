@@ -1,0 +1,84 @@
+"""Derives the task of a restore test from a task of the service. It must not reach the live service or its data."""
+
+import copy
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Mount
+
+_TMPFS_SIZE = 256 << 20
+# A larger directory is not searched for sockets, and therefore not mounted.
+_MAX_BIND_ENTRIES = 10_000
+# The kernel kills the test first when the node runs out of memory.
+_OOM_SCORE_ADJ = 1000
+
+
+@dataclass
+class IsolatedTask:
+    """A task that has no network and no named volume."""
+
+    task: Task
+    # The restored directories, by the index of their mount.
+    volume_data: dict[int, Path] = field(default_factory=dict)
+    # The paths of mounts that have data in the service, and are empty in the test.
+    emptied: list[str] = field(default_factory=list)
+
+
+def isolate(task: Task, restored: Mapping[str, Path]) -> IsolatedTask:
+    """`task` has its templates expanded; `restored` has the scratch directories by volume. Blocks."""
+    result = IsolatedTask(copy.deepcopy(task))
+    spec, container = result.task.spec, result.task.spec.container
+    # Health checks often address the service by one of its names.
+    aliases = (alias for network in spec.networks for alias in network.aliases)
+    names = dict.fromkeys(filter(None, [container.hostname, task.service_annotations.name, *aliases]))
+    container.hosts.append(f"127.0.0.1 {' '.join(names)}")
+    for name in ("networks", "endpoint", "log_driver", "assigned_generic", "existing_volumes"):
+        result.task.ClearField(name)
+    del spec.networks[:], container.devices[:]
+    container.privileged = False
+    container.pid = container.ipc = container.uts = ""
+    container.oom_score_adj = _OOM_SCORE_ADJ
+    for index, mount in enumerate(container.mounts):
+        if mount.type == Mount.TYPE_VOLUME:
+            if mount.source in restored:
+                result.volume_data[index] = restored[mount.source]
+            elif mount.source:
+                result.emptied.append(mount.target)
+                mount.volume_subpath = ""
+            mount.source = ""
+            mount.ClearField("volume_driver")
+        elif mount.type == Mount.TYPE_BIND:
+            mount.CopyFrom(_replacement(mount))
+            if mount.type != Mount.TYPE_BIND:
+                result.emptied.append(mount.target)
+    return result
+
+
+def _replacement(bind: Mount) -> Mount:
+    """Keep configuration files, read-only. A socket or a device works even through a read-only mount."""
+    source = Path(bind.source)
+    if source.is_file() or (bind.read_only and source.is_dir() and _has_only_files(source)):
+        return Mount(
+            type=Mount.TYPE_BIND, source=bind.source, target=bind.target, read_only=True, bind_nonrecursive=True
+        )
+    if source.exists() and not source.is_dir():
+        return Mount(type=Mount.TYPE_BIND, source=os.devnull, target=bind.target, read_only=True)
+    return Mount(type=Mount.TYPE_TMPFS, target=bind.target, tmpfs_size_bytes=_TMPFS_SIZE, read_only=bind.read_only)
+
+
+def _has_only_files(root: Path) -> bool:
+    pending, seen = [str(root)], 0
+    while pending:
+        with os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                seen += 1
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
+                elif not (entry.is_symlink() or entry.is_file()):
+                    return False
+                if seen > _MAX_BIND_ENTRIES:
+                    return False
+    return True

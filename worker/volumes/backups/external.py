@@ -1,0 +1,68 @@
+"""Restores a volume with driver options into the storage that they name: a share, a disk or a directory.
+
+The storage must be empty. The files are restored into a directory on it, which is renamed when it is complete, and
+then emptied into the storage's root. A restore that is repeated after an interruption continues from there.
+"""
+
+import asyncio
+import os
+import shutil
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from pathlib import Path
+
+from flota.base.background import to_the_end
+from flota.base.durable_files import sync_directory
+from flota.rpc.errors import FailedPrecondition
+from flota.worker import private_directories
+from flota.worker.runtime import mounts, shares
+from flota.worker.volumes import driver_mounts
+
+_PARTIAL, _COMPLETE = ".flota-restore.part", ".flota-restore"
+_LOST_AND_FOUND = "lost+found"
+
+
+async def fill(name: str, options: Mapping[str, str], root: Path, download: Callable[[Path], Awaitable[Path]]) -> None:
+    """Mount the storage at `root`, and restore into it. The caller must `unmount` it.
+
+    Raises FailedPrecondition, ContainerError, OSError, and what `download` raises.
+    """
+    private_directories.directory(root.parent)
+    await asyncio.to_thread(root.mkdir)
+    await driver_mounts.mount(name, options, root)
+    unfinished, complete = root / _PARTIAL, root / _COMPLETE
+    entries = set(await shares.call(root, partial(os.listdir, root)))
+    if _COMPLETE not in entries:
+        if entries - {_PARTIAL, _LOST_AND_FOUND}:
+            raise FailedPrecondition(
+                f"volume {name} is stored at {options.get('device')}, which has files, and a restore replaces "
+                "nothing: use them, move them away, or restore under another name"
+            )
+        try:
+            await asyncio.to_thread(mounts.delete, unfinished)
+            await asyncio.to_thread(unfinished.mkdir, 0o700)
+            await asyncio.to_thread((await download(unfinished)).rename, complete)
+        finally:
+            await to_the_end(asyncio.to_thread(mounts.delete, unfinished))
+    await to_the_end(asyncio.to_thread(_move_up, complete))
+
+
+async def unmount(root: Path) -> None:
+    """Unmount the storage and remove its mount point, if there is one. Raises OSError."""
+    if root.parent.exists() and root.name in os.listdir(root.parent):
+        await shares.call(("unmount", root.name), partial(mounts.unmount, root))
+        await asyncio.to_thread(root.rmdir)
+
+
+def _move_up(complete: Path) -> None:
+    root, wanted = complete.parent, complete.stat()
+    if (root.stat().st_uid, root.stat().st_gid) != (wanted.st_uid, wanted.st_gid):
+        os.chown(root, wanted.st_uid, wanted.st_gid)
+    shutil.copymode(complete, root)
+    for entry in complete.iterdir():
+        # An empty lost+found is replaced; any other entry was written by a task since the restore began.
+        if entry.name != _LOST_AND_FOUND and os.path.lexists(root / entry.name):
+            raise FailedPrecondition(f"{entry.name} has appeared in the storage: the backup is left in {_COMPLETE}")
+        entry.rename(root / entry.name)
+    complete.rmdir()
+    sync_directory(root)

@@ -1,0 +1,66 @@
+"""The node's part of a restore in place: gives volumes the data of restored ones, and keeps their former data.
+
+Only `_data` is renamed, so a volume keeps its record and never vanishes from the node's report. Every step can be
+repeated after a crash. The managers start no task with these volumes until the whole swap has succeeded.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from datetime import UTC, datetime
+
+from flota.base.durable_files import sync_directory
+from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
+from flota.v1.objects_pb2 import VolumeSwap
+from flota.worker.runtime import mounts
+from flota.worker.runtime.container import BadContainer
+from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.store import Volume, Volumes, check_name
+
+
+async def swap(copies: Copies, swaps: Sequence[VolumeSwap]) -> None:
+    """Raises FailedPrecondition if no volume has changed, and otherwise Unavailable: the call must be repeated."""
+    volumes = copies.volumes
+
+    def has_begun() -> bool:
+        return any((volumes.directory / one.kept).exists() for one in swaps)
+
+    try:
+        async with AsyncExitStack() as stack:
+            for name in sorted({name for one in swaps for name in (one.name, one.restored, one.kept)}):
+                check_name(name)
+                await stack.enter_async_context(copies.unused(name))
+            for one in () if has_begun() else swaps:
+                _check(copies, one)
+            for one in swaps:
+                await asyncio.to_thread(_swap_one, volumes, one)
+    except (FlotaError, BadContainer, OSError) as error:
+        raise (Unavailable if has_begun() else FailedPrecondition)(str(error)) from None
+    finally:
+        volumes.changed()
+
+
+def _check(copies: Copies, one: VolumeSwap) -> None:
+    for name in (one.name, one.restored):
+        if (volume := copies.volumes.get(name)) is None or volume.copy_of:
+            raise FailedPrecondition(f"volume {name} is missing")
+        if obstacle := copies.obstacle(volume):
+            raise FailedPrecondition(obstacle)
+    if (copies.volumes.directory / one.restored / "users").exists():
+        raise FailedPrecondition(f"volume {one.restored} was mounted, and may differ from the backup: remove it")
+
+
+def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
+    data, restored, kept = map(volumes.mountpoint, (one.name, one.restored, one.kept))
+    if restored.exists():
+        kept.parent.mkdir(exist_ok=True)
+        sync_directory(volumes.directory)
+        # The token of an unfinished copy of the image's files belongs to the former data.
+        (data.parent / "filling").unlink(missing_ok=True)
+        if data.exists():
+            data.rename(kept)
+        labels = (volumes.get(one.name) or Volume(one.name, "")).labels
+        volumes.write(Volume(one.kept, datetime.now(UTC).isoformat(), labels))
+        restored.rename(data)
+        sync_directory(data.parent)
+    mounts.delete(restored.parent)
