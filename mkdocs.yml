@@ -84,6 +84,7 @@ nav:
           - reference/services.md
           - reference/compose.md
           - reference/releases.md
+          - reference/stack-releases.md
           - reference/git.md
           - reference/images.md
           - reference/autoscaling.md

@@ -121,15 +121,20 @@ def _service_changes(steps: Sequence[Step], detach: bool) -> Iterator[StackChang
         else:
             dependencies = [each for each in step.spec.depends_on if each.service in earlier]
             if dependencies and not detach:
-                conditions = ", ".join(f"{each.service} {_GOAL_WORDS[goal_of(each)]}" for each in dependencies)
-                yield StackChange(
-                    action=StackChange.ACTION_WAIT_FOR_DEPENDENCIES,
-                    name=step.name,
-                    dependencies=dependencies,
-                    message=f"Waiting until {conditions}, for {step.name}",
-                )
+                yield dependency_wait(step.name, dependencies)
             yield _write(CREATE, step, f"Creating service {step.name}", "created")
         earlier.add(step.name)
+
+
+def dependency_wait(name: str, dependencies: Sequence[Dependency]) -> StackChange:
+    """The wait that precedes a change of the service `name`."""
+    conditions = ", ".join(f"{each.service} {_GOAL_WORDS[goal_of(each)]}" for each in dependencies)
+    return StackChange(
+        action=StackChange.ACTION_WAIT_FOR_DEPENDENCIES,
+        name=name,
+        dependencies=dependencies,
+        message=f"Waiting until {conditions}, for {name}",
+    )
 
 
 def _object_removals(

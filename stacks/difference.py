@@ -113,7 +113,7 @@ class Baseline:
         if previous is not None:
             fields |= changed_fields(previous, new)
         elif live is not None:
-            fields |= {path for path in differing_fields(live, new) if not _is_set_by_hand(path)}
+            fields |= {path for path in differing_fields(live, new) if not is_set_by_hand(path)}
         is_changed = bool(fields) or previous is None or name in self.unfinished
         if live is None:
             is_restored = self.undoes_drift and name not in self.rolled_back
@@ -185,7 +185,8 @@ def merged(live: ServiceSpec, new: ServiceSpec, fields: Collection[str]) -> Serv
     return spec
 
 
-def _is_set_by_hand(path: str) -> bool:
+def is_set_by_hand(path: str) -> bool:
+    """Whether a field says that a user has stopped the service, or put it in maintenance."""
     return path == "stopped" or (path.startswith("routes/") and path.endswith("/maintenance"))
 
 

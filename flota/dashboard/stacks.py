@@ -19,11 +19,13 @@ from flota.client.human import capital, natural, seconds_of
 from flota.client.stacks import actions
 from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import find_revision, history, inventory
+from flota.client.stacks.releases import decide, release_of
 from flota.client.stacks.reporting import Options, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of, reason_of
 from flota.dashboard.pages import CLUSTER, VIEWS, require, segment, session_of, show, visitor_of
 from flota.dashboard.storage import following
 from flota.dashboard.view_models import ServiceView
+from flota.specs import stack_releases
 from flota.specs.dashboard import host_of
 from flota.specs.errors import BadValue
 from flota.stacks.compose.files import without_files
@@ -88,6 +90,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
             "name": name,
             "services": services,
             "job": job,
+            "release": stack_releases.shown(await release_of(session_of(request), name)),
             "route": host_of(app[CLUSTER].cluster),
             "git": from_git and following(from_git),
             "followed": from_git,
@@ -258,6 +261,16 @@ async def rollback(request: web.Request) -> web.StreamResponse:
     chosen = find_revision(await history(session, name), name, int(number))
     _start(request, name, lambda reporter: actions.roll_back(session, name, chosen, reporter=reporter))
     return await done(request, f"Stack {name} goes back to revision {number}", f"/stacks/{segment(name)}")
+
+
+@routes.post("/stacks/{name}/promote")
+@routes.post("/stacks/{name}/abort")
+async def decide_release(request: web.Request) -> web.StreamResponse:
+    """Promote or abort the stack's release."""
+    name, session, aborts = request.match_info["name"], session_of(request), request.path.endswith("/abort")
+    _start(request, name, lambda reporter: decide(session, name, reporter, aborts=aborts))
+    text = f"The release of stack {name} is being {'aborted' if aborts else 'promoted'}"
+    return await done(request, text, f"/stacks/{segment(name)}")
 
 
 @routes.post("/stacks/{name}/remove")

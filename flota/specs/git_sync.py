@@ -1,11 +1,15 @@
 """The state of a followed stack in words: for lists, events, metrics and notifications. Pure."""
 
+from flota.specs.stack_releases import state_name
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
 
 
 def state_of(status: FollowStatus) -> tuple[str, str]:
     """One word, and what is wrong if anything is."""
     failure = f"commit {short(status.failed_commit)} failed: {status.failure}" if status.failed_commit else ""
+    if status.run.state:
+        commit = f"commit {short(status.run.commit)}: " if status.run.commit else ""
+        return state_name(status.run.state), "; ".join(filter(None, [commit + status.run.reason, failure]))
     if status.run.id:
         return ("rolling back", failure) if status.run.goes_back else ("deploying", "")
     if status.suspended:

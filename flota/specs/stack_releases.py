@@ -86,6 +86,15 @@ def mix_of(release: Release) -> str:
     return f"the stack runs a mix of versions; not rolled back: {', '.join(left)}" if left else ""
 
 
+def shown(release: Release) -> tuple[str, str]:
+    """The state and a note for lists; both are empty if the release needs no attention."""
+    if not is_active(release) and not release.rollback_failure and not mix_of(release):
+        return "", ""
+    state = release.state
+    is_named = state in (Release.STATE_HELD, Release.STATE_ROLLING_BACK) or not is_active(release)
+    return state_name(state) if is_named else "deploying", summary(release)
+
+
 def summary(release: Release) -> str:
     """Why a release is held or has failed, and what became of its rollback."""
     rollback = f"the rollback failed: {release.rollback_failure}" if release.rollback_failure else ""

@@ -1,7 +1,6 @@
 """The calls about stacks. The work is in controllers/stacks/."""
 
 import asyncio
-import copy
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from functools import cached_property
@@ -9,7 +8,7 @@ from typing import Any
 
 from flota.manager.access.permissions import check_stack
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.stacks import history, lock
+from flota.manager.controllers.stacks import history, lock, members, release
 from flota.manager.controllers.stacks.accepting import Submission
 from flota.manager.controllers.stacks.planning import Refusal, first_refusal, make_plan
 from flota.manager.store import WatchClosed, Watcher
@@ -40,9 +39,11 @@ class Stacks(ControlBase):
         return lock.Followers(self._store, self._clock)
 
     async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
-        """The lock and the history of a stack; both are empty for an unknown name."""
+        """The lock, the release and the history of a stack; all are empty for an unknown name."""
         store, name = await self._fresh(), request.name
+        stack = store.stacks.by_name(name)
         return api.GetStackResponse(
+            release=None if stack is None else members.as_of_now(store, stack.release),
             locked_by=lock.locked_by(store, name, self.followers, self._clock.now()),
             running=any(not run.finished for run in store.stack_runs.by("stack", name)),
             revisions=history.revisions(store, name) if request.with_revisions else (),
@@ -86,6 +87,12 @@ class Stacks(ControlBase):
             await submission.remove()
         return api.RemoveStackResponse(run_id=submission.run_id)
 
+    async def DecideRelease(self, request: api.DecideReleaseRequest, context: Any) -> api.DecideReleaseResponse:
+        """Promote or abort a stack's release. Raises FailedPrecondition, PermissionDenied."""
+        decide = release.abort if request.abort else release.promote
+        run = await self._operate(lambda tx, op: decide(tx, op, request.name))
+        return api.DecideReleaseResponse(run_id=run.id, known_events=len(run.events))
+
     @contextmanager
     def _submission(self, call: str, request: _Request) -> Iterator[Submission]:
         run_id = self._id_for(request)
@@ -99,17 +106,17 @@ class Stacks(ControlBase):
             stream, sent = _RunStream(changes), None
             self._streams.add(stream)
             try:
-                while sent is None or not sent.finished:
+                while True:
                     run = self._store.stack_runs.get(request.run_id)
                     if run is None:
                         raise NotFound(f"run {request.run_id} not found: flota stack history shows its outcome")
                     if run is sent:
                         await changes.next()
                         continue
-                    sent, shown = run, copy.deepcopy(run)
-                    shown.ClearField("owner")
-                    shown.ClearField("address")
+                    sent, shown = run, release.shown_to_client(self._store, run)
                     yield shown
+                    if shown.finished:
+                        return
             except WatchClosed:
                 raise Unavailable("this manager does not lead any longer: open the watch again") from None
             finally:

@@ -20,6 +20,7 @@ from flota.manager.store import Event, StoreError, Transaction
 from flota.rpc.errors import FlotaError, OutOfSequence, Unavailable
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import Service
+from flota.v1.releases_pb2 import Gate
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import UpdateStatus
 
@@ -50,11 +51,16 @@ def decide(service: Service, digest: str) -> Action:
     """`digest` is the tag's; empty if it is not known. Pure."""
     own, tried = service.spec.task.container.image.partition("@")[2], service.followed_image.tried
     status = service.update_status
-    is_failing = status.state == UpdateStatus.STATE_PAUSED and update_status.has_failed(service)
-    if is_failing and own == tried and service.followed_image.spec_version == service.spec_version:
-        return Action.ROLL_BACK if service.HasField("previous_spec") else Action.NOTHING
+    is_own_update = own == tried and service.followed_image.spec_version == service.spec_version
+    is_failing = status.state == UpdateStatus.STATE_PAUSED and not update_status.awaits_user(service)
+    if is_own_update and is_failing and service.HasField("previous_spec"):
+        return Action.ROLL_BACK
+    # A newer digest supersedes a rollback that has failed, and an update by this loop that has stopped or is a canary.
+    has_stopped = update_status.has_failed(service)
+    is_at_canary = service.gate.stage == Gate.STAGE_CANARY and not status.paused_by_user
+    yields = (is_own_update and (has_stopped or is_at_canary)) or (has_stopped and status.state != status.STATE_PAUSED)
     is_busy = update_status.is_under_way(service) or update_status.is_paused(service) or service.gate.stage
-    return Action.NOTHING if is_busy or digest in ("", own, tried) else Action.UPDATE
+    return Action.NOTHING if (is_busy and not yields) or digest in ("", own, tried) else Action.UPDATE
 
 
 class FollowedImages(KeyedController[_Tag | str]):

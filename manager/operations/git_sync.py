@@ -39,6 +39,8 @@ def check_may_follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec
     check_stack(op.caller_in(tx), name)
     if spec.variables or spec.variables_secret or not spec.paths:
         tx.check_feature(features.FOLLOW_VARIABLES)
+    if spec.holds_failures:
+        tx.check_feature(features.ORDERED_RELEASES)
     for secret in secrets_of(spec):
         secret_data(tx, op, secret)
 

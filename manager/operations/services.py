@@ -48,8 +48,12 @@ _LARGEST_AS_GIVEN = 256 << 10
 _NOT_COMPLETED = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
 
 
-def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = "", as_given: bytes = b"") -> Service:
+def create_service(
+    tx: Transaction, op: Operation, spec: ServiceSpec, id: str = "", as_given: bytes = b"", *, has_passed: bool = False
+) -> Service:
     """A new service; one without a name gets a random one. If `id` exists, this is a retry and nothing changes.
+
+    `has_passed`: the spec has run before, so its release command does not run again.
 
     Raises InvalidArgument, PermissionDenied, NotFound (a reference), AlreadyExists (name, port, route), Unsupported.
     """
@@ -70,7 +74,8 @@ def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = 
     runs.follow_spec(tx, op, service, None)
     if is_job(service):
         _begin_run(service, op.now())
-    gate_status.close(service)
+    if not has_passed:
+        gate_status.close(service)
     _note_follower(tx, op, service, None)
     tx.create(service)
     record(tx, service, "created", op.now())
@@ -209,6 +214,8 @@ def promote_update(tx: Transaction, op: Operation, reference: str, one_step: boo
     """Accept a service's canary, or only its present step. Raises NotFound, FailedPrecondition."""
     service = _stored(tx, op, "PromoteUpdate", reference)
     name, gate = service.spec.annotations.name, service.gate
+    if gate.stage == Gate.STAGE_WAITING:
+        return move_barrier(tx, service, Gate.STAGE_OPEN)
     if gate.stage != Gate.STAGE_CANARY:
         why = "its release command has not succeeded" if gate.stage else "it has none"
         raise FailedPrecondition(f"the canary of service {name} cannot be promoted: {why}")
@@ -217,6 +224,16 @@ def promote_update(tx: Transaction, op: Operation, reference: str, one_step: boo
     step = gate.step + 1 if one_step else len(service.spec.canary.steps)
     changed = gate_status.at_step(service, step, f"promoted by a user: {comparison(gate)}", op.now())
     tx.update(changed)
+    return changed
+
+
+def move_barrier(tx: Transaction, service: Service, barrier: "Gate.Stage.ValueType") -> Service:
+    """Set the last stage of its gate that a service may pass. An open gate has no barrier."""
+    changed = Service()
+    changed.CopyFrom(service)
+    if gate_status.is_closed(service) and service.gate.barrier != barrier:
+        changed.gate.barrier = barrier
+        tx.update(changed)
     return changed
 
 
@@ -274,6 +291,27 @@ def roll_back_service(
         return stored
     else:
         raise FailedPrecondition(f"service {name} has no previous spec to go back to")
+    return _go_back(tx, op, changed, stored, revision)
+
+
+def restore_service(tx: Transaction, op: Operation, id: str, spec: ServiceSpec, version: Version | None) -> Service:
+    """Roll back to a spec that the service had at `version`, or to a new one. Raises like `roll_back_service`."""
+    stored = _stored(tx, op, "UpdateService", id)
+    check_service(spec)
+    changed = Service()
+    changed.CopyFrom(stored)
+    go_to(changed, spec, version or Version(index=op.next_version()))
+    changed = _go_back(tx, op, changed, stored, 0)
+    record(tx, changed, "updated", op.now())
+    if update_status.is_under_way(changed):
+        changed.update_status.message = "rolled back with the release of its stack"
+        changed.update_status.failure = stored.update_status.failure
+        changed.update_status.failed_task_id = stored.update_status.failed_task_id
+        tx.update(changed)
+    return changed
+
+
+def _go_back(tx: Transaction, op: Operation, changed: Service, stored: Service, revision: int) -> Service:
     earlier = changed.spec.SerializeToString(deterministic=True)
     _complete(tx, op, changed.spec, stored.spec)
     if gate_status.has_not_passed(stored, changed.spec):
@@ -355,7 +393,7 @@ def _complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: Service
 def _admit(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:
     """Every check on a resolved spec, however it came about. Images that need a signature are pinned."""
     spec, before = service.spec, stored.spec if stored is not None else None
-    if _shared_names(spec) - _shared_names(before or ServiceSpec()):
+    if exclusive_names(spec) - exclusive_names(before or ServiceSpec()):
         op.serialize()
     check_service_change(tx, op.caller_in(tx), spec, before)
     check_cluster_stays_reachable(tx, op.caller_in(tx), spec, before, op.manager_addresses())
@@ -369,7 +407,7 @@ def _admit(tx: Transaction, op: Operation, service: Service, stored: Service | N
     limit_names(op.caller_in(tx), service, stored)
 
 
-def _shared_names(spec: ServiceSpec) -> set[Hashable]:
+def exclusive_names(spec: ServiceSpec) -> set[Hashable]:
     """What a spec takes that another service could take at the same time: routes, ports and named volumes."""
     mounts = spec.task.container.mounts
     return {

@@ -12,6 +12,7 @@ from flota.specs.constraints import node_fits
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import is_replica, is_terminal
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
@@ -23,6 +24,10 @@ def waits_for(service: Service, tables: ReadTables) -> str:
     """For people: the first thing the service waits for; empty = nothing."""
     first = not has_begun(service, tables)
     for dependency in service.spec.depends_on:
+        other = tables.services.by_name(dependency.service)
+        if service.gate.stage and other is not None and other.gate.stage == Gate.STAGE_WAITING:
+            # Both belong to one release, and the other service waits for this gate.
+            continue
         why = _unmet(dependency, tables, first)
         if why:
             return why

@@ -8,6 +8,8 @@ from flota.cli.groups import Group, Lazy
 
 _LAZY = {
     "deploy": Lazy("flota.cli.commands.stack_deploy", "deploy", "Deploy a stack, or bring it up to date"),
+    "promote": Lazy("flota.cli.commands.stack_promote", "promote", "Continue a release that is held"),
+    "abort": Lazy("flota.cli.commands.stack_promote", "abort", "Roll back an unfinished release"),
     "follow": Lazy("flota.cli.commands.stack_follow", "follow", "Deploy each new commit of a git branch"),
     "sync": Lazy("flota.cli.commands.stack_follow", "sync", "Deploy the newest commit of a followed branch now"),
     "suspend": Lazy("flota.cli.commands.stack_follow", "suspend", "Deploy no commits until the stack is resumed"),

@@ -34,6 +34,11 @@ from flota.cli.stack.project import file_options, load_stack
 @click.option("--format", "form", type=click.Choice(["json", "yaml"]), help="Print the plan as JSON or YAML.")
 @click.option("--with-registry-auth", is_flag=True, help="Send your registry credentials to the workers.")
 @click.option("--build", "building", is_flag=True, help="First build the images of services with build:, on this node.")
+@click.option(
+    "--on-failure",
+    type=click.Choice(["rollback", "hold"]),
+    help="What to do when a service fails (default: roll back if that service is rolled back, otherwise hold).",
+)
 @detach_option
 @timeout_option
 @click.option("-q", "--quiet", is_flag=True, help="Do not show progress.")
@@ -51,6 +56,7 @@ async def deploy(
     form: str | None,
     with_registry_auth: bool,
     building: bool,
+    on_failure: str | None,
     detach: bool,
     standstill: float | None,
     quiet: bool,
@@ -66,7 +72,8 @@ async def deploy(
     stack = load_stack(files, env_files, profiles, name, building=building, preview=plan)
     for warning in stack.warnings:
         click.echo(f"Warning: {warning}", err=True)
-    options = Options(prune, resolve_image, with_registry_auth, detach, standstill, source=", ".join(files))
+    source = ", ".join(files)
+    options = Options(prune, resolve_image, with_registry_auth, detach, standstill, source, on_failure=on_failure or "")
     if plan:
         from flota.cli.stack.planning import show_plan
 

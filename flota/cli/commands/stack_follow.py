@@ -49,6 +49,14 @@ def _secret(flag: str, text: str) -> Decorator:
 @_secret("--webhook-secret", "Secret that webhooks are signed with.")
 @click.option("--prune", is_flag=True, help="Remove services that a commit no longer defines.")
 @click.option("--undo-drift", is_flag=True, help="Undo changes that are made by hand.")
+@click.option(
+    "--on-failure",
+    "holds_failures",
+    type=click.Choice(["rollback", "hold"]),
+    default="rollback",
+    show_default=True,
+    help="What to do when a commit fails.",
+)
 @detach_option
 @_stack
 @talks
@@ -61,6 +69,7 @@ async def follow(
     """
     from flota.cli.service.scalars import read_flag
     from flota.client.stacks.git_sync import until_polled
+    from flota.client.stacks.releases import check_supported
     from flota.specs.dashboard import host_of
     from flota.specs.syntax.units import duration_message, parse_duration
     from flota.v1 import features
@@ -76,6 +85,9 @@ async def follow(
         if fields["variables"] or fields["variables_secret"]:
             raise CommandFailed(features.refusal(cluster, features.FOLLOW_VARIABLES, "a variable of a followed stack"))
         fields["paths"] = fields["paths"] or ["compose.yml"]
+    fields["holds_failures"] = fields["holds_failures"] == "hold"
+    if fields["holds_failures"]:
+        await check_supported(session, "--on-failure hold")
     spec = FollowSpec(known_hosts=known_hosts.read() if known_hosts else "", **fields)
     if every is not None:
         spec.every.CopyFrom(duration_message(read_flag("every", parse_duration, every)))

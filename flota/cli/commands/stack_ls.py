@@ -26,6 +26,8 @@ async def ls(session: Session, form: str | None) -> None:
     from flota.client.human import natural
     from flota.client.stacks.git_sync import followed, shown
     from flota.client.stacks.inventory import of_stack
+    from flota.client.stacks.releases import release_of
+    from flota.specs import stack_releases
     from flota.stacks.translation.names import NAMESPACE
     from flota.v1.control_pb2 import ListServicesRequest
 
@@ -33,9 +35,13 @@ async def ls(session: Session, form: str | None) -> None:
     counts = Counter(service.spec.annotations.labels[NAMESPACE] for service in answer.services)
     columns, from_git = [Column("Name", "NAME"), Column("Services", "SERVICES")], await followed(session)
     rows = [{"Name": name, "Services": str(counts[name])} for name in sorted({*counts, *from_git}, key=natural)]
-    if from_git:
-        columns += [Column(key, key.upper()) for key in ("Commit", "State", "Looked", "Note")]
-        rows = [row | shown(from_git.get(row["Name"])) for row in rows]
+    by_hand = [name for name in counts if name not in from_git]
+    releases = zip(by_hand, await session.gather(*(release_of(session, name) for name in by_hand)), strict=True)
+    notes = {name: dict(zip(("State", "Note"), stack_releases.shown(one), strict=True)) for name, one in releases}
+    if from_git or any(one["State"] for one in notes.values()):
+        keys = ("Commit", "State", "Looked", "Note") if from_git else ("State", "Note")
+        columns += [Column(key, key.upper()) for key in keys]
+        rows = [row | shown(from_git.get(row["Name"])) | notes.get(row["Name"], {}) for row in rows]
     print_rows(columns, rows, form)
 
 

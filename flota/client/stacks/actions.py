@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING
 from flota.client import hosts, lookup
 from flota.client.compat import deploy as client_side
 from flota.client.compat.deploy_lock import who
-from flota.client.errors import Missing
+from flota.client.errors import Missing, Refused
 from flota.client.image_pins import pin_all
 from flota.client.registry_auth import credentials_for
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
 from flota.client.stacks.progress import RunWatcher, submit
+from flota.client.stacks.releases import check_supported
 from flota.client.stacks.reporting import Options, Reporter
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.plan import Plan
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from flota.client.session import Session
 
 _DEFAULTS = Options()
+_ON_FAILURE = {"": api.ON_FAILURE_UNSPECIFIED, "rollback": api.ON_FAILURE_ROLLBACK, "hold": api.ON_FAILURE_HOLD}
 
 
 async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[Plan, list[str]]:
@@ -56,6 +58,10 @@ async def deploy(
     """Deploy `stack`, and wait until it has converged unless detached."""
     reporter = reporter or Reporter()
     await _check_external(session, stack, "is declared as external")
+    if options.on_failure:
+        await check_supported(session, "--on-failure")
+        if stack.is_too_large_for_leader:
+            raise Refused(f"stack {stack.name} is too large for --on-failure, which needs the leader to deploy it")
     if (from_git := (await followed(session)).get(stack.name)) is not None:
         reporter.warn(deploy_warning(from_git))
     prepare = _preparer(session, stack, options, reporter)
@@ -230,6 +236,7 @@ def _input(stack: Stack, options: Options) -> api.DeployInput:
 
 def _run_options(options: Options) -> api.RunOptions:
     message = api.RunOptions(detach=options.detach, client=who())
+    message.on_failure = _ON_FAILURE[options.on_failure]
     if options.stall_timeout is not None:
         message.stall_timeout.FromNanoseconds(round(options.stall_timeout * 1e9))
     return message

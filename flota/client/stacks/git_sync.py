@@ -78,6 +78,8 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if status.run.id and status.run.id != said:
             said = status.run.id
             say(f"Deploying commit {short(status.run.commit)}" if status.run.commit else "Rolling back")
+        if state == "held" and status.answered >= asked.status.asked:
+            raise NotConverged(f"stack {asked.name} is held: {problem}\nRun: flota stack promote|abort {asked.name}")
         if status.suspended and not status.run.id:
             return say(f"Stack {asked.name} is suspended: `flota stack resume {asked.name}` deploys its newest commit")
         if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:

@@ -14,7 +14,8 @@ from flota.client.reconnect import until_true
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.reporting import Reporter, wait_for
 from flota.client.waiting import failure_report
-from flota.v1.stack_pb2 import GetStackRequest, StackEvent, StackRun, WatchStackRunRequest
+from flota.specs.stack_releases import mix_of
+from flota.v1.stack_pb2 import GetStackRequest, Release, StackEvent, StackRun, WatchStackRunRequest
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -67,9 +68,12 @@ async def submit(session: Session, name: str, reporter: Reporter, call: Callable
 class RunWatcher:
     """Reports the log of one run. The leader decides the outcome; displays only show the progress of tasks."""
 
-    def __init__(self, session: Session, run_id: str, reporter: Reporter) -> None:
+    def __init__(
+        self, session: Session, run_id: str, reporter: Reporter, known_events: int = 0, *, wants_rollback: bool = False
+    ) -> None:
+        """With `wants_rollback`, a release that is rolled back has ended well."""
         self._session, self._run_id, self._reporter = session, run_id, reporter
-        self._reported = 0
+        self._reported, self._wants_rollback = known_events, wants_rollback
         self._showing: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
@@ -92,6 +96,10 @@ class RunWatcher:
             async for run in stream:
                 hear()
                 await self._report(run)
+                if self._wants_rollback and run.release.state in (Release.STATE_ROLLED_BACK, Release.STATE_FAILED):
+                    if mix := mix_of(run.release):
+                        self._reporter.warn(mix)
+                    return True
                 if run.failure:
                     report = await failure_report(self._session, run.failure, run.failed_task_id, run.advice)
                     raise (NotConverged if self._reporter.converging else ClientError)(report)
@@ -102,7 +110,7 @@ class RunWatcher:
         return False
 
     async def _report(self, run: StackRun) -> None:
-        lag = 0 if run.failure else _DISPLAY_LAG
+        lag = 0 if run.failure or run.release.reason else _DISPLAY_LAG
         self._reporter.pending = list(run.pending_services)
         for event in run.events[self._reported :]:
             await self._end_display(lag)

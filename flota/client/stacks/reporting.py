@@ -31,6 +31,8 @@ class Options:
     source: str = ""
     # The digest of a plan that the user has seen: any other plan is refused.
     plan_digest: str = ""
+    # rollback or hold; empty = roll back if the service that failed was rolled back.
+    on_failure: str = ""
 
 
 class Reporter:

@@ -13,6 +13,7 @@ from flota.v1.types_pb2 import Mount, OnLoss, UpdateConfig
 STOPS_FIRST = "stops first despite start-first, as its volume has one writer"
 # Templates that give each node, or each task, a volume of its own.
 _NOT_LASTING = (".Node.", ".Task.ID", ".Task.Name")
+_NOT_STORAGE = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")
 
 
 def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
@@ -31,6 +32,17 @@ def written_mounts(spec_mounts: Iterable[Mount]) -> list[Mount]:
     """The writable volumes and bind mounts: files that another task could mount, too."""
     kinds = (Mount.TYPE_BIND, Mount.TYPE_VOLUME)
     return [mount for mount in spec_mounts if mount.type in kinds and mount.source and not mount.read_only]
+
+
+def written_storage(spec: ServiceSpec) -> set[str]:
+    """The named volumes and host paths in which a service can leave data for its next version."""
+    return {mount.source for mount in spec.task.container.mounts if not mount.read_only and _is_storage(mount)}
+
+
+def _is_storage(mount: Mount) -> bool:
+    if mount.type == Mount.TYPE_BIND:
+        return not mount.source.endswith(".sock") and not f"{mount.source}/".startswith(_NOT_STORAGE)
+    return mount.type == Mount.TYPE_VOLUME and bool(mount.source) and mount.volume_driver.options.get("type") != "tmpfs"
 
 
 def may_be_local(options: Mapping[str, str]) -> bool:

@@ -7,14 +7,14 @@ from enum import Enum, auto
 
 from flota.base.backoff import doubled
 from flota.manager.clock import timestamp
+from flota.specs.stack_releases import is_active, yields_to_commit
 from flota.stacks.plan import Plan
-from flota.stacks.records import CONVERGED
 from flota.stacks.translation.names import IMAGE
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
 from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.stack_pb2 import StackRun, StoredRevision
+from flota.v1.stack_pb2 import Release, StackRun
 
 EVERY = 60.0
 # Upper limit, in seconds, of the backoff after failed polls. A longer configured interval takes precedence.
@@ -27,21 +27,38 @@ class Step(Enum):
 
     WAIT = auto()
     POLL = auto()
-    # Its rollback was decided, and has no run yet.
+    # Undoing its drift was decided, and has no run yet.
     ROLL_BACK = auto()
+    # Its release is held or rolls back, or no longer does.
+    REPORT = auto()
     # Its run is over, or was never accepted.
     CONCLUDE = auto()
 
 
 def decide(status: FollowStatus, run: StackRun | None, is_due: bool) -> Step:
     """`run` is that of the status, if it exists."""
-    if not status.run.id:
-        if status.suspended:
-            return Step.WAIT
-        return Step.POLL if is_due or status.asked != status.answered else Step.WAIT
-    if run is None:
-        return Step.ROLL_BACK if status.run.goes_back else Step.CONCLUDE
-    return Step.CONCLUDE if run.finished else Step.WAIT
+    if status.run.id:
+        if run is None:
+            return Step.ROLL_BACK if status.run.goes_back else Step.CONCLUDE
+        if run.finished:
+            return Step.CONCLUDE
+        if reported(status, run) != status:
+            return Step.REPORT
+    return Step.POLL if polls(status, run) and (is_due or status.asked != status.answered) else Step.WAIT
+
+
+def polls(status: FollowStatus, run: StackRun | None) -> bool:
+    """Whether a newer commit could be deployed now."""
+    return not status.suspended and (run is None or (is_active(run.release) and yields_to_commit(run.release)))
+
+
+def reported(status: FollowStatus, run: StackRun) -> FollowStatus:
+    """The status with the state of its unfinished release."""
+    changed = copy.deepcopy(status)
+    is_shown = run.release.state in (Release.STATE_HELD, Release.STATE_ROLLING_BACK)
+    changed.run.state = run.release.state if is_shown else Release.STATE_UNSPECIFIED
+    changed.run.reason = run.release.reason[:_MAX_TEXT] if is_shown else ""
+    return changed
 
 
 def pause(spec: FollowSpec, errors: int) -> float:
@@ -53,12 +70,9 @@ def pause(spec: FollowSpec, errors: int) -> float:
 def is_to_deploy(status: FollowStatus, head: str, *, has_lost_image: bool = False) -> bool:
     """Whether to deploy the branch's commit. The running one is deployed again after a failure or a lost image."""
     again = status.outdated or status.applies_all or bool(status.failed_commit) or has_lost_image
+    if status.run.commit:
+        return head != status.failed_commit and (head != status.run.commit or status.outdated)
     return head != status.failed_commit and (head != status.commit or again)
-
-
-def good_revision(past: Iterable[StoredRevision]) -> int:
-    """The newest revision that is not known to have failed; 0 = none."""
-    return max((one.number for one in past if one.outcome in ("", CONVERGED) and not one.incomplete), default=0)
 
 
 def failed(status: FollowStatus, commit: str, why: str, build_output: Iterable[str] = ()) -> FollowStatus:
@@ -71,9 +85,11 @@ def failed(status: FollowStatus, commit: str, why: str, build_output: Iterable[s
 
 
 def refused(status: FollowStatus, commit: str, why: str, build_output: Iterable[str] = ()) -> FollowStatus:
-    """The status after a commit has failed before any service was changed."""
+    """The status after a commit has failed before any service was changed. An earlier commit's run continues."""
     changed = failed(status, commit, why, build_output)
     changed.content, changed.applies_all = "", False
+    if status.run.id:
+        changed.run.CopyFrom(status.run)
     return changed
 
 
@@ -89,8 +105,8 @@ def completed(status: FollowStatus, revision: int) -> FollowStatus:
     return changed
 
 
-def concluded(status: FollowStatus, run: StackRun | None, revision: int, rollback_id: str, now: float) -> FollowStatus:
-    """After the status' run, which made `revision`. `rollback_id` is empty if somebody else has the stack in hand."""
+def concluded(status: FollowStatus, run: StackRun | None, revision: int, now: float) -> FollowStatus:
+    """The status after its run, which made `revision`."""
     own, changed = status.run, copy.deepcopy(status)
     changed.ClearField("run")
     if run is None:
@@ -103,8 +119,6 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, rollbac
             changed.failure = f"{status.failure}; going back failed: {run.failure}".lstrip("; ")[:_MAX_TEXT]
     elif run.failure:
         changed = failed(status, own.commit, run.failure)
-        if own.revision and rollback_id:
-            changed.run.CopyFrom(FollowStatus.Run(id=rollback_id, revision=own.revision, goes_back=True, kept=own.kept))
     else:
         changed = completed(status, revision)
     if run is not None and changed.failed_commit:

@@ -1,4 +1,4 @@
-"""Syncs one followed stack: polls its branch, deploys new commits, rolls failed ones back, and detects drift.
+"""Syncs one followed stack: polls its branch, deploys each new commit as a release, and detects drift.
 
 A deploy is stored as decided before its run is accepted, so a new leader finds the run, or knows that there is none.
 """
@@ -30,8 +30,7 @@ from flota.specs.git_sync import short
 from flota.stacks.difference import Baseline
 from flota.v1 import features
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
-from flota.v1.ids import new_id
-from flota.v1.stack_pb2 import DeployInput, RunOptions, StackRun, StackSpec
+from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput, RunOptions, StackRun, StackSpec
 
 _log = structlog.get_logger("following")
 # Seconds without progress after which a deploy has failed.
@@ -96,12 +95,14 @@ class StackSyncer:
                 await self._poll(stack)
             case Step.ROLL_BACK:
                 await self._roll_back(stack)
+            case Step.REPORT if run is not None:
+                await self._write(stack, lambda status: decisions.reported(status, run))
             case Step.CONCLUDE:
                 await self._conclude(stack)
                 # Find the changes by hand that the run has left, and the commits that came meanwhile.
                 self.poll_within(0)
             case Step.WAIT:
-                return None if run is not None or stack.status.suspended else self._due - self._clock.now()
+                return self._due - self._clock.now() if decisions.polls(stack.status, run) else None
         return 0.0
 
     async def _poll(self, stack: FollowedStack) -> None:
@@ -182,8 +183,7 @@ class StackSyncer:
             )
             return
         await self._resolve(read.stack, op)
-        before = decisions.good_revision(history.revisions(self._store, stack.name))
-        run = FollowStatus.Run(id=op.new_id(), commit=read.commit, revision=before, built=read.built)
+        run = FollowStatus.Run(id=op.new_id(), commit=read.commit, built=read.built)
         run.kept.extend(one.spec.annotations.name for one in self._store.services.by("stack", stack.name))
 
         def decided(status: FollowStatus) -> FollowStatus:
@@ -202,7 +202,11 @@ class StackSyncer:
             raise
         except FlotaError as error:
             refusal = str(error)
-            await self._write(stack, lambda status: decisions.refused(status, read.commit, refusal))
+
+            def refused(status: FollowStatus) -> FollowStatus:
+                return decisions.refused(_with_run(status, stack.status.run, status.outdated), read.commit, refusal)
+
+            await self._write(stack, refused)
 
     async def _baseline(self, stack: FollowedStack, *, restores: bool = False) -> Baseline | None:
         """What the files are compared with now; None if the whole file is applied."""
@@ -235,7 +239,9 @@ class StackSyncer:
     async def _submit(
         self, stack: FollowedStack, op: Operation, run: FollowStatus.Run, given: DeployInput, source: str
     ) -> None:
-        options = RunOptions(client="git")
+        options = RunOptions(
+            client="git", on_failure=ON_FAILURE_HOLD if stack.spec.holds_failures else ON_FAILURE_ROLLBACK
+        )
         options.stall_timeout.seconds = _STALL
         call = "ApplyStack" if given.HasField("spec") else "RollbackStack"
         submission = Submission(self._store, op, self._followers, call, stack.name, run.id, options, stack.id, run.kept)
@@ -260,23 +266,17 @@ class StackSyncer:
             raise
         except FlotaError as error:
             refused = StackRun(failure=str(error))
-            await self._write(stack, lambda status: decisions.concluded(status, refused, 0, "", self._clock.now()))
+            await self._write(stack, lambda status: decisions.concluded(status, refused, 0, self._clock.now()))
 
     async def _conclude(self, stack: FollowedStack) -> None:
         # After this, a run whose submission had an unknown result is either in the store or was never accepted.
         await self._store.catch_up()
-        run, own = self._store.stack_runs.get(stack.status.run.id), self._store.stacks.by_name(stack.name)
+        run = self._store.stack_runs.get(stack.status.run.id)
         if run is not None and not run.finished:
             return
         revision = self._store.stack_revisions.get(run.revision_id) if run is not None else None
-        services = self._store.services.by("stack", stack.name)
-        is_held = any(one.update_status.paused_by_user for one in services)
-        is_ours = own is not None and own.run_id == stack.status.run.id and not is_held
-        rollback_id = new_id(self._operations.rng) if is_ours else ""
         number = revision.number if revision is not None else 0
-        await self._write(
-            stack, lambda status: decisions.concluded(status, run, number, rollback_id, self._clock.now())
-        )
+        await self._write(stack, lambda status: decisions.concluded(status, run, number, self._clock.now()))
 
     async def _check_drift(self, stack: FollowedStack, op: Operation) -> None:
         """A plan is made only when a service has changed since the last one."""

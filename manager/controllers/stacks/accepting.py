@@ -13,21 +13,34 @@ from functools import partial
 
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
-from flota.manager.controllers.stacks import history, lock
+from flota.manager.controllers.stacks import lock, members, release
+from flota.manager.controllers.stacks.order import in_release_order
 from flota.manager.controllers.stacks.planning import Planned, first_refusal, make_plan, state_of, versions_of
 from flota.manager.controllers.stacks.writes import add_proofs
 from flota.manager.operations import Operation, git_sync
 from flota.manager.operations.operation import commit
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, OutOfSequence, Unavailable
+from flota.specs.stack_releases import yields_to_commit
 from flota.stacks import records
-from flota.stacks.changes import add_fingerprints, deploy_changes, not_deployed, removal_changes, service_names
+from flota.stacks.changes import add_fingerprints, deploy_changes, removal_changes, service_names
 from flota.stacks.difference import Baseline, differing_fields
 from flota.stacks.errors import one_line
 from flota.stacks.model import StackState
 from flota.stacks.plan import Step
 from flota.v1 import features
-from flota.v1.stack_pb2 import DeployInput, RunOptions, Stack, StackBatch, StackChange, StackEvent, StackRun
+from flota.v1.stack_pb2 import (
+    ON_FAILURE_HOLD,
+    ON_FAILURE_ROLLBACK,
+    DeployInput,
+    Release,
+    RunOptions,
+    Stack,
+    StackBatch,
+    StackChange,
+    StackEvent,
+    StackRun,
+)
 
 # The limit of a batch, unless one change alone is larger; a Raft entry may have 1.5 MB.
 _BATCH_BYTES = 1 << 20
@@ -65,16 +78,25 @@ class Submission:
         if plan_digest and plan_digest != planned.plan.digest:
             raise FailedPrecondition(f"the plan has changed since it was shown; {self._nothing_changed}")
 
+        goes_back = given.WhichOneof("desired") == "revision"
+        is_ordered = not goes_back and features.supports(self.store.cluster, features.ORDERED_RELEASES)
+        run.release.state = Release.STATE_DEPLOYING
+        # The rollback of a rollback would return to the version that was rejected.
+        run.release.on_failure = ON_FAILURE_HOLD if goes_back else self.options.on_failure
+        run.detach, run.unattended = self.options.detach, bool(self.followed_id)
+        needs_verdict = not run.detach or run.release.on_failure == ON_FAILURE_ROLLBACK
+
         def work() -> list[StackChange]:
+            plan, live = planned.plan, planned.state.services
             made = deploy_changes(
-                planned.plan,
-                planned.stack,
-                detach=self.options.detach,
-                source=_text(source),
-                deployed_by=run.started_by,
+                plan, planned.stack, detach=not needs_verdict, source=_text(source), deployed_by=run.started_by
             )
             for change in made:
-                change.goes_back = given.WhichOneof("desired") == "revision"
+                change.goes_back = goes_back
+                if change.HasField("service") and change.name in live:
+                    change.planned_version = live[change.name].spec_version.index
+            if is_ordered:
+                made = in_release_order(made, plan, live, detach=not needs_verdict)
             add_fingerprints(made)
             return made
 
@@ -134,6 +156,9 @@ class Submission:
         check_stack(self.op.caller_in(tx), self.name)
         if holder := lock.locked_by(tx, self.name, self.followers, self.op.now()):
             raise OutOfSequence(f"{holder} is deploying stack {self.name}")
+        newest = release.newest_run(tx, self.name)
+        if self.followed_id and newest is not None and not yields_to_commit(newest.release):
+            raise OutOfSequence(f"{newest.started_by} is deploying stack {self.name}")
 
     async def _accept(
         self, run: StackRun, state: StackState, changes: Sequence[StackChange], note: _Note | None = None
@@ -181,20 +206,20 @@ class Submission:
             if (batch := tx.stack_batches.get(id)) is None:
                 raise OutOfSequence(f"the plan of stack {self.name} has expired")
             tx.require(batch)
-        if (abandoned := lock.exclusive_run(tx, self.name)) is not None:
-            abandoned = copy.deepcopy(abandoned)
-            left = f"; {not_deployed(abandoned.pending_services)}" if abandoned.pending_services else ""
-            failure = f"{run.started_by} took over stack {self.name} while this run was waiting{left}"
-            history.set_outcome(tx, abandoned, failure)
-            lock.finish(tx, abandoned, failure)
-            tx.update(abandoned)
+        stored = tx.stacks.by_name(self.name)
+        stack = Stack(id=self.op.new_id(), name=self.name) if stored is None else copy.deepcopy(stored)
+        if run.release.state:
+            run.release.members.extend(members.inherited(tx, stack.release))
+        if (previous := release.newest_run(tx, self.name)) is not None and not previous.finished:
+            previous = copy.deepcopy(previous)
+            release.supersede(tx, previous, run)
+            tx.update(previous)
         if lock.older_clients_lock(tx, self.name) is not None:
             lease = records.LEASE_SECONDS
             run.events.add(text=f"Nothing was heard of that deploy for {lease:g} seconds: going on without it")
         lock.hold(tx, run, self.op.now())
-        stored = tx.stacks.by_name(self.name)
-        stack = Stack(id=self.op.new_id(), name=self.name) if stored is None else copy.deepcopy(stored)
         stack.run_id = run.id
+        stack.release.CopyFrom(run.release)
         (tx.create if stored is None else tx.update)(stack)
         tx.create(run)
         return True

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 from flota.manager.clock import Clock, seconds
 from flota.manager.store import Store, Transaction
+from flota.specs.stack_releases import Event, next_state
 from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Config
@@ -59,12 +60,17 @@ def exclusive_run(tables: Store | Transaction, name: str) -> StackRun | None:
 def locked_by(tables: Store | Transaction, name: str, followers: Followers, now: float) -> str:
     """Who a new run of the stack has to wait for; empty = nobody."""
     run = exclusive_run(tables, name)
-    if run is not None and (not run.waiting or followers.is_followed(run.id)):
+    if run is not None and (not run.waiting or (_keeps_its_turn(run) and followers.is_followed(run.id))):
         return run.started_by
     config = older_clients_lock(tables, name)
     if config is not None and now < seconds(config.meta.updated_at) + LEASE_SECONDS:
         return holder_of(config)
     return ""
+
+
+def _keeps_its_turn(run: StackRun) -> bool:
+    """Whether a waiting run makes the next one wait too, provided that a client follows it."""
+    return not run.detach and next_state(run.release.state, Event.NEW_COMMIT) is None
 
 
 def older_clients_lock(tables: Store | Transaction, name: str) -> Config | None:
@@ -106,10 +112,16 @@ def release(tx: Transaction, run: StackRun) -> None:
         tx.remove(held)
 
 
-def finish(tx: Transaction, run: StackRun, failure: str = "") -> None:
-    """End `run`, which is changed, and drop the changes that it has left."""
-    release(tx, run)
+def drop_changes(tx: Transaction, run: StackRun) -> None:
+    """Remove the changes that `run`, which is changed, has yet to make."""
     for batch in filter(None, map(tx.stack_batches.get, run.batch_ids)):
         tx.remove(batch)
     del run.batch_ids[:]
-    run.finished, run.waiting, run.failure = True, False, failure
+    run.position, run.waiting = 0, False
+
+
+def finish(tx: Transaction, run: StackRun, failure: str = "") -> None:
+    """End `run`, which is changed."""
+    release(tx, run)
+    drop_changes(tx, run)
+    run.finished, run.failure = True, failure

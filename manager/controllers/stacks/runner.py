@@ -6,30 +6,34 @@ manager leads. A wait begins again with a new leader.
 
 import asyncio
 import copy
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from itertools import takewhile
 
 import structlog
 
 from flota.manager.access.owners import caller_of
 from flota.manager.access.permissions import check_stack
-from flota.manager.controllers.stacks import history, lock, waits
+from flota.manager.controllers.stacks import history, lock, members, release, rollback, waits
 from flota.manager.controllers.stacks.planning import state_of
+from flota.manager.controllers.stacks.verdict import Failure, Observation, Wait
 from flota.manager.controllers.stacks.writes import remove, write
 from flota.manager.operations import Operation, Operations
 from flota.manager.operations.routes import resolution_warnings
+from flota.manager.operations.services import move_barrier
 from flota.manager.operations.signatures import Unproven
 from flota.manager.store import Conflict, Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable
 from flota.specs.services.convergence import Goal, update_mark
 from flota.specs.services.stability import Stuck
-from flota.specs.syntax.units import NANO, nanoseconds_of
+from flota.specs.stack_releases import Event, is_active, next_state
 from flota.stacks import changes, records
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Service
-from flota.v1.stack_pb2 import StackChange, StackEvent, StackRun
+from flota.v1.stack_pb2 import Release, StackChange, StackEvent, StackRun
 
 _log = structlog.get_logger("stacks")
 # Changes in one transaction: most stacks fit, and the event loop is not held for long.
@@ -39,8 +43,8 @@ _RENEW_SECONDS = 3.0
 Step = Callable[[Transaction, Operation, StackRun], None]
 
 
-class _Ended(Exception):
-    """The run was finished by another one that took over."""
+class _Redirected(Exception):
+    """A user or another run has changed the course of this run, which has to be read again."""
 
 
 class Runner:
@@ -57,11 +61,16 @@ class Runner:
     async def run(self) -> None:
         """Return when the run is finished."""
         failure: Exception | None = None
+        failed_in: list[str] = []
         while (run := self._store.stack_runs.get(self._id)) is not None and not run.finished:
+            if list(run.batch_ids) != failed_in:
+                # The rollback that the failure has begun is not failed by it.
+                failure, failed_in = None, list(run.batch_ids)
             try:
                 await (self._fail(run, failure) if failure else self._next(run))
-            except _Ended:
-                return
+                failure = None
+            except _Redirected:
+                failure = None
             except (Unavailable, OutOfSequence, Conflict):
                 await asyncio.sleep(RETRY_DELAY)
             except Exception as error:
@@ -75,17 +84,29 @@ class Runner:
         batch = self._store.stack_batches.get(run.batch_ids[0])
         if batch is None:
             raise FailedPrecondition("the stored plan is incomplete")
+        if run.release.has_failed:
+            await self._renewing(run, waits.until_retried(self._store, run))
+            await self._report(run, Observation(Event.PROGRESS))
+            return
         change = batch.changes[run.position]
         match change.action:
             case StackChange.ACTION_WAIT_FOR_DEPENDENCIES:
                 await self._wait_for_dependencies(run, change)
+            case StackChange.ACTION_WAIT_FOR_GATES:
+                await self._begin_wait(run, StackEvent(text=change.message))
+                gates = self._ids_of(change.service_names).values()
+                await self._wait(run, Wait(gates=list(gates), stage=change.barrier))
+                await self._commit(run, _end_wait)
+            case StackChange.ACTION_ROLL_BACK:
+                await self._roll_back(run)
             case StackChange.ACTION_RECORD_REVISION:
                 await self._record_revision(run)
             case StackChange.ACTION_WAIT_FOR_CONVERGENCE:
                 await self._wait_for_convergence(run)
             case StackChange.ACTION_WAIT_FOR_TASKS:
                 await self._begin_wait(run, None)
-                await self._renewing(waits.until_tasks_gone(self._store, change.service_ids, change.stopped_is_enough))
+                gone = waits.until_tasks_gone(self._store, change.service_ids, change.stopped_is_enough)
+                await self._renewing(run, gone)
                 await self._commit(run, _nothing)
             case StackChange.ACTION_TRIM_HISTORY:
                 await self._trim_history(run)
@@ -106,13 +127,10 @@ class Runner:
             check_stack(op.caller_in(tx), run.stack)
             if run.exclusive and (other := lock.older_clients_lock(tx, run.stack)) is not None:
                 raise FailedPrecondition(f"{lock.holder_of(other)} took over stack {run.stack} with another deploy")
-            if _is_newest(tx, run) and (stack := tx.stacks.by_name(run.stack)) is not None:
-                # A run that is being accepted conflicts with this, and notices that its plan is out of date.
-                tx.update(copy.deepcopy(stack))
             step(tx, op, run)
             if advance:
                 _advance(tx, run, advance)
-            tx.update(run)
+            release.save(tx, run)
 
         with self._operations.begin(caller_of(seen.owner, seen.address)) as op:
             await op.commit(change)
@@ -121,30 +139,29 @@ class Runner:
     def _own_copy(self, tx: Transaction) -> StackRun:
         stored = tx.stack_runs.get(self._id)
         if stored is None or stored.finished:
-            raise _Ended
+            raise _Redirected
         run = copy.deepcopy(stored)
         run.events.extend(StackEvent(kind=StackEvent.KIND_WARNING, text=text) for text in self._unreported)
         return run
 
     async def _fail(self, seen: StackRun, error: Exception) -> None:
-        failure = str(error) or type(error).__name__
-        # A failed wait for dependencies has named them.
-        if seen.pending_services and not isinstance(error, Stuck):
-            failure += f"; {changes.not_deployed(seen.pending_services)}"
+        reason = str(error) or type(error).__name__
+        if seen.pending_services and seen.release.state != Release.STATE_ROLLING_BACK:
+            reason += f"; {changes.not_deployed(seen.pending_services)}"
+            change = release.next_change(self._store, seen)
+            failed = self._store.services.get(error.service_id) if isinstance(error, Failure) else None
+            if change and failed and any(one.service == failed.spec.annotations.name for one in change.dependencies):
+                reason += f", as {change.name} depends on it"
         if seen.exclusive and any(event.counts_as for event in seen.events):
             await self._record_partial_deploy(seen)
 
-        def change(tx: Transaction) -> None:
+        def fail(tx: Transaction) -> None:
             run = self._own_copy(tx)
-            if run.exclusive or _waits_for_convergence(tx, run):
-                history.set_outcome(tx, run, failure)
-            if isinstance(error, Stuck):
-                run.failed_task_id = error.task_id
-                run.advice.extend(error.advice)
-            lock.finish(tx, run, failure)
-            tx.update(run)
+            if run.batch_ids == seen.batch_ids and not run.release.has_failed:
+                release.fail(tx, run, reason, error, new_id(self._operations.rng))
+                release.save(tx, run)
 
-        await self._store.update(change)
+        await self._store.update(fail)
 
     async def _record_partial_deploy(self, seen: StackRun) -> None:
         """Without a revision the history would not show the failure, and a rollback would go back two deploys."""
@@ -199,8 +216,8 @@ class Runner:
 
         await self._commit(seen, step, advance=0)
 
-    async def _renewing(self, wait: Awaitable[None]) -> None:
-        """Wait, and renew the lock meanwhile: older clients would take it over."""
+    async def _renewing(self, seen: StackRun, wait: Awaitable[None]) -> None:
+        """Wait, and renew the lock meanwhile: older clients would take it over. Raises _Redirected."""
 
         def renew(tx: Transaction) -> None:
             run = self._own_copy(tx)
@@ -209,48 +226,97 @@ class Runner:
                 lock.hold(tx, run, self._clock.now())
 
         waiting = asyncio.ensure_future(wait)
+        redirected = asyncio.ensure_future(waits.until_redirected(self._store, seen))
+        both = [waiting, redirected]
         try:
-            while not (await asyncio.wait([waiting], timeout=_RENEW_SECONDS))[0]:
+            while not (await asyncio.wait(both, timeout=_RENEW_SECONDS, return_when=asyncio.FIRST_COMPLETED))[0]:
                 with suppress(Unavailable):
                     await self._store.update(renew)
+            if redirected.done():
+                raise _Redirected
             waiting.result()
         finally:
-            waiting.cancel()
-            await asyncio.gather(waiting, return_exceptions=True)
+            for task in both:
+                task.cancel()
+            await asyncio.gather(*both, return_exceptions=True)
 
-    async def _until_converged(self, run: StackRun, goals: list[tuple[StackRun.DeployedService, Goal]]) -> None:
-        timeout = nanoseconds_of(run.stall_timeout) / NANO if run.HasField("stall_timeout") else None
-        await self._renewing(waits.until_converged(self._store, self._clock, goals, timeout))
+    def _ids_of(self, names: Iterable[str]) -> dict[str, str]:
+        """The ids of services, by name. Raises Failure."""
+        ids = {}
+        for name in names:
+            if (service := self._store.services.by_name(name)) is None:
+                raise Failure(Stuck(f"service {name} was removed"), "", is_final=True)
+            ids[name] = service.id
+        return ids
+
+    async def _wait(self, run: StackRun, wait: Wait) -> None:
+        """Wait, and judge the members that the release has written meanwhile. Raises Failure."""
+        if is_active(run.release) and wait.can_hold:
+            pending = set(run.pending_services)
+            judged = {one.id: one for one in run.release.members if one.judged and one.name not in pending}
+            wait = replace(wait, judged=judged)
+        await self._renewing(run, waits.until_over(self._store, self._clock, run, wait, partial(self._report, run)))
+
+    async def _report(self, seen: StackRun, observation: Observation) -> None:
+        """Store the state that follows from an observation, if it is a new one."""
+        stored = (self._store.stack_runs.get(self._id) or seen).release
+        state = next_state(stored.state, observation.event)
+        if state is not None and (state, observation.reason) != (stored.state, stored.reason):
+            await self._commit(seen, lambda tx, op, run: release.observe(tx, run, observation, op.now()), advance=0)
 
     async def _wait_for_dependencies(self, run: StackRun, change: StackChange) -> None:
-        deployed = {each.name: each for each in run.deployed}
-        await self._begin_wait(
-            run, changes.dependency_event(change, {name: each.id for name, each in deployed.items()})
-        )
-        try:
-            await self._until_converged(
-                run, [(deployed[each.service], changes.goal_of(each)) for each in change.dependencies]
-            )
-        except Stuck as error:
-            left = changes.not_deployed(run.pending_services)
-            raise Stuck(f"{error}; {left}, as {change.name} depends on it", error.task_id, error.advice) from None
-        await self._commit(run, _nothing)
+        ids = self._ids_of(each.service for each in change.dependencies)
+        await self._begin_wait(run, changes.dependency_event(change, ids))
+        await self._wait(run, Wait({ids[each.service]: changes.goal_of(each) for each in change.dependencies}))
+        await self._commit(run, _end_wait)
 
     async def _wait_for_convergence(self, run: StackRun) -> None:
-        """Wait for the services that were created or changed, and for those that had not converged."""
         if run.waiting:
             event = next(each for each in reversed(run.events) if each.kind == StackEvent.KIND_WAIT_FOR_CONVERGENCE)
         else:
-            services = []
-            for deployed in run.deployed:
-                convergence = waits.convergence_of(self._store, deployed)
-                if deployed.changed or not convergence.progress(lines=False).converged:
-                    services.append(convergence.service)
-                await asyncio.sleep(0)
-            event = changes.convergence_event(services)
+            event = changes.convergence_event(await self._services_to_judge(run))
             await self._begin_wait(run, event)
-        await self._until_converged(run, [(each, Goal.STABLE) for each in run.deployed if each.id in event.waits_for])
-        await self._commit(run, lambda tx, op, run: history.set_outcome(tx, run, records.CONVERGED))
+        await self._wait(run, Wait(dict.fromkeys(sorted(event.waits_for), Goal.STABLE)))
+
+        def step(tx: Transaction, op: Operation, run: StackRun) -> None:
+            _end_wait(tx, op, run)
+            if not run.pending_services:
+                release.complete(tx, run, op.now())
+
+        await self._commit(run, step)
+
+    async def _services_to_judge(self, run: StackRun) -> list[Service]:
+        """The services that the release has changed. A deploy that changes nothing waits for all that are not ready."""
+        judged = {one.id for one in run.release.members if one.judged}
+        if not run.release.state:
+            judged = {one.id for one in run.deployed if one.changed}
+        checks_all = not run.release.members and not run.pending_services and not run.unattended
+        services = []
+        for deployed in run.deployed:
+            if (service := self._store.services.get(deployed.id)) is None:
+                continue
+            if deployed.id in judged:
+                services.append(service)
+            elif not waits.convergence_of(self._store, service, deployed).progress(lines=False).converged:
+                if checks_all:
+                    services.append(service)
+                else:
+                    self._unreported.append(f"service {deployed.name} is not ready; this deploy does not wait for it")
+            await asyncio.sleep(0)
+        return services
+
+    async def _roll_back(self, seen: StackRun) -> None:
+        def restore(tx: Transaction, op: Operation, run: StackRun) -> None:
+            for member in rollback.undecided(run.release)[: self._limit]:
+                rollback.roll_back(tx, op, run, member)
+
+        if rollback.undecided(seen.release):
+            await self._commit(seen, restore, advance=0)
+            return
+        restored = {one.id: one for one in seen.release.members if one.restored and self._store.services.get(one.id)}
+        goals = {id: Goal.STABLE for id, member in restored.items() if member.judged or member.HasField("removed")}
+        await self._wait(seen, Wait(goals, judged={id: restored[id] for id in goals}, can_hold=False))
+        await self._commit(seen, lambda tx, op, run: release.end_rollback(tx, run), advance=0)
 
     async def _record_revision(self, seen: StackRun) -> None:
         revision = await history.revision_of(self._store, seen, self._clock.now())
@@ -259,6 +325,9 @@ class Runner:
             if revision is not None:
                 history.record(tx, run, revision, op.new_id())
             lock.release(tx, run)
+            if any(event.kind == StackEvent.KIND_WAIT_FOR_CONVERGENCE for event in run.events):
+                # The verdict came before the scheduled jobs switched.
+                release.complete(tx, run, op.now())
 
         await self._commit(seen, step)
 
@@ -283,18 +352,17 @@ def _nothing(tx: Transaction, op: Operation, run: StackRun) -> None:
     pass
 
 
+def _end_wait(tx: Transaction, op: Operation, run: StackRun) -> None:
+    release.observe(tx, run, Observation(Event.PROGRESS), op.now())
+
+
 def _is_immediate(change: StackChange) -> bool:
-    return change.action in (*changes.WRITES, StackChange.ACTION_WARN)
+    return change.action in (*changes.WRITES, StackChange.ACTION_WARN, StackChange.ACTION_MOVE_BARRIER)
 
 
 def _is_newest(tx: Transaction, run: StackRun) -> bool:
     stack = tx.stacks.by_name(run.stack)
     return stack is not None and stack.run_id == run.id
-
-
-def _waits_for_convergence(tx: Transaction, run: StackRun) -> bool:
-    batch = tx.stack_batches.get(run.batch_ids[0])
-    return batch is not None and batch.changes[run.position].action == StackChange.ACTION_WAIT_FOR_CONVERGENCE
 
 
 def _advance(tx: Transaction, run: StackRun, count: int) -> None:
@@ -307,6 +375,7 @@ def _advance(tx: Transaction, run: StackRun, count: int) -> None:
         del run.batch_ids[0]
         run.position = 0
     if not run.batch_ids:
+        release.signal(run, Event.DETACH)
         lock.finish(tx, run)
 
 
@@ -314,6 +383,10 @@ def _apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) -
     """Make one change and log it in `run`. Raises FlotaError, which names the object."""
     if change.action == StackChange.ACTION_WARN:
         run.events.append(changes.event_of(change))
+        return
+    if change.action == StackChange.ACTION_MOVE_BARRIER:
+        for waiting in filter(None, map(tx.services.by_name, change.service_names)):
+            move_barrier(tx, waiting, change.barrier)
         return
     what = f"{change.kind} {change.name}"
     if not _is_newest(tx, run):
@@ -338,7 +411,11 @@ def _apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) -
         raise type(error)(f"{what}: {error}") from None
     changed = service is None or service != before
     run.events.append(changes.event_of(change, changed))
+    if service is None and before is not None:
+        members.add_removed(run.release, before)
     if service is not None:
+        members.add_written(tx, run.release, before, service)
+        move_barrier(tx, service, change.barrier)
         mark = update_mark(service)
         run.deployed.add(id=service.id, name=change.name, created=before is None, changed=changed, update_mark=mark)
         run.pending_services.remove(change.name)

@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Iterable
 
+from flota.manager.controllers.stacks.members import spec_at
 from flota.manager.operations import Operation, files, networks, services
 from flota.manager.operations.git_sync import declared_form
 from flota.manager.operations.signatures import Proofs, Wanted
@@ -11,6 +12,7 @@ from flota.rpc.errors import InvalidArgument, NotFound
 from flota.stacks.changes import CREATE, REMOVE, UPDATE
 from flota.stacks.difference import differing_fields, merged
 from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackChange
 
 
@@ -65,10 +67,21 @@ def _update_service(tx: Transaction, op: Operation, change: StackChange) -> Serv
             # Writing the same spec would resume the update.
             return stored
     else:
-        spec = copy.deepcopy(change.service)
+        spec = _with_later_changes(tx, change, stored)
     # Undoing a `service update --force` that came after the plan would restart the tasks once more.
     spec.task.force_update = stored.spec.task.force_update
     return services.update_service(tx, op, stored.id, spec, goes_back=change.goes_back)
+
+
+def _with_later_changes(tx: Transaction, change: StackChange, stored: Service) -> ServiceSpec:
+    """The spec of `change`, with the fields that users have changed since the plan was made."""
+    planned = spec_at(tx, stored, change.planned_version)
+    if planned is None or stored.spec_version.index <= change.planned_version:
+        return copy.deepcopy(change.service)
+    live = declared_form(tx, stored.spec)
+    spec = merged(change.service, live, differing_fields(declared_form(tx, planned), live))
+    spec.task.container.registry_auth = change.service.task.container.registry_auth
+    return spec
 
 
 def remove(tx: Transaction, op: Operation, kind: str, id: str) -> None:

@@ -150,7 +150,8 @@ def _end_step(service: Service, task_id: str, world: World) -> Service:
         return _fail(service, f"the canary is worse: {fault}", task_id, world)
     verdict = f"{_step(service)} passed: {comparison(gate)}"
     if gate.canary.requests < min_requests(config):
-        verdict = f"too few requests to judge the canary: {gate.canary.requests:,} of {min_requests(config):,}"
+        counts = f"{gate.canary.requests:,} of {min_requests(config):,}"
+        verdict = f"{update_status.TOO_FEW_REQUESTS} to judge the canary: {counts}"
         if config.too_few == CanaryConfig.TOO_FEW_ROLLBACK:
             return _fail(service, verdict, "", world)
         if config.too_few != CanaryConfig.TOO_FEW_CONTINUE:

@@ -40,6 +40,10 @@ def _begun(service: Service, world: World) -> Service:
 
 
 def _advance(service: Service, world: World, decision: Decision) -> Service:
+    if service.gate.stage == Gate.STAGE_WAITING:
+        if gate_status.is_at_barrier(service, service.gate.step):
+            return gate_status.telling(service, "waits for the other services of its stack's release", world.now)
+        return _unless_new(gate_status.at_step(service, service.gate.step, "", world.now), world)
     if world.held and not release_command.has_begun(service, world) and not service.gate.HasField("counted_since"):
         service = gate_status.telling(service, f"waits for {world.held}", world.now)
         stall = stall_for_others(service, Plan.of(service), world)
@@ -47,9 +51,10 @@ def _advance(service: Service, world: World, decision: Decision) -> Service:
             return release_command.fail(service, stall.reason, "", world)
         return service
     stage = release_command if service.gate.stage == Gate.STAGE_RELEASE else canary
-    changed: Service = stage.advance(service, world, decision)
+    return _unless_new(stage.advance(service, world, decision), world)
+
+
+def _unless_new(service: Service, world: World) -> Service:
+    """A new service has no update once its gate is open: its first tasks are created as usual."""
     has_tasks = any(is_replica(task) and is_wanted(task) for task in world.tables.tasks.by("service", service.id))
-    if not gate_status.is_closed(changed) and not has_tasks:
-        # A new service has no update: its first tasks are made as usual.
-        return update_status.without_tasks(changed, world.now)
-    return changed
+    return service if gate_status.is_closed(service) or has_tasks else update_status.without_tasks(service, world.now)

@@ -67,13 +67,16 @@ def _digest(spec: ServiceSpec) -> str:
 
 
 def at_step(service: Service, step: int, verdict: str, now: float) -> Service:
-    """Go on to this step of the canary; the gate opens if there is none."""
+    """Go on to this step of the canary; the gate opens if there is none. A barrier makes the service wait instead."""
     changed = copy.deepcopy(service)
     gate = changed.gate
     if verdict:
         gate.verdict = verdict
         note(changed, UPDATE, verdict, now)
-    if step >= len(service.spec.canary.steps):
+    if is_at_barrier(service, step):
+        gate.stage, gate.step, gate.percent = Gate.STAGE_WAITING, step, 0
+        gate.ClearField("counted_since")
+    elif step >= len(service.spec.canary.steps):
         gate.stage, gate.percent = Gate.STAGE_OPEN, 0
         gate.unpassed[:] = _other_unpassed(service)
         # The update's deadlines count from here.
@@ -83,6 +86,18 @@ def at_step(service: Service, step: int, verdict: str, now: float) -> Service:
         gate.since.CopyFrom(timestamp(now))
         gate.ClearField("counted_since")
     return changed
+
+
+def is_at_barrier(service: Service, step: int) -> bool:
+    """Whether the release of the service's stack keeps it from going on to this step."""
+    barrier = service.gate.barrier
+    return barrier == Gate.STAGE_RELEASE or (barrier == Gate.STAGE_CANARY and step >= len(service.spec.canary.steps))
+
+
+def has_passed_canary(service: Service) -> bool:
+    """Whether the gate is open, or only a barrier keeps it closed."""
+    gate = service.gate
+    return not gate.stage or (gate.stage == Gate.STAGE_WAITING and gate.step >= len(service.spec.canary.steps))
 
 
 def opened(service: Service, verdict: str, now: float) -> Service:

@@ -8,7 +8,7 @@ from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.slots import Slot, World
 from flota.manager.orchestrator.tasks import is_heard, serves
 from flota.manager.orchestrator.update.plan import Plan
-from flota.manager.orchestrator.update.update_status import is_under_way
+from flota.manager.orchestrator.update.update_status import WAITED, is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
 from flota.specs.constraints import node_fits
 from flota.specs.defaults import mode_of
@@ -57,7 +57,7 @@ def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
     # A deadline that the user chose also bounds the wait for a job.
     progress = _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline"))
     since = max(seconds(service.update_status.started_at), progress)
-    return Stall(f"it waited {duration(plan.deadline)} for {world.held}", since, plan.deadline)
+    return Stall(f"{WAITED} {duration(plan.deadline)} for {world.held}", since, plan.deadline)
 
 
 def _last_progress(service: Service, world: World, with_jobs: bool) -> float:

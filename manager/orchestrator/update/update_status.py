@@ -8,6 +8,8 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.types_pb2 import UpdateStatus
 
+# How the failures begin that say nothing about the new version.
+TOO_FEW_REQUESTS, WAITED = "too few requests", "it waited"
 # In progress → paused.
 _PAUSED = {
     UpdateStatus.STATE_UPDATING: UpdateStatus.STATE_PAUSED,
@@ -29,6 +31,13 @@ def is_paused(service: Service) -> bool:
 def has_failed(service: Service) -> bool:
     """Whether an update, or a rollback, is paused by a failure."""
     return is_paused(service) and not service.update_status.paused_by_user
+
+
+def awaits_user(service: Service) -> bool:
+    """Whether an update is paused without a fault of its version: by a user, a quiet canary, or a dependency."""
+    status = service.update_status
+    is_undecided = status.paused_by_user or status.failure.startswith((TOO_FEW_REQUESTS, WAITED))
+    return status.state == UpdateStatus.STATE_PAUSED and is_undecided
 
 
 def begun(service: Service, message: str, now: float) -> Service:
@@ -116,7 +125,8 @@ def resumed(service: Service, now: float) -> Service:
         status.ClearField("prefetch")
         if service.gate.stage:
             gate = service.gate
-            changed.gate.CopyFrom(Gate(stage=gate.stage, attempt=gate.attempt + 1, unpassed=gate.unpassed))
+            retry = Gate(stage=gate.stage, attempt=gate.attempt + 1, unpassed=gate.unpassed, barrier=gate.barrier)
+            changed.gate.CopyFrom(retry)
     status.paused_by_user = False
     return changed
 

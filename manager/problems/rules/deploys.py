@@ -2,10 +2,12 @@
 
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
-from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, each_service, whole_swarm
+from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, each_service, whole_swarm
 from flota.specs.git_sync import short
 from flota.specs.ownership import STACK
+from flota.specs.stack_releases import is_active
 from flota.v1.objects_pb2 import Service
+from flota.v1.stack_pb2 import Release
 from flota.v1.types_pb2 import UpdateStatus
 
 _OUTCOMES = {
@@ -37,6 +39,23 @@ COMMIT_FAILED = Code(
     WARNING,
     meaning="The newest commit of a stack that follows a repository could not be built or deployed.",
     remedy="Push a commit that works. `flota stack ls` shows which commit runs.",
+    short_id=True,
+)
+RELEASE_HELD = Code(
+    "release-held",
+    "deploy",
+    WARNING,
+    meaning="The release of a commit waits for a user: an update is paused, a canary has too few requests, or it has "
+    "failed with `--on-failure hold`.",
+    remedy="Run `flota stack promote STACK` or `flota stack abort STACK`, or push another commit.",
+    short_id=True,
+)
+ROLLBACK_FAILED = Code(
+    "rollback-failed",
+    "deploy",
+    CRITICAL,
+    meaning="A release of a stack has failed, and so has its rollback.",
+    remedy="`flota stack ps STACK` shows the cause. The problem clears when a later deploy or commit completes.",
     short_id=True,
 )
 SOURCE_UNREADABLE = Code(
@@ -93,6 +112,17 @@ def followed_images(view: View, service: Service) -> Findings:
         yield SOURCE_UNREADABLE.problem(service, text, f"flota service inspect --pretty {name}", part="image")
 
 
+@whole_swarm("stack")
+def rollbacks(view: View) -> Findings:
+    for stack in view.store.stacks:
+        subject = Subject("stack", stack.name, stack.id, stack.name)
+        if stack.release.state == Release.STATE_ROLLBACK_FAILED:
+            text = f"the rollback of stack {stack.name} has failed: {stack.release.rollback_failure}"
+            yield ROLLBACK_FAILED.problem(subject, text, f"flota stack ps {stack.name}", episode=stack.run_id)
+        elif is_active(stack.release):
+            yield ROLLBACK_FAILED.undecided(subject)
+
+
 @whole_swarm("followed_stack")
 def followed_stacks(view: View) -> Findings:
     for stack in view.store.followed_stacks:
@@ -102,6 +132,9 @@ def followed_stacks(view: View) -> Findings:
             yield COMMIT_FAILED.problem(subject, text, "flota stack ls", episode=status.failed_commit)
         elif status.run.id or status.outdated:
             yield COMMIT_FAILED.undecided(subject)
+        if status.run.state == Release.STATE_HELD:
+            text = f"the release of stack {stack.name} is held: {status.run.reason}"
+            yield RELEASE_HELD.problem(subject, text, "flota stack ls", episode=status.run.id)
         if status.unset_variables:
             places = ", ".join(f"{name} ({place})" for name, place in sorted(status.unset_variables.items())[:8])
             text = f"stack {stack.name} runs with empty values for variables that are not set: {places}"

@@ -100,7 +100,7 @@ def _is_in_start_period(view: View, task: Task) -> bool:
 
 def _taken_by_update(service: Service) -> float:
     """How many replicas a rolling update may take away by design. A canary takes none."""
-    if not is_under_way(service) or service.gate.stage == Gate.STAGE_CANARY:
+    if not is_under_way(service) or service.gate.stage in (Gate.STAGE_CANARY, Gate.STAGE_WAITING):
         return 0
     return Plan.of(service).parallelism or math.inf
 

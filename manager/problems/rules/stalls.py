@@ -22,6 +22,8 @@ from flota.specs.node_names import node_name
 from flota.specs.services.convergence import reason
 from flota.specs.services.service_tasks import is_job
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.releases_pb2 import Gate
+from flota.v1.stack_pb2 import Release
 from flota.v1.task_states import is_release, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 from flota.v1.volume_moves import is_moving
@@ -58,7 +60,7 @@ DRAIN_STALLED = Code(
 @each_service
 def stalled_update(view: View, service: Service) -> Findings:
     # The service or job that an update waits for has its own problems.
-    if not is_under_way(service) or service.waits_for:
+    if not is_under_way(service) or service.waits_for or service.gate.stage == Gate.STAGE_WAITING:
         return
     last = _last_progress(view, service)
     if view.now - last > STALL_TIMEOUT + _configured_waits(service):
@@ -72,7 +74,8 @@ def stalled_update(view: View, service: Service) -> Findings:
 @whole_swarm("stack_run", every=10)
 async def stalled_deploys(view: View) -> AsyncFindings:
     async for run in each(view.store.stack_runs):
-        if run.finished or view.now - (last := seconds(run.meta.updated_at)) <= STALL_TIMEOUT:
+        is_held = run.release.state == Release.STATE_HELD
+        if run.finished or is_held or view.now - (last := seconds(run.meta.updated_at)) <= STALL_TIMEOUT:
             continue
         waits = 0.0
         async for service in each(view.store.services.by("stack", run.stack)):

@@ -255,6 +255,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_stack__pb2.RemoveStackRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_stack__pb2.RemoveStackResponse.FromString,
                 _registered_method=True)
+        self.DecideRelease = channel.unary_unary(
+                '/flota.v1.Control/DecideRelease',
+                request_serializer=flota_dot_v1_dot_stack__pb2.DecideReleaseRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.DecideReleaseResponse.FromString,
+                _registered_method=True)
         self.WatchStackRun = channel.unary_stream(
                 '/flota.v1.Control/WatchStackRun',
                 request_serializer=flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.SerializeToString,
@@ -614,6 +619,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DecideRelease(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def WatchStackRun(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -941,6 +952,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveStack,
                     request_deserializer=flota_dot_v1_dot_stack__pb2.RemoveStackRequest.FromString,
                     response_serializer=flota_dot_v1_dot_stack__pb2.RemoveStackResponse.SerializeToString,
+            ),
+            'DecideRelease': grpc.unary_unary_rpc_method_handler(
+                    servicer.DecideRelease,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.DecideReleaseRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.DecideReleaseResponse.SerializeToString,
             ),
             'WatchStackRun': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchStackRun,
@@ -2194,6 +2210,33 @@ class Control:
             '/flota.v1.Control/RemoveStack',
             flota_dot_v1_dot_stack__pb2.RemoveStackRequest.SerializeToString,
             flota_dot_v1_dot_stack__pb2.RemoveStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DecideRelease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/DecideRelease',
+            flota_dot_v1_dot_stack__pb2.DecideReleaseRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.DecideReleaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

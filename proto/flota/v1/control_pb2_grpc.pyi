@@ -86,6 +86,7 @@ class ControlStub:
     ApplyStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]
     RollbackStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]
+    DecideRelease: _grpc.UnaryUnaryMultiCallable[_stack_pb2.DecideReleaseRequest, _stack_pb2.DecideReleaseResponse]
     WatchStackRun: _grpc.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]
     FollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]
     UnfollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]
@@ -159,6 +160,7 @@ class ControlAsyncStub(ControlStub):
     ApplyStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]  # type: ignore[assignment]
     RollbackStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]  # type: ignore[assignment]
     RemoveStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]  # type: ignore[assignment]
+    DecideRelease: _aio.UnaryUnaryMultiCallable[_stack_pb2.DecideReleaseRequest, _stack_pb2.DecideReleaseResponse]  # type: ignore[assignment]
     WatchStackRun: _aio.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]  # type: ignore[assignment]
     FollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]  # type: ignore[assignment]
     UnfollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]  # type: ignore[assignment]
@@ -487,6 +489,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _stack_pb2.RemoveStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_stack_pb2.RemoveStackResponse, _abc.Awaitable[_stack_pb2.RemoveStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def DecideRelease(
+        self,
+        request: _stack_pb2.DecideReleaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.DecideReleaseResponse, _abc.Awaitable[_stack_pb2.DecideReleaseResponse]]: ...
 
     @_abc_1.abstractmethod
     def WatchStackRun(

@@ -62,6 +62,7 @@ class FollowSpec(_message.Message):
     UNDO_DRIFT_FIELD_NUMBER: _builtins.int
     VARIABLES_FIELD_NUMBER: _builtins.int
     VARIABLES_SECRET_FIELD_NUMBER: _builtins.int
+    HOLDS_FAILURES_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     branch: _builtins.str
     git_secret: _builtins.str
@@ -78,6 +79,8 @@ class FollowSpec(_message.Message):
     undo_drift: _builtins.bool
     variables_secret: _builtins.str
     """An env file."""
+    holds_failures: _builtins.bool
+    """Hold a release that fails, instead of rolling it back."""
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Compose files, from the top of the repository; later ones override earlier ones. Empty = Compose's default names."""
@@ -106,10 +109,11 @@ class FollowSpec(_message.Message):
         undo_drift: _builtins.bool = ...,
         variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         variables_secret: _builtins.str = ...,
+        holds_failures: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["every", b"every"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_secret", b"age_secret", "branch", b"branch", "every", b"every", "git_secret", b"git_secret", "known_hosts", b"known_hosts", "paths", b"paths", "prune", b"prune", "registry_secret", b"registry_secret", "undo_drift", b"undo_drift", "url", b"url", "variables", b"variables", "variables_secret", b"variables_secret", "webhook_secret", b"webhook_secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_secret", b"age_secret", "branch", b"branch", "every", b"every", "git_secret", b"git_secret", "holds_failures", b"holds_failures", "known_hosts", b"known_hosts", "paths", b"paths", "prune", b"prune", "registry_secret", b"registry_secret", "undo_drift", b"undo_drift", "url", b"url", "variables", b"variables", "variables_secret", b"variables_secret", "webhook_secret", b"webhook_secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -152,13 +156,18 @@ class FollowStatus(_message.Message):
         BUILT_FIELD_NUMBER: _builtins.int
         KEPT_FIELD_NUMBER: _builtins.int
         UNDOES_DRIFT_FIELD_NUMBER: _builtins.int
+        STATE_FIELD_NUMBER: _builtins.int
+        REASON_FIELD_NUMBER: _builtins.int
         id: _builtins.str
         commit: _builtins.str
         revision: _builtins.int
-        """The revision to go back to if it fails, or that it goes back to; 0 = none."""
+        """The revision that it goes back to."""
         goes_back: _builtins.bool
         undoes_drift: _builtins.bool
         """It goes back only in the fields that were changed by hand."""
+        state: _stack_pb2.Release.State.ValueType
+        """The state of its release while that is held or rolls back, and the reason."""
+        reason: _builtins.str
         @_builtins.property
         def built(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
         @_builtins.property
@@ -175,10 +184,12 @@ class FollowStatus(_message.Message):
             built: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
             kept: _abc.Iterable[_builtins.str] | None = ...,
             undoes_drift: _builtins.bool = ...,
+            state: _stack_pb2.Release.State.ValueType = ...,
+            reason: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "id", b"id", "kept", b"kept", "revision", b"revision", "undoes_drift", b"undoes_drift"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "id", b"id", "kept", b"kept", "reason", b"reason", "revision", b"revision", "state", b"state", "undoes_drift", b"undoes_drift"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

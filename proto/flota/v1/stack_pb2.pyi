@@ -217,6 +217,7 @@ class Release(_message.Message):
         JUDGED_FIELD_NUMBER: _builtins.int
         RESTORED_FIELD_NUMBER: _builtins.int
         LEFT_FIELD_NUMBER: _builtins.int
+        FIELDS_FIELD_NUMBER: _builtins.int
         id: _builtins.str
         name: _builtins.str
         version: _builtins.int
@@ -233,6 +234,10 @@ class Release(_message.Message):
         def removed(self) -> _specs_pb2.ServiceSpec:
             """The spec of a service that the release removed, without registry credentials."""
 
+        @_builtins.property
+        def fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """The fields that a rollback restores (flota/stacks/difference.py)."""
+
         def __init__(
             self,
             *,
@@ -244,10 +249,11 @@ class Release(_message.Message):
             judged: _builtins.bool = ...,
             restored: _builtins.bool = ...,
             left: _builtins.str = ...,
+            fields: _abc.Iterable[_builtins.str] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "id", b"id", "judged", b"judged", "left", b"left", "name", b"name", "removed", b"removed", "restored", b"restored", "version", b"version"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "fields", b"fields", "id", b"id", "judged", b"judged", "left", b"left", "name", b"name", "removed", b"removed", "restored", b"restored", "version", b"version"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -870,6 +876,7 @@ class StackRun(_message.Message):
     OWNS_REVISION_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
+    UNATTENDED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack: _builtins.str
     address: _builtins.str
@@ -891,6 +898,8 @@ class StackRun(_message.Message):
     """This run has added the revision `revision_id`, and updates it until all services are deployed."""
     detach: _builtins.bool
     """As in RunOptions. Its client sees the run as finished once it waits."""
+    unattended: _builtins.bool
+    """A followed repository has asked for it."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -942,10 +951,11 @@ class StackRun(_message.Message):
         owns_revision: _builtins.bool = ...,
         release: Global___Release | None = ...,
         detach: _builtins.bool = ...,
+        unattended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "owner", b"owner", "release", b"release", "stall_timeout", b"stall_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "detach", b"detach", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "finished", b"finished", "id", b"id", "meta", b"meta", "owner", b"owner", "owns_revision", b"owns_revision", "pending_services", b"pending_services", "position", b"position", "release", b"release", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "detach", b"detach", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "finished", b"finished", "id", b"id", "meta", b"meta", "owner", b"owner", "owns_revision", b"owns_revision", "pending_services", b"pending_services", "position", b"position", "release", b"release", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "unattended", b"unattended", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

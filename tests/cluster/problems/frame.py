@@ -52,6 +52,8 @@ WITHOUT_ROW = {
     "recovery-unfinished": "needs a lost swarm: tests/unit/manager/test_recovery.py",
     "protection-tunnels": "needs an older swarm with public addresses: tests/unit/problems/test_protections.py",
     "protection-volumes": "needs an older swarm: tests/released/test_second_release.py",
+    "release-held": "needs a git server: tests/cluster/releases/test_stack_release.py",
+    "rollback-failed": "needs several deploys: tests/cluster/releases/test_stack_release.py",
     "variable-unset": "needs an older swarm: tests/simulation/orchestration/test_commit_differences.py",
     "volume-only-copy-left": "needs the removal of a node: tests/simulation/volumes/test_forgotten_copies.py",
     "user-certificate-expires": "needs 45 minutes with the shortest certificate: tests/unit/problems/test_rules.py",

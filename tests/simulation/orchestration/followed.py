@@ -157,7 +157,7 @@ class Followed(Jobs):
 
 
 @asynccontextmanager
-async def followed(seed=1):
+async def followed(seed=1, kind=Followed, nodes=2):
     loop = asyncio.get_running_loop()
 
     def at_once(executor, function, *arguments):
@@ -170,6 +170,6 @@ async def followed(seed=1):
         return future
 
     loop.run_in_executor = at_once
-    async with Followed(seed, Faults(step=(0.01, 0.05))).alive(2) as world:
+    async with kind(seed, Faults(step=(0.01, 0.05))).alive(nodes) as world:
         await asyncio.sleep(60)
         yield world

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_canary, is_terminal
 from flota.v1.types_pb2 import NodeAvailability, NodeState, PortConfig, TaskState, UpdateConfig
 from tests.simulation.orchestration.update_rules import UpdateRules
 
@@ -112,7 +112,8 @@ class Rules:
             for other in in_slot
         )
         runs = task.status.state == _RUNNING == task.desired_state
-        self._check_for_how_long(task, runs and task.on_trial and not beside, "runs alone without visitors", 1.0)
+        is_alone = runs and not beside and not is_canary(task)
+        self._check_for_how_long(task, is_alone and task.on_trial, "runs alone without visitors", 1.0)
 
     def _check_for_how_long(self, task: Task, breaking: bool, what: str, most: float) -> None:
         """Break the rule `what` when the task has been `breaking` it for more than `most` seconds with a leader."""

@@ -36,14 +36,7 @@ def test_what_could_lead_elsewhere_is_refused(field, value):
 
 def test_a_leader_that_fails_before_a_run_is_accepted_loses_nothing():
     deploy = FollowStatus(commit="a", revision=1, run=FollowStatus.Run(id="r", commit="b", revision=1))
-    again = decisions.concluded(deploy, None, 0, "back", 1)
+    again = decisions.concluded(deploy, None, 0, 1)
     assert (decisions.decide(again, None, False), decisions.is_to_deploy(again, "b")) == (Step.POLL, True)
-    failed = decisions.concluded(deploy, StackRun(failure="it crashed"), 2, "back", 1)
-    assert (decisions.decide(failed, None, True), failed.run.revision) == (Step.ROLL_BACK, 1)
-    back = decisions.concluded(failed, StackRun(), 3, "again", 2)
-    assert (back.commit, back.revision, back.run.id, decisions.is_to_deploy(back, "b")) == ("a", 1, "", False)
-
-
-def test_what_somebody_else_has_deployed_is_not_rolled_back():
-    deploy = FollowStatus(run=FollowStatus.Run(id="r", commit="b", revision=1))
-    assert not decisions.concluded(deploy, StackRun(failure="ann took over"), 2, "", 1).run.id
+    failed = decisions.concluded(deploy, StackRun(failure="it crashed"), 2, 1)
+    assert (failed.commit, failed.revision, failed.run.id, decisions.is_to_deploy(failed, "b")) == ("a", 1, "", False)

@@ -1,0 +1,44 @@
+"""`flota stack promote` and `abort`: end a release that is held, or at its canaries."""
+
+from __future__ import annotations
+
+import click
+
+from flota.cli import completion
+from flota.cli.arguments.options import detach_option, quiet_option
+from flota.cli.groups import Command
+from flota.cli.session import Session, talks
+
+_stack = click.argument("name", metavar="STACK", shell_complete=completion.stacks)
+
+
+@click.command(cls=Command, examples=["flota stack promote shop"])
+@detach_option
+@quiet_option("Do not show progress.")
+@_stack
+@talks
+async def promote(session: Session, name: str, detach: bool, quiet: bool) -> None:
+    """Continue the held release of STACK: accept its canaries, and resume its paused updates."""
+    await _decide(session, name, detach, quiet, aborts=False)
+
+
+@click.command(cls=Command, examples=["flota stack abort shop"])
+@detach_option
+@quiet_option("Do not show progress.")
+@_stack
+@talks
+async def abort(session: Session, name: str, detach: bool, quiet: bool) -> None:
+    """Roll back the unfinished release of STACK.
+
+    Jobs, and services whose new version has written to a volume, are left as they are.
+    """
+    await _decide(session, name, detach, quiet, aborts=True)
+
+
+async def _decide(session: Session, name: str, detach: bool, quiet: bool, *, aborts: bool) -> None:
+    from flota.cli.stack.reporting import printing
+    from flota.client.stacks.releases import decide
+
+    with printing(name, quiet) as printer:
+        await decide(session, name, printer, aborts=aborts, detach=detach)
+    click.echo(name)

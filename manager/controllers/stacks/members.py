@@ -1,0 +1,125 @@
+"""Records which services a release has changed, and to which spec each can go back."""
+
+import copy
+from collections.abc import Iterable
+
+from flota.manager.orchestrator.rollout.gate_status import is_new_version
+from flota.manager.orchestrator.update import update_status
+from flota.manager.store import ReadTables
+from flota.specs.services.service_tasks import is_outdated
+from flota.specs.stack_releases import is_active
+from flota.specs.volumes.writers import written_storage
+from flota.stacks.difference import differing_fields, is_set_by_hand
+from flota.stacks.records import without_credentials
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.stack_pb2 import Release
+from flota.v1.task_states import is_replica
+from flota.v1.types_pb2 import TaskState, UpdateStatus
+
+# A release keeps the specs of removed services up to this size: a Raft entry holds the release twice.
+_MAX_BYTES = 200_000
+# Changes of these fields affect no task.
+_WITHOUT_EFFECT = ("annotations", "update", "rollback")
+_ROLLBACKS = (
+    UpdateStatus.STATE_ROLLBACK_STARTED,
+    UpdateStatus.STATE_ROLLBACK_PAUSED,
+    UpdateStatus.STATE_ROLLBACK_COMPLETED,
+)
+
+
+def inherited(tables: ReadTables, previous: Release) -> list[Release.Member]:
+    """The members that the next release takes over, because their versions belong to no completed release."""
+    members = []
+    for member in previous.members:
+        never_ran = previous.state == Release.STATE_FAILED and member.id == previous.failed_service_id
+        service = tables.services.get(member.id)
+        is_as_written = service is not None and service.spec_version.index == member.version
+        if not member.restored and (is_active(previous) or (never_ran and is_as_written)):
+            members.append(copy.deepcopy(member))
+            members[-1].judged, members[-1].left = False, ""
+    return members
+
+
+def as_of_now(tables: ReadTables, release: Release) -> Release:
+    """The release without the members that it has left and that have been given another version since."""
+    current = copy.deepcopy(release)
+    for member in current.members:
+        service = tables.services.by_name(member.name)
+        if member.left and service is not None and member.version != service.spec_version.index:
+            written = spec_at(tables, service, member.version)
+            if written is None or is_new_version(written, service.spec):
+                member.left = ""
+    return current
+
+
+def add_written(tables: ReadTables, release: Release, old: Service | None, new: Service) -> None:
+    """Note that the release has written `new` over `old`."""
+    name = new.spec.annotations.name
+    member = next((one for one in release.members if one.id == new.id), None)
+    if old is None:
+        release.members.add(id=new.id, name=name, version=new.spec_version.index, judged=True)
+        return
+    fields = differing_fields(old.spec, new.spec)
+    is_unfinished = old.update_status.state in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
+    is_unfinished = is_unfinished or bool(old.gate.stage)
+    is_judged = member is not None or is_unfinished or any(not path.startswith(_WITHOUT_EFFECT) for path in fields)
+    if not fields and not is_judged:
+        return
+    if member is None:
+        member = release.members.add(id=new.id, name=name, before=old.spec_version.index)
+        if is_unfinished and old.HasField("previous_spec"):
+            member.before = old.previous_spec_version.index
+            member.fields[:] = [one for one in differing_fields(old.previous_spec, old.spec) if not is_set_by_hand(one)]
+    if member.before and has_written_data(old, tables.tasks.by("service", old.id)):
+        # No rollback may go further back than the version that has worked on the data.
+        member.before, member.fields[:] = old.spec_version.index, []
+    member.fields[:] = sorted({*member.fields, *fields})
+    member.version, member.judged = new.spec_version.index, is_judged
+
+
+def add_removed(release: Release, service: Service) -> None:
+    """Note that the release has removed the service."""
+    member = next((one for one in release.members if one.id == service.id), None)
+    if member is not None and not member.before:
+        release.members.remove(member)
+        return
+    if member is None:
+        member = release.members.add(id=service.id, name=service.spec.annotations.name)
+    is_completed = service.update_status.state not in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
+    (spec,) = without_credentials([service.spec if is_completed else service.previous_spec])
+    member.version, member.before, member.judged = 0, service.spec_version.index, False
+    if spec.annotations.name and release.ByteSize() + spec.ByteSize() <= _MAX_BYTES:
+        member.removed.CopyFrom(spec)
+
+
+def has_written_data(service: Service, tasks: Iterable[Task]) -> bool:
+    """Whether the service's present version may have converted the data in a volume.
+
+    A version whose own update has failed does not count, unless one of its tasks has proven itself.
+    """
+    if not written_storage(service.spec):
+        return False
+    if service.update_status.state == UpdateStatus.STATE_COMPLETED:
+        return True
+    current = [task for task in tasks if is_replica(task) and not is_outdated(service, task, None)]
+    if update_status.has_failed(service):
+        return any(task.proven for task in current)
+    # A task that is told to run may start before the leader hears of it.
+    return any(task.desired_state == TaskState.TASK_STATE_RUNNING and task.node_id for task in current) or any(
+        task.HasField("running_since") for task in current
+    )
+
+
+def is_reverted(member: Release.Member, service: Service) -> bool:
+    """Whether the service has been rolled back, by its failure action or by a user, since the release wrote it."""
+    version = service.spec_version.index
+    return version < member.version or (version != member.version and service.update_status.state in _ROLLBACKS)
+
+
+def spec_at(tables: ReadTables, service: Service, version: int) -> ServiceSpec | None:
+    """The spec that the service had at a version; None if that is no longer kept."""
+    history = tables.histories.get(service.id)
+    kept = [(service.spec_version, service.spec), (service.previous_spec_version, service.previous_spec)]
+    kept += [(one.spec_version, one.spec) for one in history.revisions] if history is not None else []
+    return next((spec for at, spec in kept if version and at.index == version), None)

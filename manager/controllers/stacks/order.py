@@ -1,0 +1,160 @@
+"""Puts the changes of a deploy into the order of a release. Pure.
+
+1. Release commands run. 2. Canaries run. A service that has passed waits at its gate's barrier for the others.
+3. Every service gets its new version, after the services that it depends on. 4. When all are stable, scheduled jobs
+switch. A step has no changes, and no wait, unless a release needs it.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from flota.manager.operations.services import exclusive_names
+from flota.manager.orchestrator.update import update_status
+from flota.specs.schedules import asks_for_runs
+from flota.specs.services.service_tasks import is_scheduled
+from flota.specs.volumes.writers import written_storage
+from flota.stacks.changes import CREATE, REMOVE, dependency_wait
+from flota.stacks.plan import Plan
+from flota.v1.objects_pb2 import Service
+from flota.v1.releases_pb2 import Gate
+from flota.v1.stack_pb2 import StackChange
+from flota.v1.types_pb2 import Dependency
+
+_RECORD, _CONVERGE = StackChange.ACTION_RECORD_REVISION, StackChange.ACTION_WAIT_FOR_CONVERGENCE
+_STAGE_WORDS = {Gate.STAGE_RELEASE: "release command", Gate.STAGE_CANARY: "canary"}
+
+
+def in_release_order(
+    changes: Sequence[StackChange], plan: Plan, live: Mapping[str, Service], *, detach: bool
+) -> list[StackChange]:
+    """Reorder the result of `deploy_changes`. `live` has the stack's services by name."""
+    end = [change.action for change in changes].index(_RECORD)
+    head, tail = changes[:end], list(changes[end:])
+    order = _Order([change for change in head if change.HasField("service")], plan, live, detach)
+    removals = [change for change in head if change.action == REMOVE]
+    objects = [change for change in head if change.kind != "service" and not change.dependencies]
+    gates = order.through_gates(is_alone=not removals)
+    # A removed service keeps running during the gates, unless an earlier change needs its port, route or volume.
+    first = [one for one in removals if not gates or any(_is_in_the_way(live[one.name], other) for other in gates)]
+    ordered = [*first, *objects, *gates, *(one for one in removals if one not in first), *order.remaining()]
+    if jobs := order.scheduled_jobs():
+        ordered += [StackChange(action=_CONVERGE), *jobs]
+        tail = [change for change in tail if change.action != _CONVERGE]
+    return ordered + tail
+
+
+class _Order:
+    """The services of one release, and how far the changes so far have brought each."""
+
+    def __init__(self, writes: Sequence[StackChange], plan: Plan, live: Mapping[str, Service], detach: bool) -> None:
+        self._writes, self._live, self._detach = {change.name: change for change in writes}, live, detach
+        steps = [step for step in plan.steps if step.kind == "service" and step.name in self._writes]
+        unfinished = {name for name in self._writes if name in live and _is_unfinished(live[name])}
+        self._changed = unfinished | {step.name for step in steps if step.action != "same"}
+        # The services that get new tasks.
+        self._rolling = unfinished | {step.name for step in steps if step.restarts or step.action == "create"}
+        jobs = {name for name in self._changed if name in live and is_scheduled(live[name])}
+        self._deferred = jobs if self._changed - jobs else set()
+        self._at_barrier: set[str] = set()
+        self._done: set[str] = set()
+
+    def through_gates(self, is_alone: bool) -> list[StackChange]:
+        """The changes up to the end of the last canary. `is_alone` says that the release removes no service."""
+        specs = {name: change.service for name, change in self._writes.items() if name in self._rolling}
+        commands = [name for name, spec in specs.items() if spec.release.command]
+        canaries = [name for name, spec in specs.items() if spec.canary.steps and name in self._live]
+        if not (commands or canaries) or (is_alone and len(self._changed) == 1):
+            return []
+        changes = [change for name in self._writes if name not in self._changed for change in self._finish(name)]
+        for stage, gated in ((Gate.STAGE_RELEASE, commands), (Gate.STAGE_CANARY, canaries)):
+            needed = self._prerequisites(gated, {*commands, *canaries})
+            for name in self._writes:
+                if name in needed:
+                    changes += self._finish(name)
+                elif name in gated and name not in self._done:
+                    changes += self._advance(name, stage)
+                    self._at_barrier.add(name)
+            if gated:
+                text = f"Waiting for the {_STAGE_WORDS[stage]} of {', '.join(gated)}"
+                wait = StackChange.ACTION_WAIT_FOR_GATES
+                changes.append(StackChange(action=wait, service_names=gated, barrier=stage, message=text))
+        return changes
+
+    def remaining(self) -> list[StackChange]:
+        """The changes that bring all services but scheduled jobs to their new versions."""
+        return [change for name in self._writes if name not in self._deferred for change in self._finish(name)]
+
+    def scheduled_jobs(self) -> list[StackChange]:
+        return [change for name, change in self._writes.items() if name in self._deferred - self._done]
+
+    def _prerequisites(self, names: Sequence[str], gated: set[str]) -> set[str]:
+        """The services without whose new version the gates of `names` cannot run."""
+        needed = {name for name in self._dependencies_of(names) if self._precedes_dependents(name, name in gated)}
+        return needed | {
+            name
+            for name in self._changed & self._live.keys() - gated
+            if any(
+                _is_in_the_way(self._live[name], self._writes[other]) for other in (*names, *needed) if other != name
+            )
+        }
+
+    def _precedes_dependents(self, name: str, is_gated: bool) -> bool:
+        """New services, jobs and databases do. Any other service could need the result of a release command."""
+        spec = self._writes[name].service
+        if name not in self._live:
+            return True
+        is_job = spec.HasField("replicated_job") or spec.HasField("global_job")
+        return not is_gated and not asks_for_runs(spec) and (is_job or bool(written_storage(spec)))
+
+    def _dependencies_of(self, names: Iterable[str]) -> set[str]:
+        found: set[str] = set()
+        unvisited = list(names)
+        while unvisited:
+            direct = {one.service for one in self._writes[unvisited.pop()].service.depends_on} & self._writes.keys()
+            unvisited += direct - found
+            found |= direct
+        return found
+
+    def _finish(self, name: str) -> list[StackChange]:
+        if name in self._done:
+            return []
+        changes = self._advance(name, Gate.STAGE_OPEN)
+        self._done.add(name)
+        return changes
+
+    def _advance(self, name: str, barrier: "Gate.Stage.ValueType") -> list[StackChange]:
+        """Let a service go as far as `barrier`, once its dependencies allow it."""
+        write = self._writes[name]
+        awaited = [one for one in write.service.depends_on if name in self._rolling and self._waits_for(write, one)]
+        changes = [dependency_wait(name, awaited)] if awaited else []
+        if name in self._at_barrier:
+            return [
+                *changes,
+                StackChange(action=StackChange.ACTION_MOVE_BARRIER, service_names=[name], barrier=barrier),
+            ]
+        write.barrier = barrier
+        return [*changes, write]
+
+    def _waits_for(self, write: StackChange, dependency: Dependency) -> bool:
+        name, live = dependency.service, self._live.get(dependency.service)
+        if name not in self._done and (name in self._changed or live is None):
+            return False
+        if write.action == CREATE and not self._detach:
+            return True
+        if live is None:
+            # The orchestrator holds back the first tasks of a new service, but not the restarts of an existing one.
+            return write.action != CREATE
+        is_awaited_job = dependency.condition == Dependency.CONDITION_COMPLETED and write.action != CREATE
+        return name in self._rolling or (is_awaited_job and not live.spec.stopped)
+
+
+def _is_unfinished(service: Service) -> bool:
+    """Whether an earlier update of the service has yet to complete."""
+    return bool(service.gate.stage) or update_status.is_under_way(service) or update_status.is_paused(service)
+
+
+def _is_in_the_way(service: Service, change: StackChange) -> bool:
+    """Whether `change` needs something that the service has now, or reverses a dependency between the two."""
+    is_cycle = change.name in {one.service for one in service.spec.depends_on} and any(
+        one.service == service.spec.annotations.name for one in change.service.depends_on
+    )
+    return is_cycle or bool(exclusive_names(service.spec) & exclusive_names(change.service))

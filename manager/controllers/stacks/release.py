@@ -1,0 +1,237 @@
+"""Applies the events of a release's state machine to its run, inside a transaction.
+
+Each function changes the copy of the run that it is given; `save` stores it.
+"""
+
+import copy
+
+from flota.manager.access.owners import owner_of
+from flota.manager.access.permissions import check_stack
+from flota.manager.controllers.stacks import history, lock, members, rollback
+from flota.manager.controllers.stacks.verdict import Failure, Observation
+from flota.manager.operations import Operation, services
+from flota.manager.orchestrator.update import update_status
+from flota.manager.store import Store, Transaction
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.services.convergence import update_mark
+from flota.specs.services.stability import Stuck
+from flota.specs.stack_releases import Event, is_active, next_state, state_name, summary
+from flota.stacks.changes import not_deployed
+from flota.stacks.records import CONVERGED
+from flota.v1.releases_pb2 import Gate
+from flota.v1.stack_pb2 import (
+    ON_FAILURE_HOLD,
+    ON_FAILURE_ROLLBACK,
+    Release,
+    StackBatch,
+    StackChange,
+    StackEvent,
+    StackRun,
+)
+
+
+def newest_run(tables: Store | Transaction, name: str) -> StackRun | None:
+    stack = tables.stacks.by_name(name)
+    return tables.stack_runs.get(stack.run_id) if stack is not None else None
+
+
+def next_change(tables: Store | Transaction, run: StackRun) -> StackChange | None:
+    """The change that the run executes, or waits at."""
+    batch = tables.stack_batches.get(run.batch_ids[0]) if run.batch_ids else None
+    return batch.changes[run.position] if batch is not None else None
+
+
+def shown_to_client(tables: Store | Transaction, run: StackRun) -> StackRun:
+    """The run without its user's identity. A detached deploy ends, for its client, where it begins to wait."""
+    shown, change = copy.deepcopy(run), next_change(tables, run)
+    shown.ClearField("owner")
+    shown.ClearField("address")
+    if run.detach and run.waiting and change is not None and change.action != StackChange.ACTION_WAIT_FOR_TASKS:
+        text = "The release continues in the background: flota stack ls shows its state"
+        shown.events[-1].CopyFrom(StackEvent(text=text, counts_as="service changed" if run.pending_services else ""))
+        shown.finished, shown.waiting, shown.failure = True, False, ""
+    return shown
+
+
+def save(tx: Transaction, run: StackRun) -> None:
+    """Store the run, and its release with the stack. A run that is being accepted conflicts with this."""
+    tx.update(run)
+    stack = tx.stacks.by_name(run.stack)
+    if stack is not None and stack.run_id == run.id:
+        stack = copy.deepcopy(stack)
+        stack.release.CopyFrom(run.release)
+        tx.update(stack)
+
+
+def signal(run: StackRun, event: Event) -> bool:
+    """Move the release to its next state; False if its state does not allow the event."""
+    state = next_state(run.release.state, event)
+    if state is not None:
+        run.release.state = state
+    return state is not None
+
+
+def observe(tx: Transaction, run: StackRun, seen: Observation, now: float) -> None:
+    """Follow what the services do during a wait."""
+    was_held = run.release.state == Release.STATE_HELD
+    if not signal(run, seen.event):
+        return
+    if was_held:
+        _end_hold(tx, run, now)
+    if seen.event is Event.HOLD:
+        run.release.reason = seen.reason
+        _hold(tx, run, seen.advice)
+
+
+def _hold(tx: Transaction, run: StackRun, advice: tuple[str, ...]) -> None:
+    """With `advice`, the client stops waiting and prints it."""
+    lock.release(tx, run)
+    if advice:
+        run.failure = run.release.reason
+        run.advice[:] = advice
+        run.advice.append(f"The release is held. To end it: flota stack promote|abort {run.stack}")
+    history.set_outcome(tx, run, run.release.reason if run.release.has_failed else f"held: {run.release.reason}")
+
+
+def _end_hold(tx: Transaction, run: StackRun, now: float) -> None:
+    run.failure = run.failed_task_id = run.release.reason = run.release.failed_service_id = ""
+    run.release.has_failed = False
+    del run.advice[:]
+    history.set_outcome(tx, run, "")
+    if run.pending_services and lock.older_clients_lock(tx, run.stack) is None:
+        run.exclusive = True
+        lock.hold(tx, run, now)
+
+
+def complete(tx: Transaction, run: StackRun, now: float) -> None:
+    """The services are stable, and all changes to them are made."""
+    observe(tx, run, Observation(Event.CONVERGE), now)
+    history.set_outcome(tx, run, CONVERGED)
+
+
+def fail(tx: Transaction, run: StackRun, reason: str, error: Exception, batch_id: str) -> None:
+    """Hold the release, begin its rollback in the new batch `batch_id`, or end the run."""
+    release = run.release
+    if release.state == Release.STATE_ROLLING_BACK:
+        release.rollback_failure = release.rollback_failure or reason
+        for member in rollback.undecided(release):
+            member.left = "the rollback has failed"
+        end_rollback(tx, run)
+        return
+    if isinstance(error, Stuck):
+        run.failed_task_id, run.advice[:] = error.task_id, error.advice
+    if not is_active(release):
+        change = next_change(tx, run)
+        if run.exclusive or (change is not None and change.action == StackChange.ACTION_WAIT_FOR_CONVERGENCE):
+            history.set_outcome(tx, run, reason)
+        lock.finish(tx, run, reason)
+        return
+    release.reason = reason
+    failure = error if isinstance(error, Failure) else None
+    if failure is not None and (service := tx.services.get(failure.service_id)) is not None:
+        release.failed_service_id, release.failed_update_mark = service.id, update_mark(service)
+    follows_service = release.on_failure != ON_FAILURE_HOLD and failure is not None and failure.is_reverted
+    if not rollback.is_possible(tx, run):
+        _end(tx, run, Event.FAIL)
+    elif release.on_failure == ON_FAILURE_ROLLBACK or follows_service:
+        _begin_rollback(tx, run, batch_id)
+    elif failure is not None and not failure.is_final:
+        signal(run, Event.HOLD)
+        release.has_failed = True
+        _hold(tx, run, tuple(run.advice) or (f"To see why: flota stack ps {run.stack}",))
+    else:
+        for member in release.members:
+            service = tx.services.get(member.id)
+            if service is not None and not members.is_reverted(member, service):
+                member.left = "the release has stopped without a rollback"
+        _end(tx, run, Event.FAIL)
+
+
+def _begin_rollback(tx: Transaction, run: StackRun, batch_id: str) -> None:
+    """Replace the changes that are left with the rollback."""
+    signal(run, Event.ROLL_BACK)
+    lock.release(tx, run)
+    lock.drop_changes(tx, run)
+    tx.create(StackBatch(id=batch_id, run_id=run.id, changes=[StackChange(action=StackChange.ACTION_ROLL_BACK)]))
+    run.batch_ids.append(batch_id)
+    run.failure, run.release.has_failed = "", False
+    del run.advice[:]
+    run.events.add(text=f"Rolling back stack {run.stack}: {run.release.reason}")
+    history.set_outcome(tx, run, run.release.reason)
+
+
+def end_rollback(tx: Transaction, run: StackRun) -> None:
+    """The restored services are stable, or `rollback_failure` says why not."""
+    _end(tx, run, Event.FAIL if run.release.rollback_failure else Event.CONVERGE)
+
+
+def _end(tx: Transaction, run: StackRun, event: Event) -> None:
+    signal(run, event)
+    history.set_outcome(tx, run, summary(run.release))
+    lock.finish(tx, run, summary(run.release))
+
+
+def supersede(tx: Transaction, previous: StackRun, by: StackRun) -> None:
+    """Make way for the run `by`."""
+    state = previous.release.state
+    is_superseded = signal(previous, Event.NEW_COMMIT if by.unattended else Event.NEW_DEPLOY)
+    is_judging = state not in (Release.STATE_HELD, Release.STATE_ROLLING_BACK) and not by.unattended
+    if not previous.exclusive and (is_judging or not is_superseded):
+        # It has made all its changes, and goes on only to tell its client whether the services converge.
+        return
+    failure = f"{by.started_by} took over stack {by.stack} while this run was waiting"
+    if by.unattended:
+        failure = "superseded by a newer commit"
+    if previous.pending_services:
+        failure += f"; {not_deployed(previous.pending_services)}"
+    if not previous.release.has_failed and state != Release.STATE_ROLLING_BACK:
+        history.set_outcome(tx, previous, failure)
+    lock.finish(tx, previous, failure)
+
+
+def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
+    """Accept the canaries of a stack's release, and resume its paused updates. Raises FailedPrecondition."""
+    run = _decided_run(tx, op, "PromoteStack", name, Event.PROMOTE)
+    acts = run.release.has_failed
+    for member in run.release.members:
+        service = tx.services.get(member.id)
+        if service is None or service.spec.stopped or member.name in run.pending_services:
+            continue
+        if service.gate.stage == Gate.STAGE_CANARY:
+            acts = bool(services.promote_update(tx, op, service.id, one_step=False))
+        elif update_status.is_paused(service):
+            acts = bool(services.resume_update(tx, op, service.id))
+    if not acts:
+        raise FailedPrecondition(f"the release of stack {name} cannot be promoted: {run.release.reason}")
+    observe(tx, run, Observation(Event.PROMOTE), op.now())
+    save(tx, run)
+    return run
+
+
+def abort(tx: Transaction, op: Operation, name: str) -> StackRun:
+    """Roll a stack's unfinished release back, with the caller's rights. Raises FailedPrecondition."""
+    run = _decided_run(tx, op, "AbortStack", name, Event.ROLL_BACK)
+    caller = op.caller_in(tx)
+    run.owner.CopyFrom(owner_of(caller))
+    run.address, run.failed_task_id = caller.address, ""
+    run.release.reason = "; ".join(filter(None, [f"aborted by {caller.user or 'root'}", run.release.reason]))
+    if rollback.is_possible(tx, run):
+        _begin_rollback(tx, run, op.new_id())
+    else:
+        _end(tx, run, Event.FAIL)
+    save(tx, run)
+    return run
+
+
+def _decided_run(tx: Transaction, op: Operation, call: str, name: str, event: Event) -> StackRun:
+    op.record(call, name)
+    check_stack(op.caller_in(tx), name)
+    run = newest_run(tx, name)
+    if run is None or not is_active(run.release):
+        raise FailedPrecondition(f"stack {name} has no unfinished release; to go back: flota stack rollback {name}")
+    if next_state(run.release.state, event) is None:
+        state = state_name(run.release.state)
+        raise FailedPrecondition(f"the release of stack {name} is not held or at a canary: its state is {state}")
+    run = copy.deepcopy(run)
+    run.detach = False
+    return run

@@ -1,0 +1,115 @@
+"""Rolls the members of a release back, each to the last spec that completed, unless that could do harm."""
+
+from flota.manager.controllers.stacks import members
+from flota.manager.operations import Operation, services
+from flota.manager.operations.signatures import Unproven
+from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.store import Transaction
+from flota.rpc.errors import FlotaError
+from flota.specs.schedules import asks_for_runs
+from flota.specs.services.service_tasks import is_job, is_scheduled
+from flota.specs.volumes.writers import written_storage
+from flota.stacks.difference import differing_fields, merged
+from flota.v1.objects_pb2 import Service
+from flota.v1.stack_pb2 import Release, StackRun
+from flota.v1.task_states import is_release
+from flota.v1.types_pb2 import TaskState, Version
+
+_WROTE_DATA = "its new version has written to a volume"
+_RUNS_AGAIN = "a rollback would run the job again"
+
+
+class _Left(Exception):
+    """The service is not rolled back; the message says why."""
+
+
+def is_possible(tx: Transaction, run: StackRun) -> bool:
+    """False for a stack's first release, which has nothing to go back to."""
+    created = {member.id for member in run.release.members if not member.before}
+    has_older_services = any(service.id not in created for service in tx.services.by("stack", run.stack))
+    return bool(run.release.members) and (has_older_services or len(created) < len(run.release.members))
+
+
+def undecided(release: Release) -> list[Release.Member]:
+    """The members that the rollback has yet to handle, the last change first."""
+    return [member for member in reversed(release.members) if not member.restored and not member.left]
+
+
+def roll_back(tx: Transaction, op: Operation, run: StackRun, member: Release.Member) -> None:
+    """Restore one member, or record why it is left. Changes `run` and `member`."""
+    service = tx.services.get(member.id)
+    try:
+        with op.unrecorded_on_error():
+            if not member.version:
+                text = _recreate(tx, op, run, member)
+            elif service is None:
+                text = ""
+            elif not member.before:
+                text = _remove(tx, op, run.release, service)
+            else:
+                text = _restore(tx, op, member, service)
+    except Unproven:
+        raise
+    except (_Left, FlotaError) as reason:
+        member.left = str(reason)
+        if isinstance(reason, FlotaError):
+            run.release.rollback_failure = run.release.rollback_failure or f"service {member.name}: {reason}"
+        run.events.add(text=f"Not rolling back service {member.name}: {reason}")
+        return
+    member.restored = True
+    if (restored := tx.services.get(member.id)) is not None:
+        member.version = restored.spec_version.index
+    if text:
+        run.events.add(text=text)
+
+
+def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Service) -> str:
+    before, written = (members.spec_at(tx, service, version) for version in (member.before, member.version))
+    if before is None:
+        raise _Left("its earlier spec is no longer kept")
+    fields = set(member.fields)
+    if written is not None and not members.is_reverted(member, service):
+        if gate_status.is_new_version(written, service.spec):
+            raise _Left("it has been given another version since")
+        fields -= differing_fields(written, service.spec)
+    target = merged(service.spec, before, fields)
+    if not differing_fields(target, service.spec):
+        return ""
+    if is_job(service) and not is_scheduled(service):
+        raise _Left(_RUNS_AGAIN)
+    tasks = tx.tasks.by("service", service.id)
+    if gate_status.is_new_version(service.spec, target) and members.has_written_data(service, tasks):
+        raise _Left(_WROTE_DATA)
+    if gate_status.has_not_passed(service, target):
+        raise _Left("a rollback would run the release command or canary of its earlier version")
+    if differing_fields(target, before) or target.task.force_update != before.task.force_update:
+        services.restore_service(tx, op, service.id, target, None)
+    else:
+        services.restore_service(tx, op, service.id, before, Version(index=member.before))
+    return f"Rolling back service {member.name}"
+
+
+def _remove(tx: Transaction, op: Operation, release: Release, service: Service) -> str:
+    tasks = tx.tasks.by("service", service.id)
+    running = (task for task in tasks if task.status.state == TaskState.TASK_STATE_RUNNING)
+    if service.id != release.failed_service_id:
+        if any(is_job(service) or is_release(task) for task in running):
+            raise _Left("its job or release command is still running")
+        if members.has_written_data(service, tasks):
+            raise _Left(_WROTE_DATA)
+    services.remove_service(tx, op, service.id)
+    return f"Removing service {service.spec.annotations.name}"
+
+
+def _recreate(tx: Transaction, op: Operation, run: StackRun, member: Release.Member) -> str:
+    spec = member.removed
+    if not member.HasField("removed"):
+        raise _Left("it was removed, and its spec is not kept")
+    if (spec.HasField("replicated_job") or spec.HasField("global_job")) and not asks_for_runs(spec):
+        raise _Left(f"it was removed, and {_RUNS_AGAIN}")
+    for other in run.release.members:
+        service = tx.services.get(other.id) if other.left else None
+        if service is not None and written_storage(service.spec) & written_storage(spec):
+            raise _Left(f"it was removed, and {other.name} has written to its volume")
+    member.id = services.create_service(tx, op, spec, has_passed=True).id
+    return f"Creating service {member.name} again"

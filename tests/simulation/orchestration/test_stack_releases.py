@@ -1,0 +1,318 @@
+"""The order, verdict and rollback of a stack's release, on virtual time. See docs/reference/stack-releases.md."""
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+
+import pytest
+
+from flota.manager.controllers.stacks import release
+from flota.manager.operations import services
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.stack_releases import state_name, summary
+from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput
+from flota.v1.task_states import is_release, is_replica
+from flota.v1.types_pb2 import TaskState
+from tests.simulation.orchestration.followed import Followed, digest, followed
+from tests.simulation.orchestration.seeds import seeds
+from tests.simulation.scenes import on_virtual_time
+from tests.unit.problems.support import found
+
+QUIET_CANARY = {"routes": ["web.test"], "canary": "10%:1m"}
+ROLLS_BACK = {"update_config": {"failure_action": "rollback"}}
+NOWHERE = {"placement": {"constraints": ["node.id==none"]}}
+
+
+class Shop(Followed):
+    """A task fails if its version begins with `bad` or is in `broken`. `false` is a release command that fails."""
+
+    def __post_init__(self):
+        super().__post_init__()
+        self.broken, self.command_lasts = set(), 30
+        # (service, version) of each replica that was created, and of each release command that was.
+        self.replicas, self.commands = {}, {}
+        check = self.ledger._after_each
+
+        def note():
+            check()
+            for task in self.store.tasks:
+                if is_release(task) or is_replica(task):
+                    seen = self.commands if is_release(task) else self.replicas
+                    seen[task.id] = task.service_annotations.name.removeprefix("shop_"), version_of(task.spec)
+
+        self.ledger._after_each = note
+
+    def _fails(self, task):
+        if is_release(task):
+            return task.spec.container.args == ["false"]
+        version = version_of(task.spec)
+        return version.startswith("bad") or version in self.broken or task.spec.container.image.endswith(digest("bad"))
+
+    def lifetime(self, task_id):
+        task = self.store.tasks.get(task_id)
+        if task.desired_state == TaskState.TASK_STATE_COMPLETE:
+            return task.running_since.seconds + self.command_lasts - self.clock.now()
+        return 1 if self._fails(task) else None
+
+    def end_of(self, task_id):
+        fails = self._fails(self.store.tasks.get(task_id))
+        return TaskState.TASK_STATE_FAILED if fails else TaskState.TASK_STATE_COMPLETE
+
+    async def deploy(self, text, *, wait=300, prune=False, **options):
+        await self.submit("ApplyStack", DeployInput(spec=self.servers.stack_of(text), prune=prune), **options)
+        await asyncio.sleep(wait)
+
+    @property
+    def release(self):
+        return self.store.stacks.by_name("shop").release
+
+    @property
+    def outcome(self):
+        return state_name(self.release.state)
+
+    def specs(self):
+        """The version in each service's spec."""
+        stack = self.store.services.by("stack", "shop")
+        return {one.spec.annotations.name.removeprefix("shop_"): version_of(one.spec.task) for one in stack}
+
+    def ran(self, version):
+        """The services that ever had a replica of a version."""
+        return {name for name, own in self.replicas.values() if own == version}
+
+
+def version_of(task_spec):
+    return next(one for one in task_spec.container.env if one.startswith("V="))[2:]
+
+
+def app(version, flota=None, **keys):
+    return {"image": "app:1", "environment": {"V": str(version)}, "x-flota": flota or {}, **keys}
+
+
+def db(version, **keys):
+    return app(version, volumes=["data:/data"], **keys)
+
+
+def cron(version):
+    return app(version, {"schedule": "0 3 * * *"}, deploy={"mode": "replicated-job"})
+
+
+def job(version):
+    return app(version, deploy={"mode": "replicated-job", "restart_policy": {"condition": "none"}})
+
+
+def file(**services):
+    return json.dumps({"services": services, "volumes": {"data": {}}})
+
+
+@asynccontextmanager
+async def shop(seed=1):
+    async with followed(seed, Shop) as world:
+        yield world
+
+
+def migrating(version, command="true", **web):
+    return file(
+        worker=app(version),
+        api=app(version),
+        web=app(version, {"release_command": command}, depends_on=["api"], **web),
+        admin=app(version, {"release_command": "true"}),
+        report=app(version, {"release_command": "true"}, depends_on=["admin"]),
+        nightly=cron(version),
+    )
+
+
+@pytest.mark.parametrize("options", [{}, {"detach": True}, {"on_failure": ON_FAILURE_ROLLBACK}])
+@pytest.mark.parametrize("web", [{}, {"deploy": ROLLS_BACK}])
+@on_virtual_time
+async def test_a_failed_release_command_gives_no_service_the_new_version(options, web):
+    async with shop() as world:
+        await world.deploy(migrating(1, **web))
+        await world.deploy(migrating(2, "false", **web), **options)
+        assert world.outcome == ("rolled back" if web or "on_failure" in options else "held")
+        assert (world.ran("2"), world.specs()["nightly"]) == (set(), "1")
+        await world.deploy(migrating(3, **web))
+        assert (world.outcome, set(world.specs().values()), world.ran("2")) == ("completed", {"3"}, set())
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+@on_virtual_time
+async def test_new_leaders_continue_a_release_and_its_rollback(seed):
+    async with shop(seed) as world:
+        await world.deploy(migrating(1))
+        for version, outcome in (("2", "completed"), ("bad", "rolled back")):
+            await world.deploy(migrating(version), wait=0, on_failure=ON_FAILURE_ROLLBACK)
+            for _ in range(25):
+                await asyncio.sleep(world.rng.uniform(0, 8))
+                await world.change_leader()
+            await asyncio.sleep(200)
+            assert (world.outcome, set(world.specs().values())) == (outcome, {"2"})
+        assert len(set(world.commands.values())) == len(world.commands) == 9, "each command ran once"
+
+
+@on_virtual_time
+async def test_a_retried_release_command_continues_the_release_and_keeps_changes_by_hand():
+    async with shop() as world:
+        world.command_lasts = 1
+        await world.deploy(migrating(1))
+        world.command_lasts = 1000
+        await world.deploy(migrating(2), wait=400)
+        assert world.outcome == "held"
+        await world.edit("stopped: true", "shop_worker")
+        world.command_lasts = 1
+        await world.do(release.promote, "shop")
+        await asyncio.sleep(200)
+        assert (world.outcome, set(world.specs().values())) == ("completed", {"2"})
+        assert "worker" not in world.ran("2")
+
+
+@on_virtual_time
+async def test_a_stopped_service_holds_the_release_until_its_command_has_run():
+    async with shop() as world:
+        await world.follow(file(web=app(1, {"release_command": "true"}), worker=app(1)))
+        await world.edit("stopped: true", "shop_web")
+        await world.push(file(web=app(2, {"release_command": "true"}), worker=app(2)))
+        assert (world.state[0], world.ran("2")) == ("held", set())
+        with pytest.raises(FailedPrecondition, match="is stopped"):
+            await world.do(release.promote, "shop")
+        await world.edit("", "shop_web", clear="stopped")
+        await asyncio.sleep(200)
+        assert (world.state, world.ran("2")) == (("synced", "c2"), {"web", "worker"})
+
+
+@on_virtual_time
+async def test_a_dependency_that_rolled_back_is_not_satisfied():
+    async with shop() as world:
+        await world.deploy(file(api=app(1, deploy=ROLLS_BACK), web=app(1, depends_on=["api"])))
+        text = file(api=app("bad", deploy=ROLLS_BACK), web=app(2, depends_on=["api"]))
+        await world.deploy(text, detach=True, on_failure=ON_FAILURE_HOLD)
+        assert (world.outcome, world.specs(), world.ran("2")) == ("failed", {"api": "1", "web": "1"}, set())
+
+
+@on_virtual_time
+async def test_a_failed_job_is_not_run_again_and_its_dependents_keep_their_version():
+    after = {"migrate": {"condition": "service_completed_successfully"}}
+    async with shop() as world:
+        await world.follow(file(migrate=job(1), web=app(1, depends_on=after)))
+        await world.push(file(migrate=job("bad"), web=app(2, depends_on=after)))
+        assert sorted(world.replicas.values()) == [("migrate", "1"), ("migrate", "bad"), ("web", "1")]
+        assert "shop_migrate (a rollback would run the job again)" in world.status.failure
+        await world.push(file(migrate=job(3), web=app(3, depends_on=after)))
+        assert world.state == ("synced", "c3")
+
+
+@pytest.mark.parametrize("ending", ["promote", "service promote", "abort", "service abort", "revert"])
+@on_virtual_time
+async def test_a_quiet_canary_holds_the_release(ending):
+    def text(version):
+        return file(web=app(version, QUIET_CANARY), worker=app(version), nightly=cron(version))
+
+    async with shop() as world:
+        await world.follow(text(1))
+        await world.push(text(2))
+        await asyncio.sleep(2000)
+        assert (world.state[0], world.ran("2"), world.specs()["nightly"]) == ("held", set(), "1")
+        assert len(await found(world.store, world.clock.now(), "release-held")) == 1
+        match ending:
+            case "promote" | "abort":
+                await world.do(getattr(release, ending), "shop")
+            case "service promote":
+                await world.do(services.promote_update, "shop_web", False)
+            case "service abort":
+                await world.do(services.roll_back_service, "shop_web")
+            case "revert":
+                world.servers.push(text(1))
+        await asyncio.sleep(200)
+        version = "2" if "promote" in ending else "1"
+        assert (world.state[0], set(world.specs().values())) == ("failed" if "abort" in ending else "synced", {version})
+        assert world.ran("2") == ({"web", "worker"} if version == "2" else set())
+
+
+@on_virtual_time
+async def test_a_newer_commit_waits_for_a_release_command_but_not_for_a_stuck_release():
+    def text(version, **worker):
+        return file(web=app(version, {"release_command": "true"}), worker=app(version, **worker))
+
+    async with shop() as world:
+        await world.follow(text(1), every={"seconds": 5})
+        world.command_lasts = 250
+        await world.push(text(2, deploy=NOWHERE))
+        world.servers.push(text(3))
+        await asyncio.sleep(40)
+        assert (world.outcome, world.specs()["web"]) == ("command", "2")
+        world.command_lasts = 1
+        await asyncio.sleep(150)
+        assert world.state == ("synced", "c3")
+
+
+@on_virtual_time
+async def test_a_superseded_release_is_rolled_back_with_the_one_that_fails():
+    async with shop() as world:
+        await world.follow(file(web=app(1), worker=app(1), db=db(1)))
+        await world.push(file(web=app(2), worker=app(2, deploy=NOWHERE), db=db(2)))
+        await world.edit("replicated { replicas: 3 }", "shop_web")
+        await world.push(file(web=app(2), worker=app("bad"), db=db(2)))
+        assert (world.state, world.specs()) == (("failed", "c1"), {"web": "1", "worker": "1", "db": "2"})
+        assert len(world.task_ids("web")) == 3
+
+
+@on_virtual_time
+async def test_a_rollback_leaves_a_database_unless_its_own_update_failed():
+    async with shop() as world:
+        await world.follow(file(db=db(1), api=app(1), web=app(1, depends_on=["db", "api"])))
+        await world.push(file(db=db("bad"), api=app(1), web=app(1, depends_on=["db", "api"])))
+        assert world.specs()["db"] == "1"
+        await world.push(file(db=db(2), api=app(2), web=app("bad", depends_on=["db", "api"])))
+        assert world.specs() == {"db": "2", "api": "1", "web": "1"}
+        assert "mix of versions; not rolled back: shop_db (its new version has written" in world.status.failure
+
+
+@on_virtual_time
+async def test_a_rollback_restores_a_pruned_service_but_not_onto_a_converted_volume():
+    async with shop() as world:
+        await world.deploy(file(old=app(1, {"release_command": "true"}), db=db(1)))
+        text = file(new=app("bad", depends_on=["db2"]), db2=db(2))
+        await world.deploy(text, prune=True, on_failure=ON_FAILURE_ROLLBACK)
+        assert (world.outcome, world.specs(), len(world.commands)) == ("rolled back", {"old": "1", "db2": "2"}, 1)
+        assert "shop_db (it was removed, and shop_db2 has written to its volume)" in summary(world.release)
+
+
+@on_virtual_time
+async def test_a_service_that_was_unhealthy_before_fails_no_release():
+    async with shop() as world:
+        await world.deploy(file(web=app(1), importer=app("bad")), detach=True)
+        await world.deploy(file(web=app(2), importer=app("bad")), on_failure=ON_FAILURE_ROLLBACK)
+        assert (world.outcome, world.specs()["web"]) == ("completed", "2")
+
+
+@on_virtual_time
+async def test_a_failed_commit_is_held_on_request():
+    async with shop() as world:
+        await world.follow(file(web=app(1), worker=app(1)), holds_failures=True)
+        await world.push(file(web=app(2), worker=app("bad")))
+        await world.push("services: 7")
+        assert (world.state[0], world.specs()) == ("held", {"web": "2", "worker": "bad"})
+        await world.do(release.abort, "shop")
+        await asyncio.sleep(100)
+        assert (world.state, world.specs()) == (("failed", "c1"), {"web": "1", "worker": "1"})
+
+
+@pytest.mark.parametrize("fix", ["commit", "image"])
+@on_virtual_time
+async def test_a_failed_rollback_is_a_problem_and_blocks_nothing(fix):
+    follows = {"follow_image": True}
+    async with shop() as world:
+        await world.follow(file(web=app(1, follows)))
+        world.broken.add("1")
+        await world.push(file(web=app("bad", follows)))
+        assert len(await found(world.store, world.clock.now(), "rollback-failed")) == 1
+        if fix == "commit":
+            await world.push(file(web=app(3, follows)))
+            assert (world.state, await found(world.store, world.clock.now(), "rollback-failed")) == (
+                ("synced", "c3"),
+                [],
+            )
+        else:
+            world.broken.clear()
+            world.servers.push_image("2")
+            await asyncio.sleep(400)
+            assert world.container().image == f"app:1@{digest('2')}"
