@@ -1,13 +1,14 @@
 """The cost of the list of problems in a large swarm: `python -m bench.problems --services 5000 --nodes 1000`.
 
 This process runs the real store, the leader's problem loop and the Control service on a unix socket. Nodes and tasks
-are only stored. The figures are processor time, so a busy machine distorts them little.
+are only stored. The installed `flota` command is timed from its start to its exit, which needs a quiet machine.
 """
 
 import argparse
 import asyncio
 import logging
 import resource
+import statistics
 import sys
 import tempfile
 import time
@@ -21,6 +22,7 @@ import structlog
 from flota.base import programs
 from flota.manager.clock import SystemClock
 from flota.manager.control.servicer import Control
+from flota.manager.problems.catalogue import SWARM_RULES
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.manager.store.schema import StoreObject
@@ -33,8 +35,17 @@ from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.types_pb2 import NodeRole, NodeState, TaskState
 
-_REPLICAS, _SERVICES_PER_STACK, _RUNS = 3, 10, 5
+_REPLICAS, _SERVICES_PER_STACK, _RUNS = 3, 10, 9
 _RUNNING = TaskState.TASK_STATE_RUNNING
+
+
+class ShiftedClock(SystemClock):
+    """The machine's clock plus an offset in seconds."""
+
+    offset = 0.0
+
+    def now(self) -> float:
+        return super().now() + self.offset
 
 
 def objects(services: int, nodes: int, failing: int) -> Iterator[StoreObject]:
@@ -70,20 +81,25 @@ async def longest_block(longest: list[float]) -> None:
         longest[0] = max(longest[0], time.thread_time() - before)
 
 
-async def command(host: str, *words: str) -> str:
-    """The best of some runs: processor time of the command and of this process, and the elapsed time."""
+async def command(host: str, words: list[str], expected: str) -> str:
+    """Time several runs of a command, whose output must contain `expected`."""
 
     def clocks() -> tuple[float, ...]:
         children = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return children.ru_utime + children.ru_stime, time.process_time(), time.monotonic()
+        return time.monotonic(), children.ru_utime + children.ru_stime, time.process_time()
 
     runs = []
     for _ in range(_RUNS):
         before = clocks()
-        await programs.run([sys.executable, "-m", "flota.cli", "-H", host, *words], timeout=60)
+        done = await programs.run([str(Path(sys.executable).with_name("flota")), "-H", host, *words], timeout=60)
         runs.append([after - earlier for earlier, after in zip(before, clocks(), strict=True)])
-    client, leader, elapsed = (min(column) for column in zip(*runs, strict=True))
-    return f"{client:.2f} s in the command + {leader:.2f} s in the leader; {elapsed:.2f} s elapsed"
+        if expected not in done.output:
+            raise SystemExit(f"flota {' '.join(words)} did not print {expected!r}: {done}")
+    wall, client, leader = (statistics.median(column) for column in zip(*runs, strict=True))
+    return (
+        f"{wall:.2f} s of wall time (median of {_RUNS}; slowest {max(run[0] for run in runs):.2f} s); "
+        f"processor time {client:.2f} s in the command, {leader:.2f} s in the leader"
+    )
 
 
 def create(thing: StoreObject, tx: Transaction) -> None:
@@ -91,7 +107,7 @@ def create(thing: StoreObject, tx: Transaction) -> None:
 
 
 async def measure(flags: argparse.Namespace, socket: Path) -> None:
-    store, clock = Store(), SystemClock()
+    store, clock = Store(), ShiftedClock()
     LocalProposer(store)
     await store.batch(partial(create, thing) for thing in objects(flags.services, flags.nodes, flags.failing))
     members = [MemberStatus(1, "node0", "10.0.0.1:2377", voter=True, leader=True, reachable=True)]
@@ -109,16 +125,18 @@ async def measure(flags: argparse.Namespace, socket: Path) -> None:
         loop = asyncio.create_task(problems.run())
         while len(store.problems) < len(listed.problems):
             await changes.next()
+    # Every periodic rule is now due, even the hourly ones, so a short measurement gives an upper bound.
+    clock.offset = max(rule.every for rule in SWARM_RULES)
     began = time.process_time()
     await asyncio.sleep(flags.seconds)
-    print(f"idle: {100 * (time.process_time() - began) / flags.seconds:.2f} % of a core")
+    print(f"idle: at most {100 * (time.process_time() - began) / flags.seconds:.2f} % of a core")
 
     server = local_server(socket)
     add_ControlServicer_to_server(control, server)
     await server.start()
     try:
-        for words in (["status"], ["status", "--check"]):
-            print(f"flota {' '.join(words)}: {await command(f'unix://{socket}', *words)}")
+        for words, expected in ((["status"], f"{flags.services}, with"), (["status", "--check"], "FLOTA ")):
+            print(f"flota {' '.join(words)}: {await command(f'unix://{socket}', words, expected)}")
     finally:
         loop.cancel()
         await server.stop(None)
@@ -129,7 +147,7 @@ def main() -> None:
     parser.add_argument("--services", type=int, default=5000)
     parser.add_argument("--nodes", type=int, default=1000)
     parser.add_argument("--failing", type=int, default=100, help="services that lack a replica")
-    parser.add_argument("--seconds", type=float, default=120, help="duration of the idle measurement")
+    parser.add_argument("--seconds", type=float, default=30, help="duration of the idle measurement")
     settle_enums()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     with tempfile.TemporaryDirectory() as folder:
