@@ -32,7 +32,7 @@ def conflicts(nodes: Iterable[Node], now: float) -> Iterator[Conflict]:
 def refused_clone(node: Node, address: str) -> Conflict:
     return Conflict(
         f"the machine at {address} is a clone of {node_name(node)}, and was refused",
-        "on the clone: change its hostname, restart flota, run flota swarm leave, and join as a new node",
+        "on the clone: flota swarm leave; then change its hostname, restart flota, and join it as a new node",
     )
 
 

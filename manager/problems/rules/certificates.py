@@ -92,7 +92,8 @@ async def site_certificates(view: View) -> AsyncFindings:
             yield finding
         if not any(_covers(one, host) for one in certificates):
             text = f"the dashboard at https://{host} does not answer: it has no certificate yet"
-            fix = "flota swarm update --acme-email ADDRESS, or --internal-domain DOMAIN"
+            fix = "flota swarm update --acme-email ADDRESS"
+            fix += "; or for a private domain: flota swarm update --internal-domain DOMAIN"
             yield MISSING.problem(SWARM, text, fix, part="dashboard", severity=CRITICAL)
 
 
@@ -134,4 +135,5 @@ async def user_certificates(view: View) -> AsyncFindings:
             if end and view.now >= end - min(_USER_WARNING, (end - begin) / 4):
                 text = f"the certificate of user {user.name} ends {utc(end)}"
                 subject = Subject("user", user.name, f"user {user.name}")
-                yield USER_EXPIRES.problem(subject, text, f"flota user invite {user.name}")
+                fix = f"flota user invite {user.name}; then on the user's machine: flota context add NAME INVITATION"
+                yield USER_EXPIRES.problem(subject, text, fix)

@@ -26,6 +26,6 @@ def failing_controllers(view: View) -> Findings:
             yield CONTROLLER_FAILING.problem(
                 Subject("controller", failure.loop),
                 f"the leader's controller '{failure.loop}' keeps failing{where}: {failure.reason}",
-                "journalctl -u flota --grep 'a loop of the leader failed'  # on the leader",
+                "on the leader: journalctl -u flota --grep 'a loop of the leader failed'",
                 part=failure.subject,
             )

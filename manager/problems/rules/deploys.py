@@ -129,16 +129,20 @@ def followed_stacks(view: View) -> Findings:
         status, subject = stack.status, Subject("stack", stack.name, stack.id, stack.name)
         if status.failed_commit:
             text = f"commit {short(status.failed_commit)} of stack {stack.name} failed: {status.failure}"
-            yield COMMIT_FAILED.problem(subject, text, "flota stack ls", episode=status.failed_commit)
+            fix = "flota stack ls; push a commit that works"
+            yield COMMIT_FAILED.problem(subject, text, fix, episode=status.failed_commit)
         elif status.run.id or status.outdated:
             yield COMMIT_FAILED.undecided(subject)
         if status.run.state == Release.STATE_HELD:
             text = f"the release of stack {stack.name} is held: {status.run.reason}"
-            yield RELEASE_HELD.problem(subject, text, "flota stack ls", episode=status.run.id)
+            fix = f"flota stack ls; to go on: flota stack promote {stack.name}; or: flota stack abort {stack.name}"
+            yield RELEASE_HELD.problem(subject, text, fix, episode=status.run.id)
         if status.unset_variables:
             places = ", ".join(f"{name} ({place})" for name, place in sorted(status.unset_variables.items())[:8])
             text = f"stack {stack.name} runs with empty values for variables that are not set: {places}"
-            yield VARIABLE_UNSET.problem(subject, text, "flota stack follow --help", part="variables")
+            fix = "give them defaults in the file or values with stack follow --env"
+            yield VARIABLE_UNSET.problem(subject, text, f"{fix}, then: flota stack sync {stack.name}", part="variables")
         if status.error:
             text = f"stack {stack.name} cannot follow its repository: {status.error}"
-            yield SOURCE_UNREADABLE.problem(subject, text, f"flota stack sync {stack.name}", part="look")
+            fix = f"make the repository readable, then: flota stack sync {stack.name}"
+            yield SOURCE_UNREADABLE.problem(subject, text, fix, part="look")

@@ -34,7 +34,8 @@ def failed_jobs(view: View, service: Service) -> Findings:
         failed = given_up(service, view.store.tasks.by("service", service.id))
         text = f"job {name} failed: {reason(failed[0])}" if failed else ""
     if text:
-        yield JOB_FAILED.problem(service, text, f"flota logs {name}")
+        again = "run" if is_scheduled(service) else "update --force"
+        yield JOB_FAILED.problem(service, text, f"flota logs {name}; to run it again: flota service {again} {name}")
     elif is_scheduled(service) and (last_result(service.schedule_status) or JobRun()).state != JobRun.STATE_SUCCEEDED:
         yield JOB_FAILED.undecided(service)
 

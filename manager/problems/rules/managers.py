@@ -39,7 +39,8 @@ STALLED = Code(
     "node",
     CRITICAL,
     meaning="A manager answers the leader but stores no changes, so it does not count towards the quorum.",
-    remedy="Read that manager's log. Demoting and promoting it gives it a new copy of the state.",
+    remedy="Usually its disk hangs. Demote it, and promote it again when the disk works; it then gets a new copy of "
+    "the state.",
     grace=20,
 )
 COUNT = Code(
@@ -65,9 +66,9 @@ def unavailable_managers(view: View) -> Findings:
         name = node_name(node)
         if member.trouble:
             text = f"manager {name} takes no part, its disk refuses: {member.trouble}{risk}"
-            yield UNREACHABLE.problem(node, text, "free or replace that disk")
+            yield UNREACHABLE.problem(node, text, f"on {name}: flota doctor; free or replace that disk")
         elif not (member.reachable or member.leader):
-            fix = f"on {name}: flota doctor; is 2377/tcp open between the managers?"
+            fix = f"flota doctor; start flota on {name}, and open 2377/tcp between the managers"
             problem = UNREACHABLE.problem(node, f"manager {name} is unreachable{risk}", fix)
             # Notifiers get `node-down` instead. A drained manager does not have that problem, but it still has a vote.
             problem.muted = is_lost(node)
@@ -75,7 +76,7 @@ def unavailable_managers(view: View) -> Findings:
         elif member.behind:
             # Any progress is a new episode, which restarts the grace period.
             text = f"manager {name} answers but stores nothing: it stays {member.behind} changes behind"
-            fix = f"flota node demote {name} && flota node promote {name}"
+            fix = f"flota node demote {name}; check its disk before you promote it again"
             yield STALLED.problem(node, text, fix, episode=str(member.match))
 
 

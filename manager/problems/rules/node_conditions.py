@@ -3,6 +3,7 @@
 A node lists a condition only once it has persisted, so these codes need no delay of their own.
 """
 
+import shlex
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -40,7 +41,8 @@ CERTIFICATE_NOT_RENEWED = Code(
     WARNING,
     meaning="A node keeps failing to renew or store its certificate, or one of its ports presents a certificate with "
     "less than 5 % of its lifetime left. Other nodes refuse it once that has expired.",
-    remedy="Run `flota doctor` on the node to check its disk and clock. Then restart flota there; tasks keep running.",
+    remedy="Read the node's log, and check its disk and clock. The node keeps trying. If a port presents an old "
+    "certificate, restart flota there; tasks keep running.",
 )
 TASK_STUCK = Code(
     conditions.Code.TASK_STUCK.value,
@@ -96,7 +98,7 @@ BALANCER_LOSS = Code(
 
 
 class _Wording(NamedTuple):
-    """Templates with the fields node, subject and cause."""
+    """Templates. `text` has the fields subject and cause, and `fix` has node and the first condition's subject."""
 
     code: Code
     text: str
@@ -108,18 +110,43 @@ _WORDINGS = {
     wording.code.name: wording
     for wording in (
         _UNKNOWN,
-        _Wording(NETWORK_NOT_APPLIED, "cannot apply {subject}: {cause}", "on {node}: flota doctor"),
-        _Wording(CERTIFICATE_NOT_RENEWED, "{subject}: {cause}", "on {node}: flota doctor; systemctl restart flota"),
-        _Wording(TASK_STUCK, "task {subject} is stuck: {cause}", "repair its storage, or drain and reboot {node}"),
-        _Wording(BUILD_STALLED, "the build of {subject} is stalled: {cause}", "interrupt the build, and run it again"),
+        _Wording(
+            NETWORK_NOT_APPLIED,
+            "cannot apply {subject}: {cause}",
+            f"on {{node}}: {_READ_LOG}; check its kernel settings and other firewalls",
+        ),
+        _Wording(
+            CERTIFICATE_NOT_RENEWED,
+            "{subject}: {cause}",
+            "on {node}: journalctl -u flota; remove the cause, and the node tries again",
+        ),
+        _Wording(
+            TASK_STUCK,
+            "task {subject} is stuck: {cause}",
+            "flota task inspect {subject}; repair the storage that it mounts, or drain and reboot {node}",
+        ),
+        _Wording(
+            BUILD_STALLED,
+            "the build of {subject} is stalled: {cause}",
+            "interrupt the command that builds it; or to end all builds on {node}: systemctl restart flota",
+        ),
         _Wording(
             IMAGE_TRANSFER_STALLED,
             "the transfer of image {subject} is stalled: {cause}",
-            "check the image's registry, and TCP port 7946 between the nodes",
+            "check TCP port 7946 between the nodes, and the image's registry; to try it on {node}: "
+            "flota image pull {subject}",
         ),
         _Wording(CLOCK_SKEW, "its clock is {cause} the leader's", "on {node} and the leader: timedatectl set-ntp true"),
-        _Wording(LOGS_NOT_SHIPPED, "cannot ship logs to {subject}: {cause}", "start the log collector"),
-        _Wording(BALANCER_LOSS, "{subject} loses traffic: {cause}", "flota network doctor"),
+        _Wording(
+            LOGS_NOT_SHIPPED,
+            "cannot ship logs to {subject}: {cause}",
+            "on {node}: journalctl -u flota --grep 'log collector'; start the log collector",
+        ),
+        _Wording(
+            BALANCER_LOSS,
+            "{subject} loses traffic: {cause}",
+            "flota network doctor; to load the rules again on {node}: systemctl restart flota",
+        ),
     )
 }
 
@@ -135,7 +162,7 @@ def reported_conditions(view: View, node: Node) -> Findings:
     for wording, found in by_wording.items():
         if node.status.state == NodeState.NODE_STATE_READY:
             text = f"node {name}: {'; '.join(_sentences(wording, found))}"
-            yield wording.code.problem(node, text, wording.fix.format(node=name))
+            yield wording.code.problem(node, text, wording.fix.format(node=name, subject=shlex.quote(found[0].subject)))
         elif node.status.state != NodeState.NODE_STATE_DOWN:
             yield wording.code.undecided(node)
 

@@ -56,8 +56,8 @@ CLONE = Code(
     CRITICAL,
     meaning="A machine runs a copy of a node's disk, and was refused. It is a warning if a clone acted as the node "
     "until the original returned, because the clone has what tasks wrote in that time.",
-    remedy="Save the clone's data if you need it. Then change its hostname, restart flota, run `flota swarm leave`, "
-    "and join it as a new node.",
+    remedy="Save the clone's data if you need it. Then run `flota swarm leave` on it, change its hostname, "
+    "restart flota, and join it as a new node.",
 )
 SHARED_HOSTNAME = Code(
     "node-hostname-shared",

@@ -56,7 +56,7 @@ def unencrypted_traffic(view: View) -> Findings:
     if cluster is None or cluster.spec.node_tunnels or len(nodes) < 2:
         return
     if any(node.description.hostname and not is_inside(node) and not is_hidden(node) for node in nodes):
-        fix = f"open UDP {TUNNEL_PORT} between the nodes, then flota swarm update --node-tunnels optional"
+        fix = f"open UDP {TUNNEL_PORT} between the nodes, then: flota swarm update --node-tunnels optional"
         text = "tunnels are off, so plain networks are not encrypted between public addresses"
         yield TUNNELS.problem(SWARM, text, _when_possible(cluster, fix))
 

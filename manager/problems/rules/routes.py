@@ -87,7 +87,8 @@ def backends(view: View, service: Service) -> Findings:
     if ports := [port for task in running if (port := _closed_port(view, task))]:
         text = f"no program listens at port {ports[0]}, where a route leads, in {len(ports)} of {len(running)} tasks"
         severity = CRITICAL if len(ports) == len(running) else WARNING
-        yield NO_BACKEND.problem(service, f"{text} of service {name}", f"flota service ps {name}", severity=severity)
+        fix = f"flota service ps {name}; name the program's port in the route, and have it listen on 0.0.0.0"
+        yield NO_BACKEND.problem(service, f"{text} of service {name}", fix, severity=severity)
     elif not any(map(is_wanted, tasks)):
         text = f"route {place_of(route)} answers 503: service {name} has no replicas"
         ended = at_rest(service, tasks).values()
@@ -139,7 +140,7 @@ async def routes(view: View) -> AsyncFindings:
             lines += route_warnings(service, resolved, catalog) + label_warnings(service, resolved, catalog)
         if lines:
             text = f"service {service.spec.annotations.name}: {'; '.join(lines)}"
-            yield MISCONFIGURED.problem(service, text, "flota route ls")
+            yield MISCONFIGURED.problem(service, text, "flota route ls; correct the route or the labels")
 
 
 def _taken_ports(service: Service) -> Findings:
@@ -215,4 +216,5 @@ def floating_addresses(view: View) -> Findings:
         for address in cluster.spec.floating_addresses:
             if (node := holders.get(address)) is None or node.status.state == NodeState.NODE_STATE_DOWN:
                 text = f"no node can hold the floating address {address}: none that is up is in its subnet"
-                yield FLOATING_ADDRESS.problem(Subject("address", address), text, "flota node ls")
+                fix = "flota node ls; start a node that is in that subnet"
+                yield FLOATING_ADDRESS.problem(Subject("address", address), text, fix)

@@ -13,7 +13,7 @@ from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View
 from flota.specs.node_names import node_name
 from flota.specs.services.convergence import reason
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job, is_outdated, place_of
-from flota.specs.services.task_images import only_copy_warnings
+from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import is_presumed_lost, is_replica, is_wanted
@@ -164,8 +164,15 @@ def _loops(current: Task, crashes: Sequence[Task], now: float) -> bool:
 
 @each_service
 def image_on_one_node(view: View, service: Service) -> Findings:
-    if service.only_copies:
-        image, node = min(service.only_copies.items())
+    if not service.only_copies:
+        return
+    # Images that only a rollback needs do not count: the service can start without them.
+    needed = images_of(service.spec.task)
+    for (image, node), text in zip(sorted(service.only_copies.items()), only_copy_warnings(service), strict=True):
+        if image not in needed:
+            continue
         name = image.partition("@")[0]
         fix = f"on {node}: flota image tag {name} REGISTRY/NAME && flota image push REGISTRY/NAME"
-        yield IMAGE_ON_ONE_NODE.problem(service, only_copy_warnings(service)[0], fix)
+        fix += f"; then on a manager: flota service update --image REGISTRY/NAME {service.spec.annotations.name}"
+        yield IMAGE_ON_ONE_NODE.problem(service, text, fix)
+        return

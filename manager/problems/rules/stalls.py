@@ -25,7 +25,7 @@ from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import Release
 from flota.v1.task_states import is_release, is_terminal, is_wanted
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateStatus
 from flota.v1.volume_moves import is_moving
 
 STALL_TIMEOUT = 120.0
@@ -68,7 +68,10 @@ def stalled_update(view: View, service: Service) -> Findings:
         blocked = (task for task in view.store.tasks.by("service", service.id) if is_wanted(task) and task.status.error)
         why = next((f": {reason(task)}" for task in blocked), "")
         text = f"the update of service {name} has made no progress since {utc(last)}{why}"
-        yield UPDATE_STALLED.problem(service, text, f"flota service explain {name}")
+        fix = f"flota service explain {name}"
+        if service.update_status.state == UpdateStatus.STATE_UPDATING:
+            fix += f"; to give the update up: flota service rollback {name}"
+        yield UPDATE_STALLED.problem(service, text, fix)
 
 
 @whole_swarm("stack_run", every=10)

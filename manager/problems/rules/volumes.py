@@ -67,8 +67,8 @@ BACKUP_DAMAGED = Code(
     CRITICAL,
     meaning="A repository has failed its check. Later backups share its data, so they may not restore either. No "
     "retention is applied until a check of all data passes.",
-    remedy="Repair the repository with restic, or move it away and add `--new-repository`. The command that the "
-    "problem prints makes a backup and checks all data.",
+    remedy="Repair the repository with restic, or move it away. The command that the problem prints makes a backup "
+    "and checks all data.",
     short_id=True,
 )
 BACKUP_TEST_FAILED = Code(
@@ -130,6 +130,12 @@ UNPROTECTED = Code(
     remedy="Add `copies=2` to the mount, or schedule a backup with `flota service update --backup-add`. If the data is "
     "disposable, acknowledge this advice.",
 )
+# What a user must do before another backup can succeed.
+_BEFORE_BACKUP = {
+    BACKUP_FAILED: "remove the cause",
+    BACKUP_DAMAGED: "repair the repository with restic or move it away",
+    BACKUP_OVERDUE: "check that the node is up and that no backup hangs",
+}
 
 
 @whole_swarm("volume_home", every=300)
@@ -144,7 +150,10 @@ async def copies_and_moves(view: View) -> AsyncFindings:
         move = home.move
         if move.cause and move.phase == VolumeMove.PHASE_FAILED:
             text = f"volume {home.name} cannot leave {home.hostname}: {move.error}"
-            yield MOVE_FAILED.problem(_volume(view, home), text, f"flota volume inspect {home.name}")
+            show = f"service explain {home.writers[-1]}" if home.writers else f"volume inspect {home.name}"
+            yield MOVE_FAILED.problem(
+                _volume(view, home), text, f"flota {show}; make a node available that can take it"
+            )
         elif move.failures and move.phase == VolumeMove.PHASE_COPYING:
             yield MOVE_FAILED.undecided(_volume(view, home))
 
@@ -192,9 +201,11 @@ async def backups(view: View) -> AsyncFindings:
         warning = f"the backup of {backup_status.subject(status)}: {status.warning}"
         if text := backup_status.problem(status):
             code = BACKUP_DAMAGED if status.damage else BACKUP_FAILED if status.error else BACKUP_OVERDUE
-            yield code.problem(subject, text, fix)
+            if status.damage:
+                fix = fix.replace(" --to ", " --new-repository --to ", 1)
+            yield code.problem(subject, text, f"{_BEFORE_BACKUP[code]}, then: {fix}")
         elif status.HasField("before_shrinking"):
-            yield BACKUP_SHRUNK.problem(subject, warning, fix)
+            yield BACKUP_SHRUNK.problem(subject, warning, f"check the data; if the size is right: {fix}")
         else:
             yield BACKUP_WARNING.problem(subject, warning, "flota volume backup ls")
 
@@ -209,7 +220,7 @@ async def restore_tests(view: View) -> AsyncFindings:
                 f"the restore test of volume {status.volume} from {status.target} failed: {status.restore_test.error}"
             )
             place = f" --node {node_name(node)}" if node is not None else ""
-            fix = f"flota volume backup verify --from {status.target}{place} {status.volume}"
+            fix = f"remove the cause, then: flota volume backup verify --from {status.target}{place} {status.volume}"
             subject = Subject("volume", status.volume, status.id, owner.stack, owner.muted)
             yield BACKUP_TEST_FAILED.problem(subject, text, fix)
 
@@ -222,7 +233,8 @@ def volumes_backed_up_apart(view: View, service: Service) -> Findings:
     if plans and len(lasting_volumes(service.spec.task.container.mounts)) > 1 and paths not in sets:
         name = service.spec.annotations.name
         text = f"the volumes at {' and '.join(sorted(paths))} of service {name} are not backed up at one point in time"
-        yield BACKUP_APART.problem(service, text, f"flota service inspect --pretty {name}")
+        fix = f"flota service inspect --pretty {name}; give the plans the same target, schedule and time zone"
+        yield BACKUP_APART.problem(service, text, fix)
 
 
 @each_service

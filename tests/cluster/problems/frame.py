@@ -1,20 +1,25 @@
-"""The frame of the table of problems: every row causes one problem in a real lab, and fixes it.
+"""The frame of the table of problems: every row causes one problem in a real lab, and runs its printed fix.
 
-A row is a generator in a module of rows/. It causes the problem, yields, and then fixes it:
+A row is a generator in a module of rows/. It causes the problem and yields. The frame waits for the problem in
+`status`, in the metric and at a real receiver, and resumes the row. The declaration says what the printed fix does:
+
+| declaration | the printed command | the row, after `yield` |
+| --- | --- | --- |
+| neither | repairs the problem | ends, or calls `run_fix` to fill in placeholders |
+| `first=` | repairs it after a manual step | takes that step, and may call `run_fix` |
+| `shows=` | only shows the cause | repairs the problem by hand; the frame runs any further commands |
 
     @row("update-paused", "services", "paused", "is paused")
     def paused(scene):
         ...  # cause it
-        problem = yield
-        scene.run_fix(problem)
+        yield
 
-In between, the frame waits for the problem in `status`, in the metric and at a real receiver. Afterwards it waits until
-the problem has cleared. The rows of one lab and stage run at the same time, so each must use objects of its own.
+The rows of one lab and stage run at the same time, so each must use objects of its own.
 """
 
 import json
+import os
 import re
-import subprocess
 import threading
 import time
 from collections.abc import Callable, Generator
@@ -26,40 +31,13 @@ from pkgutil import iter_modules
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from flota.lab import Lab
+from flota.lab import Lab, LabError
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.model import ADVICE
 from flota.specs.problems import NO_LEADER_CODE
+from tests.cluster.problems.printed import commands
 from tests.cluster.waiting import wait_until
 
-# Managers and workers of each lab.
-LABS = {
-    "conditions": (1, 3),
-    "services": (1, 1),
-    "advice": (1, 3),
-    "nodes": (1, 5),
-    "managers": (3, 0),
-    "controllers": (1, 0),
-}
-# Codes that no lab can cause → the test that covers them instead.
-WITHOUT_ROW = {
-    "build-stalled": "needs ten minutes: tests/unit/problems/test_stalled_build.py",
-    "backup-damaged": "needs a weekly check: tests/unit/manager/test_backups.py",
-    "backup-shrunk": "needs several scheduled backups: tests/unit/manager/test_backups.py",
-    "check-failed": "needs a defect in a rule: tests/simulation/orchestration/test_problems.py",
-    "port-no-backend": "tests/cluster/overlay/test_conditions.py and tests/unit/problems/test_rules.py",
-    "manager-stalled": "needs a disk that hangs: tests/unit/problems/test_rules.py",
-    "recovery-unfinished": "needs a lost swarm: tests/unit/manager/test_recovery.py",
-    "protection-tunnels": "needs an older swarm with public addresses: tests/unit/problems/test_protections.py",
-    "protection-volumes": "needs an older swarm: tests/released/test_second_release.py",
-    "release-held": "needs a git server: tests/cluster/releases/test_stack_release.py",
-    "rollback-failed": "needs several deploys: tests/cluster/releases/test_stack_release.py",
-    "variable-unset": "needs an older swarm: tests/simulation/orchestration/test_commit_differences.py",
-    "volume-only-copy-left": "needs the removal of a node: tests/simulation/volumes/test_forgotten_copies.py",
-    "user-certificate-expires": "needs 45 minutes with the shortest certificate: tests/unit/problems/test_rules.py",
-}
-# A problem with a longer delay is only seen pending.
-_MAX_DELAY = 120
 _TIMEOUT = 240
 
 
@@ -69,28 +47,31 @@ class Row:
     lab: str
     # The name of the problem's object; empty = any.
     name: str
-    # A regular expression that the problem's text contains.
+    # Regular expressions: `says` for the problem's text, `shows` for the output of the first printed command, and
+    # `first` for the sentence of the printed fix that asks for a manual step.
     says: str
+    shows: str
+    first: str
     stage: int
     steps: Callable[["Scene"], Generator]
 
     @property
-    def is_active(self):
-        return CODES[self.code].delay <= _MAX_DELAY
-
-    @property
     def is_notified(self):
-        return self.is_active and CODES[self.code].severity != ADVICE and self.code != NO_LEADER_CODE
+        return CODES[self.code].severity != ADVICE and self.code != NO_LEADER_CODE
+
+    def matches(self, problem):
+        is_same = problem["Code"] == self.code and self.name in ("", problem["Name"])
+        return is_same and re.search(self.says, problem["What"])
 
 
 _rows: list[Row] = []
 
 
-def row(code, lab, name, says, stage=0):
+def row(code, lab, name, says, stage=0, *, shows="", first=""):
     """Add a row to the table. The stages of a lab run one after the other."""
 
     def add(steps):
-        _rows.append(Row(code, lab, name, says, stage, steps))
+        _rows.append(Row(code, lab, name, says, shows, first, stage, steps))
         return steps
 
     return add
@@ -100,6 +81,14 @@ def all_rows():
     for found in iter_modules([str(Path(__file__).with_name("rows"))]):
         import_module(f"{__package__}.rows.{found.name}")
     return _rows
+
+
+class Seen(dict):
+    """A problem as `status --format json` prints it, with its row and the printed commands that have not run yet."""
+
+    def __init__(self, listed, row, nodes):
+        super().__init__(listed)
+        self.row, self.commands = row, commands(listed["Advice"], nodes)
 
 
 class Scene:
@@ -119,19 +108,56 @@ class Scene:
             "service", "create", *["-d"] * (not wait), "--name", name, *quick, *flags, "busybox", "sh", "-c", script
         )
 
-    def run_fix(self, problem, **placeholders):
-        """Run the printed fix as it stands, on the node that it names. It must succeed."""
-        node, command = re.fullmatch(r"(?:on (\S+): )?(.*)", problem["Advice"]).groups()
-        for placeholder, value in placeholders.items():
-            command = command.replace(placeholder, value)
-        return self.nodes[node or "m1"].exec(["sh", "-c", command]).stdout
+    def start(self, node, *argv):
+        """Start a command in the background. It ends with the node at the latest."""
+        self.nodes[node].exec(["sh", "-c", '"$@" >/dev/null 2>&1 &', "sh", *map(str, argv)])
+
+    def wait_until_down(self, node):
+        def states():
+            return self.flota("node", "ls", "--format", "{{.Hostname}} {{.Status}}").splitlines()
+
+        self._wait(lambda: f"{node} Down" in states(), f"{node} is down")
+
+    def fault(self, node, name):
+        """The file that switches on a fault of injection/sitecustomize.py."""
+        return self.folder / "faults" / node / name
+
+    def paste(self, problem, *, on="", input=None, statuses=(0,), **placeholders):
+        """Run the next printed command in a shell, as a user would. `on` overrides the node."""
+        name, line = problem.commands.pop(0)
+        node = self.nodes[on or name]
+        if placeholders:
+            line = re.sub(rf"\b({'|'.join(placeholders)})\b", lambda found: placeholders[found[0]], line)
+        variables = {
+            "PATH": os.pathsep.join([str(Path(__file__).with_name("bin")), node.variables()["PATH"]]),
+            "XDG_CONFIG_HOME": self.folder / "config",
+            "NODE_LOG": node.disk / "log",
+            "NODE_FAULTS": self.folder / "faults" / node.name,
+        }
+        environment = [f"{key}={value}" for key, value in variables.items()]
+        done = node.exec(["env", *environment, "sh", "-c", line], input=input, check=False)
+        assert done.returncode in statuses, f"{line}: exit status {done.returncode}: {done.stdout}{done.stderr}"
+        return done
+
+    def run_fix(self, problem, *, choose="", **options):
+        """Run the remaining printed commands, wait until the problem has cleared, and return their output.
+
+        If the fix offers alternatives, `choose` is a part of the command to run. `options` are those of `paste`.
+        """
+        problem.commands = [command for command in problem.commands if choose in command.line]
+        assert problem.commands, f"no command is left to run in: {problem['Advice']}"
+        output = ""
+        while problem.commands:
+            output += self.paste(problem, **options).stdout
+        self._wait_until_cleared(problem.row)
+        return output
 
     def listed(self):
         """All problems in `status`. The rows share one call each second."""
         with self._lock:
             if time.monotonic() - self._listed_at > 1:
                 # A call that fails during an election says nothing about the problems.
-                with suppress(json.JSONDecodeError, subprocess.TimeoutExpired):
+                with suppress(json.JSONDecodeError, LabError):
                     status = json.loads(self.flota("status", "--format", "json", check=False))
                     self._listed = [*status["Attention"], *status["Advice"]]
                 self._listed_at = time.monotonic()
@@ -148,16 +174,31 @@ class Scene:
 
     def play(self, row: Row):
         """Run one row from its cause to its end."""
+        began, steps = time.monotonic(), row.steps(self)
+        try:
+            next(steps)
+            problem = self._wait_until_reported(row)
+            print(f"{row.code}: {problem['What']}  → {problem['Advice']}")
+            assert problem.commands, f"the printed fix has no command: {problem['Advice']}"
+            assert re.search(row.first, problem["Advice"]), f"the printed fix does not say {row.first!r}"
+            if row.shows:
+                # A diagnostic command exits with 1 when it finds a fault.
+                done = self.paste(problem, statuses=(0, 1))
+                output = done.stdout + done.stderr
+                assert re.search(row.shows, output), f"the printed command does not show {row.shows!r}:\n{output}"
+            with suppress(StopIteration):
+                steps.send(problem)
+        finally:
+            steps.close()
+        if problem.commands:
+            self.run_fix(problem)
+        elif row.shows:
+            self._wait_until_cleared(row)
+        print(f"{row.code}: cleared after {time.monotonic() - began:.0f} s")
 
-        def listed():
-            return [
-                one
-                for one in self.listed()
-                if one["Code"] == row.code and row.name in ("", one["Name"]) and re.search(row.says, one["What"])
-            ]
-
-        def ripe():
-            return [one for one in listed() if one["State"] == "active" or not row.is_active]
+    def _wait_until_reported(self, row):
+        def active():
+            return [one for one in self.listed() if row.matches(one) and one["State"] == "active"]
 
         def measured():
             return any((one["code"], one["name"]) == (row.code, problem["Name"]) for one in self.series())
@@ -165,20 +206,18 @@ class Scene:
         def notified():
             return any(re.search(row.says, one["message"]) for one in list(self.messages))
 
-        def wait(check, what):
-            try:
-                return wait_until(check, f"{row.code} {what}", _TIMEOUT, step=0.5)
-            except AssertionError as error:
-                raise AssertionError("\n".join([str(error), *(one["What"] for one in self.listed())])) from None
-
-        steps = row.steps(self)
-        next(steps)
-        problem = wait(ripe, "is in status")[0]
+        problem = self._wait(active, f"{row.code} is in status")[0]
         if row.code != NO_LEADER_CODE:
-            wait(measured, "is in the metric")
+            self._wait(measured, f"{row.code} is in the metric")
         if row.is_notified:
-            wait(notified, "reaches the receiver")
-        print(f"{row.code}: {problem['What']}  → {problem['Advice']}")
-        with suppress(StopIteration):
-            steps.send(problem)
-        wait(lambda: not listed(), "clears")
+            self._wait(notified, f"{row.code} reaches the receiver")
+        return Seen(problem, row, self.nodes)
+
+    def _wait_until_cleared(self, row):
+        self._wait(lambda: not any(map(row.matches, self.listed())), f"{row.code} clears")
+
+    def _wait(self, check, what):
+        try:
+            return wait_until(check, what, _TIMEOUT, step=0.5)
+        except AssertionError as error:
+            raise AssertionError("\n".join([str(error), *(one["What"] for one in self.listed())])) from None

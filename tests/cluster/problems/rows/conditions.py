@@ -1,9 +1,7 @@
 """Rows for the conditions that nodes report."""
 
 import json
-import os
 import sys
-from unittest.mock import patch
 
 from tests.cluster.problems.frame import row
 from tests.cluster.waiting import wait_until
@@ -26,15 +24,6 @@ while True:
         body = ANSWERS.get(opcode, b"")
         os.write(fuse, struct.pack("<IiQ", 16 + len(body), 0 if body else -38, unique) + body)
 """
-# The nodes of a lab share the machine's clock, so only the time that flota reads can differ.
-FAST_CLOCK = """
-import os, sys, time
-real = time.time
-def fast():
-    is_wrong = os.uname().nodename == "{node}" and os.path.exists("{flag}")
-    return real() + 30 * (is_wrong and sys._getframe(1).f_globals["__name__"].startswith("flota."))
-time.time = fast
-"""
 
 
 def on(node):
@@ -51,7 +40,13 @@ def in_ingress(scene, node, *command):
     )
 
 
-@row("data-path-loss", "conditions", "m1", "between node m1 and w1 is lost: .* bytes are lost and small ones pass")
+@row(
+    "data-path-loss",
+    "conditions",
+    "m1",
+    "between node m1 and w1 is lost: .* bytes are lost and small ones pass",
+    shows=r"from m1 to w1, packets of more than \d+ bytes are lost",
+)
 def large_packets_are_lost(scene):
     scene.service("far", "-p", "8081:80", *on("w1"))
     rule = f"ip saddr {scene.nodes['m1'].address} udp dport 4789 meta length gt 1400 drop"
@@ -61,15 +56,27 @@ def large_packets_are_lost(scene):
     scene.nodes["w1"].exec(["nft", "delete table inet fault"])
 
 
-@row("load-balancer-loss", "conditions", "w2", "published port 8082 of service near loses traffic")
+@row(
+    "load-balancer-loss",
+    "conditions",
+    "w3",
+    "published port 8082 of service near loses traffic",
+    shows="port 8082 of near .*w3",
+)
 def rules_of_a_port_are_removed(scene):
-    scene.service("near", "-p", "8082:80", *on("w2"))
-    in_ingress(scene, "w2", "nft", "flush chain inet flota pub_tcp_8082")
+    scene.service("near", "-p", "8082:80", *on("w3"), script="exec httpd -f")
+    in_ingress(scene, "w3", "nft", "flush chain inet flota pub_tcp_8082")
     yield
-    scene.flota("service", "update", "--force", "near")
 
 
-@row("network-not-applied", "conditions", "m1", "cannot apply network ingress: neighbour entry", stage=1)
+@row(
+    "network-not-applied",
+    "conditions",
+    "m1",
+    "cannot apply network ingress: neighbour entry",
+    stage=1,
+    shows="neighbour entry.*Invalid argument",
+)
 def kernel_refuses_a_neighbour(scene):
     scene.service("first", "-p", "8083:80", *on("w2"))
     in_ingress(scene, "m1", "sysctl", "-w", "net.ipv6.conf.br0.disable_ipv6=1")
@@ -78,7 +85,7 @@ def kernel_refuses_a_neighbour(scene):
     in_ingress(scene, "m1", "sysctl", "-w", "net.ipv6.conf.br0.disable_ipv6=0")
 
 
-@row("task-stuck", "conditions", "w1", "do not end after SIGKILL")
+@row("task-stuck", "conditions", "w1", "do not end after SIGKILL", shows=r'"Source": ".*/share"')
 def share_hangs(scene):
     w1, share = scene.nodes["w1"], scene.folder / "share"
     share.mkdir()
@@ -90,7 +97,7 @@ def share_hangs(scene):
     w1.exec(["sh", "-c", f"kill {server}"])
 
 
-@row("logs-not-shipped", "conditions", "w2", "cannot ship logs to syslog")
+@row("logs-not-shipped", "conditions", "w2", "cannot ship logs to syslog", shows="127.0.0.1.*5140")
 def collector_is_down(scene):
     collector = ("--log-driver", "syslog", "--log-opt", "syslog-address=tcp://127.0.0.1:5140")
     scene.service("chatty", *collector, *on("w2"), script="echo hello; exec sleep 1d")
@@ -98,7 +105,7 @@ def collector_is_down(scene):
     scene.service("collector", "--network", "host", *on("w2"), script="exec nc -ll -p 5140 -e cat")
 
 
-@row("node-component-failing", "conditions", "m1", "the dashboard keeps failing")
+@row("node-component-failing", "conditions", "m1", "the dashboard keeps failing", shows="8641.*already in use")
 def port_of_the_dashboard_is_taken(scene):
     scene.service("squatter", "--network", "host", *on("m1"), script="exec httpd -f -p 8641")
     scene.flota("swarm", "update", "--dashboard", "8641")
@@ -106,20 +113,20 @@ def port_of_the_dashboard_is_taken(scene):
     scene.flota("service", "rm", "squatter")
 
 
-@row("clock-skew", "conditions", "w3", r"its clock is \d+ s ahead of the leader's")
+@row("clock-skew", "conditions", "w2", r"its clock is \d+ s ahead of the leader's")
 def clock_is_fast(scene):
-    folder = scene.folder / "clock"
-    folder.mkdir()
-    (folder / "sitecustomize.py").write_text(FAST_CLOCK.format(node="w3", flag=folder / "wrong"))
-    (folder / "wrong").touch()
-    scene.lab.kill("w3")
-    with patch.dict(os.environ, PYTHONPATH=str(folder)):
-        scene.lab.start("w3")
+    scene.fault("w2", "clock").write_text("30")
     yield
-    (folder / "wrong").unlink()
 
 
-@row("node-certificate-not-renewed", "conditions", "w3", "renewal: .*Read-only file system", stage=1)
+@row(
+    "node-certificate-not-renewed",
+    "conditions",
+    "w3",
+    "renewal: .*Read-only file system",
+    stage=1,
+    shows="Read-only file system.*cannot renew",
+)
 def identity_is_read_only(scene):
     w3 = scene.nodes["w3"]
     identity = w3.disk / "flota/identity"

@@ -8,33 +8,32 @@ from tests.cluster.waiting import wait_until
 
 
 @row("node-down", "nodes", "w1", "node w1 is lost")
-def power_loss(scene):
+def machine_that_is_gone(scene):
     scene.lab.kill("w1")
     yield
-    scene.lab.start("w1")
 
 
 @row("node-offline", "advice", "w3", "node w3 has left the swarm")
 def node_that_left(scene):
     scene.nodes["w3"].flota("swarm", "leave")
-    scene.run_fix((yield))
+    yield
 
 
-@row("node-disk-full", "nodes", "w2", "the disk of node w2 is nearly full", stage=1)
+@row("node-disk-full", "nodes", "w2", "the disk of node w2 is nearly full", stage=1, shows=r"w2 .*\b(9\d|100) ?%")
 def full_disk(scene):
     w2 = scene.nodes["w2"]
     state = w2.disk / "flota"
     # The mount is in the node's own namespace, and goes with it.
     small = f"mkdir /run/small && mount -t tmpfs -o size=32m small /run/small && cp -a {state}/. /run/small"
     w2.exec(["sh", "-c", f"{small} && mount --bind /run/small {state} && ! cat /dev/zero >{state}/filler"])
-    scene.run_fix((yield))
+    yield
     w2.exec(["rm", f"{state}/filler"])
 
 
 @row("node-address", "nodes", "w2", "w2 advertises 10.99.0.1")
 def wrong_address(scene):
     scene.nodes["w2"].flota("swarm", "join", "--advertise-addr", "10.99.0.1", scene.nodes["m1"].address)
-    scene.run_fix((yield))
+    yield
 
 
 @row("node-clone", "nodes", "w3", "is a clone of w3")
@@ -45,9 +44,9 @@ def clone(scene):
     shutil.copytree(original.disk / "flota/identity", copy.disk / "flota/identity", symlinks=True)
     shutil.copy(original.disk / "flota/node.json", copy.disk / "flota")
     scene.lab.start("w4")
-    assert "flota swarm leave" in (yield)["Advice"]
+    problem = yield
     wait_until(lambda: "is a clone and takes no part" in copy.flota("doctor", check=False), "the clone knows", step=0.5)
-    copy.flota("swarm", "leave")
+    scene.run_fix(problem, on="w4")
 
 
 @row("node-hostname-shared", "nodes", "w4", "the hostname w4 is ambiguous", stage=1)
@@ -64,8 +63,9 @@ def machine_that_joins_again(scene):
         scene.flota("swarm", "join-token", "-q", "worker").strip(),
         scene.nodes["m1"].address,
     )
-    assert "flota node replace w4" in (yield)["Advice"]
-    scene.flota("node", "replace", "w4")
+    problem = yield
+    scene.wait_until_down("w4")
+    scene.run_fix(problem)
 
 
 @row("manager-count", "advice", "swarm", "only one manager", stage=1)
@@ -76,31 +76,47 @@ def single_manager(scene):
     )
 
 
-@row("no-notifier", "advice", "swarm", "no notifier", stage=1)
+@row("no-notifier", "advice", "swarm", "no notifier", stage=9)
 def no_notifier(scene):
+    # This row has the last stage, because other rows need the notifiers.
+    for name in scene.flota("notify", "ls", "--format", "{{.Name}}").split():
+        scene.flota("notify", "rm", name)
     scene.service("watched", "--replicas", "0")
     scene.run_fix((yield), URL=f"json://{scene.nodes['m1'].address}:9/")
 
 
-@row("manager-unreachable", "managers", "m3", "manager m3 is unreachable; 2 of 3")
+@row(
+    "manager-unreachable",
+    "managers",
+    "m3",
+    "manager m3 is unreachable; 2 of 3",
+    shows=":2377 cannot be reached",
+    first="open 2377/tcp",
+)
 def firewall_between_managers(scene):
     m3 = scene.nodes["m3"]
     chain = "add chain inet wall in { type filter hook input priority 0; }"
     m3.exec(["nft", f"add table inet wall; {chain}; add rule inet wall in iif eth0 tcp dport 2377 drop"])
-    problem = yield
-    assert "2377/tcp" in problem["Advice"]
+    yield
     scene.flota("problem", "ack", "--for", "1h", "--reason", "new firewall", "manager-unreachable", "m3")
-    assert scene.flota("status", "--check").startswith("FLOTA OK - 1 acknowledged")
-    assert "manager-unreachable m3 for 3600s: new firewall" in scene.flota("audit", "--format", "json")
+    wait_until(lambda: "FLOTA OK - 1 acknowledged" in scene.flota("status", "--check", check=False), "no alarm", step=1)
+    entry = "manager-unreachable m3 for 3600s: new firewall"
+    wait_until(lambda: entry in scene.flota("audit", "--format", "json"), "the audit log has it", step=1)
     m3.exec(["nft", "delete table inet wall"])
 
 
-@row("no-leader", "managers", "swarm", "the swarm has no leader", stage=1)
+@row("manager-stalled", "managers", "m3", "manager m3 answers but stores nothing", stage=1)
+def hanging_disk(scene):
+    scene.fault("m3", "disk-hangs").touch()
+    scene.flota("node", "update", "--label-add", "change=1", "m1")
+    scene.run_fix((yield))
+    scene.fault("m3", "disk-hangs").unlink()
+
+
+@row("no-leader", "managers", "swarm", "the swarm has no leader", stage=2)
 def lost_quorum(scene):
     scene.lab.kill("m2")
     scene.lab.kill("m3")
-    assert "start the managers that are down" in (yield)["Advice"]
+    yield
     checked = scene.nodes["m1"].exec(["flota", "status", "--check"], check=False)
     assert (checked.returncode, checked.stdout.startswith("FLOTA CRITICAL")) == (2, True)
-    scene.lab.start("m2")
-    scene.lab.start("m3")

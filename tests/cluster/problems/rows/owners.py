@@ -1,4 +1,4 @@
-"""Rows for notifiers, and for what runs with a user's rights."""
+"""Rows for notifiers, users, and what runs with a user's rights."""
 
 from tests.cluster.problems.frame import row
 from tests.cluster.problems.rows.services import follow
@@ -19,7 +19,7 @@ def schedule_of_a_removed_user(scene):
     new_user(scene, "eve", "operator")(*NIGHTLY, "--name", "of-eve", "busybox", "true")
     removal = scene.nodes["m1"].exec(["flota", "user", "rm", "eve"])
     assert (removal.stdout, "schedule of service of-eve stops" in removal.stderr) == ("eve\n", True)
-    scene.run_fix((yield))
+    yield
 
 
 @row("owner-lost", "services", "of-ann", "the followed stack of-ann does not run: user ann is viewer")
@@ -37,8 +37,24 @@ def followed_stack_of_a_demoted_user(scene):
     assert (removal.stdout, removal.stderr) == ("ben\n", "the followed stack of-ann now belongs to cid\n")
 
 
-@row("notifier-failing", "services", "nobody-listens", "heartbeat nobody-listens fails: the server cannot be reached")
+@row(
+    "notifier-failing",
+    "services",
+    "nobody-listens",
+    "heartbeat nobody-listens fails: the server cannot be reached",
+    shows="cannot be reached",
+)
 def heartbeat_to_a_closed_port(scene):
     scene.flota("notify", "heartbeat", "--name", "nobody-listens", "http://127.0.0.1:1/ping")
+    yield
+
+
+@row("user-certificate-expires", "controllers", "dan", "the certificate of user dan ends", stage=1)
+def certificate_issued_long_ago(scene):
+    # The shortest certificate lasts an hour.
+    scene.fault("m1", "clock").write_text(str(-46 * 60))
+    scene.flota("user", "create", "dan", str(scene.folder / "dan"), "--role", "viewer", "--expires", "1h")
+    scene.fault("m1", "clock").unlink()
     problem = yield
-    scene.run_fix({"Advice": problem["Advice"].rpartition(": ")[2]})
+    invitation = scene.paste(problem).stdout.strip()
+    scene.run_fix(problem, NAME="swarm", INVITATION=invitation)

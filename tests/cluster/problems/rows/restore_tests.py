@@ -7,7 +7,7 @@ from tests.cluster.waiting import wait_until
 HEALTH = ("--health-cmd", "true", "--health-interval", "1s")
 
 
-@row("backup-restore-failed", "services", "untested", "the restored data is empty")
+@row("backup-restore-failed", "services", "untested", "the restored data is empty", first="remove the cause")
 def backup_without_data(scene):
     (folder := scene.folder / "tested").mkdir()
     target(scene.nodes["m1"], "tested", str(folder))

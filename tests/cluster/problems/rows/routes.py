@@ -10,23 +10,23 @@ SERVER = "exec httpd -f -h /etc -p {port}"
 @row("route-no-backend", "services", "scaled", "route scaled.test answers 503")
 def scaled_to_zero(scene):
     scene.service("scaled", "--replicas", "0", "--route", "scaled.test", script=SERVER.format(port=80))
-    scene.run_fix((yield))
+    yield
 
 
-@row("route-no-backend", "services", "deaf", "no program listens at port 80.*service deaf")
+@row("route-no-backend", "services", "deaf", "no program listens at port 80.*service deaf", shows="no program listens")
 def wrong_port(scene):
     scene.service("deaf", "--route", "deaf.test", script=SERVER.format(port=8080))
-    assert "no program listens" in scene.nodes["m1"].exec(["sh", "-c", f"{(yield)['Advice']} 2>&1"]).stdout
+    yield
     scene.flota("service", "update", "--route-rm", "deaf.test", "--route-add", "deaf.test,port=8080", "deaf")
 
 
-@row("route-misconfigured", "services", "closed", r"service closed: route .* is closed \(403\)")
+@row("route-misconfigured", "services", "closed", r"service closed: route .* is closed \(403\)", shows="absent@file")
 def missing_middleware(scene):
     router = "traefik.http.routers.closed"
     labels = ("traefik.enable=true", f"{router}.rule=Host(`closed.test`)", f"{router}.middlewares=absent@file")
     labels += ("traefik.http.services.closed.loadbalancer.server.port=80",)
     scene.service("closed", *(f"--label={label}" for label in labels), script=SERVER.format(port=80))
-    assert "closed" in scene.run_fix((yield))
+    yield
     scene.flota("service", "update", "--label-rm", f"{router}.middlewares", "closed")
 
 
@@ -37,25 +37,39 @@ def no_proxy(scene):
     scene.run_fix((yield), CONSTRAINT="node.hostname==m1")
 
 
-@row("floating-address-unassigned", "nodes", "192.0.2.9/24", "no node can hold the floating address", stage=1)
+@row(
+    "floating-address-unassigned",
+    "nodes",
+    "192.0.2.9/24",
+    "no node can hold the floating address",
+    stage=1,
+    shows="w5 +Down",
+)
 def floating_address(scene):
-    w1 = scene.nodes["w1"]
+    w5 = scene.nodes["w5"]
+    scene.flota("node", "update", "--availability", "active", "w5")
     interface = "ip link add lan type veth peer name lan-peer && ip link set lan up && ip link set lan-peer up"
     connect = ["sh", "-c", f"{interface} && ip address add 192.0.2.2/24 dev lan"]
-    w1.exec(connect)
+    w5.exec(connect)
     wait_until(
         lambda: scene.flota("swarm", "update", "--floating-address", "192.0.2.9/24", check=False), "a subnet", step=1
     )
-    scene.lab.kill("w1")
-    scene.run_fix((yield))
-    scene.lab.start("w1")
-    w1.exec(connect)
+    scene.lab.kill("w5")
+    scene.wait_until_down("w5")
+    yield
+    scene.lab.start("w5")
+    w5.exec(connect)
 
 
 def replace_certificate(scene, name, days):
     host, file = f"{name}.test", scene.folder / f"{name}.pem"
-    file.write_bytes(certificate_for(host, days=days))
-    scene.flota("secret", "create", "--label", "flota.front-door=certificate", name, str(file))
+
+    def store():
+        file.write_bytes(certificate_for(host, days=days))
+        return scene.flota("secret", "create", "--label", "flota.front-door=certificate", name, str(file), check=False)
+
+    # On a busy machine a short-lived certificate can expire before it is stored, and is then refused.
+    wait_until(store, "the certificate is stored", 120)
     scene.service(name, "--route", host, script=SERVER.format(port=80))
     problem = yield
     file.write_bytes(certificate_for(host, days=(-1, 90)))
@@ -75,5 +89,4 @@ def expired_certificate(scene):
 @row("certificate-missing", "nodes", "swarm", "dashboard at https://admin.corp.test does not answer", stage=1)
 def dashboard_without_certificate(scene):
     scene.flota("dashboard", "--route", "admin.corp.test")
-    assert "--internal-domain" in (yield)["Advice"]
-    scene.flota("swarm", "update", "--internal-domain", "corp.test")
+    scene.run_fix((yield), choose="--internal-domain", DOMAIN="corp.test")

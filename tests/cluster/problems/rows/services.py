@@ -14,7 +14,7 @@ def switch(scene, name):
     return folder / "on", ("--mount", f"type=bind,src={folder},dst=/switch")
 
 
-@row("service-replicas", "services", "unready", "service unready has 0 of 2 replicas ready")
+@row("service-replicas", "services", "unready", "service unready has 0 of 2 replicas ready", shows="not ready")
 def unready_tasks(scene):
     healthy, mount = switch(scene, "unready")
     healthy.touch()
@@ -24,18 +24,16 @@ def unready_tasks(scene):
     problem = yield
     assert scene.nodes["m1"].exec(["flota", "status", "--check"], check=False).returncode == 2
     assert problem["What"] in scene.flota("service", "explain", "unready")
-    assert "not ready" in scene.run_fix(problem)
     healthy.touch()
 
 
-@row("service-crashing", "services", "crashes", "service crashes crash again and again")
+@row("service-crashing", "services", "crashes", "service crashes crash again and again", shows="oops")
 def crashes(scene):
     works, mount = switch(scene, "crashes")
     scene.service(
         "crashes", *mount, script="[ -e /switch/on ] && exec sleep 1d; echo oops; sleep 12; exit 3", wait=False
     )
-    problem = yield
-    assert "oops" in scene.run_fix(problem)
+    yield
     works.touch()
 
 
@@ -43,90 +41,89 @@ def crashes(scene):
 def out_of_memory(scene):
     script = "sleep 2; mkfifo /f; exec 3<>/f; exec dd if=/dev/zero of=/f bs=40M count=1"
     scene.service("hungry", "--limit-memory", "32M", script=script, wait=False)
-    scene.run_fix((yield))
+    yield
 
 
-@row("job-failed", "services", "job", "job job failed")
+@row("job-failed", "services", "job", "job job failed", shows="oops")
 def failed_job(scene):
     works, mount = switch(scene, "job")
     flags = ("--mode", "replicated-job", "--restart-condition", "none", *mount)
     scene.flota(
         "service", "create", "-d", "--name", "job", *flags, "busybox", "sh", "-c", "echo oops; test -e /switch/on"
     )
-    assert "oops" in scene.run_fix((yield))
+    yield
     works.touch()
-    scene.flota("service", "update", "--force", "job")
 
 
-@row("update-failed", "services", "failing", "service failing was rolled back")
+@row("update-failed", "services", "failing", "service failing was rolled back", shows="failure:")
 def failed_update(scene):
     scene.service("failing", "--update-failure-action", "rollback")
     scene.flota("service", "update", "--args", "false", "failing", check=False)
-    assert "failure:" in scene.run_fix((yield))
+    yield
     scene.flota("service", "update", "--env-add", "VERSION=2", "failing")
 
 
 @row("update-paused", "services", "paused", "service paused is paused")
 def paused_update(scene):
-    scene.service("paused", "--replicas", "2", "--update-delay", "30s")
-    scene.flota("service", "update", "-d", "--env-add", "VERSION=2", "paused")
-    scene.flota("service", "pause", "paused")
-    scene.run_fix((yield))
+    scene.service("paused", "--replicas", "2")
+    # No node has the label yet, so the update cannot complete before it is paused.
+    scene.flota("service", "update", "-d", "--constraint-add", "node.labels.paused==yes", "paused")
+    wait_until(lambda: scene.flota("service", "pause", "paused", check=False), "the update is paused", 120, step=1)
+    scene.flota("node", "update", "--label-add", "paused=yes", "m1")
+    yield
 
 
-@row("update-stalled", "services", "stalled", "service stalled has made no progress.*no suitable node")
+@row(
+    "update-stalled",
+    "services",
+    "stalled",
+    "service stalled has made no progress.*no suitable node",
+    shows="node.labels.none",
+)
 def stalled_update(scene):
     scene.service("stalled", "--update-order", "start-first", "--rollback-monitor", "1s")
     scene.flota("service", "update", "-d", "--constraint-add", NOWHERE, "stalled")
-    assert "node.labels.none" in scene.run_fix((yield))
-    scene.flota("service", "rollback", "stalled")
+    yield
 
 
-@row("deploy-stalled", "services", "stuck", "stack stuck has made no progress")
+@row("deploy-stalled", "services", "stuck", "stack stuck has made no progress", shows="no suitable node")
 def stalled_deploy(scene):
-    stack = STACK.format(more="deploy: {placement: {constraints: [node.labels.stuck==no]}}")
-    deploying = scene.nodes["m1"].exec(
-        ["sh", "-c", "timeout 20 flota stack deploy -c - stuck"], input=stack, check=False
-    )
-    assert deploying.returncode == 124, deploying
-    assert "no suitable node" in scene.run_fix((yield))
+    file = scene.folder / "stuck.yml"
+    file.write_text(STACK.format(more="deploy: {placement: {constraints: [node.labels.stuck==no]}}"))
+    scene.start("m1", "flota", "stack", "deploy", "-c", file, "stuck")
+    yield
     scene.flota("node", "update", "--label-add", "stuck=no", "m1")
 
 
-@row("commit-failed", "services", "pushed", "of stack pushed failed")
+@row("commit-failed", "services", "pushed", "of stack pushed failed", shows="pushed .*failed")
 def failed_commit(scene):
     repository = follow(scene, "pushed", 9418)
     repository.commit({"compose.yml": "services: {app: {imgae: busybox}}"})
-    assert "failed" in scene.run_fix((yield))
+    yield
     repository.commit({"compose.yml": STACK.format(more="init: true")})
 
 
-@row("source-unreadable", "services", "moved", "stack moved cannot follow its repository")
+@row(
+    "source-unreadable",
+    "services",
+    "moved",
+    "stack moved cannot follow its repository",
+    first="make the repository readable",
+)
 def unreadable_repository(scene):
     follow(scene, "moved", 9419)
     served = scene.folder / "git-moved/moved"
     away = served.rename(scene.folder / "away")
-    problem = yield
+    yield
     away.rename(served)
-    scene.run_fix(problem)
 
 
-def follow(scene, name, port, flota=None):
+def follow(scene, name, port, flota=None, more="init: false"):
     repository, server = Repository(scene.folder / f"git-{name}/{name}"), scene.nodes["m1"]
-    repository.commit({"compose.yml": STACK.format(more="init: false")})
+    repository.commit({"compose.yml": STACK.format(more=more)})
     place = (f"--listen={server.address}", f"--port={port}", f"--base-path={scene.folder}/git-{name}")
     server.exec(["git", "daemon", "--detach", "--export-all", *place])
     url = f"git://{server.address}:{port}/{name}"
     wait_until(lambda: not server.exec(["git", "ls-remote", url], check=False).returncode, "git serves", step=0.3)
     (flota or scene.flota)("stack", "follow", name, "--git", url, "--every", "5s")
     return repository
-
-
-@row("image-on-one-node", "services", "local", "only node m1 has the image mine:1")
-def image_on_one_node(scene):
-    m1 = scene.nodes["m1"]
-    m1.exec(["sh", "-c", "cd /tmp && echo 1 >only && tar -c only | flota image import - mine:1"])
-    flags = ("--replicas", "0", "--constraint", "node.hostname==m1")
-    scene.flota("service", "create", "-d", "--name", "local", *flags, "mine:1", "/only")
-    yield
-    scene.flota("service", "update", "-d", "--constraint-rm", "node.hostname==m1", "local")

@@ -1,0 +1,26 @@
+"""Finds the commands in a printed fix.
+
+A fix consists of clauses that are joined by "; ". A clause is a sentence, a command, or a sentence followed by ": " and
+a command. The sentence says where the command runs ("on w1"); a command without one runs where the previous one did.
+"""
+
+import re
+from typing import NamedTuple
+
+_CLAUSE = re.compile(r"(?:(.*?): )?((?:flota|journalctl|systemctl|timedatectl|kill) .*)")
+
+
+class Command(NamedTuple):
+    node: str
+    line: str
+
+
+def commands(fix, nodes):
+    """The commands in their order. Those for which the fix names none of `nodes` run on m1."""
+    found, node = [], "m1"
+    for clause in filter(None, map(_CLAUSE.fullmatch, fix.split("; "))):
+        sentence, line = clause.groups()
+        if sentence:
+            node = next((name for name in re.findall(r"\bon (\w+)", sentence) if name in nodes), "m1")
+        found.append(Command(node, line))
+    return found
