@@ -1,4 +1,6 @@
-"""Moves of volumes beside rsync: `python -m bench.volumes [--bytes 1g,10g] [--files 50000,500000] [--postgres FILE]`.
+"""Moves of volumes beside rsync, and the freeze of a sync cycle.
+
+    python -m bench.volumes [--bytes 1g,10g] [--files 50000,500000] [--idle-files 1000000] [--postgres FILE]
 
 Two nodes of a lab, and a volume that a sleeping service has. rsync runs between the same nodes as `rsync -aHAXS` to its
 own daemon, without encryption, followed by a sync of the target's disk: flota encrypts, verifies and syncs. Both start
@@ -12,6 +14,9 @@ with the source synced. Rows:
 With --postgres (an image archive with PostgreSQL and pgbench, named by --postgres-name) a database of --database bytes
 moves while pgbench makes 100 transactions a second from another container. `gap_s` is the longest time between two of
 its commits. The health check runs every 100 ms while the database starts.
+
+With --idle-files, a service with `copies=2` appends to one file beside that many idle ones. `first_copy_s` is the time
+until the first copy is recorded, and `freezes_s` lists the freeze of each sync cycle, from the worker's metrics.
 """
 
 import argparse
@@ -20,6 +25,7 @@ import os
 import re
 import shutil
 import time
+import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -32,6 +38,7 @@ _SMALL_FILE, _IN_DIRECTORY = 2048, 1000
 # What pgbench stores for each step of its scale.
 _BYTES_PER_SCALE = 15 << 20
 _RSYNC_PORT = 8730
+_CYCLES = 3
 Row = dict[str, object]
 
 
@@ -115,6 +122,39 @@ def _beside_rsync(lab: Lab, name: str, fill: Callable[[Path], None]) -> Row:
     return {"rsync_s": first, "move_s": took, "ratio": ratio, "again_rsync_s": again, "back_s": back, "away_s": away}
 
 
+def _freezes(node: LabNode) -> tuple[int, float]:
+    """The number of freezes on the node so far, and their total seconds."""
+    with urllib.request.urlopen(f"http://{node.address}:9324/metrics", timeout=60) as answer:
+        found = dict(re.findall(r"^flota_worker_volume_pause_seconds_(count|sum) (\S+)", answer.read().decode(), re.M))
+    return int(float(found.get("count", 0))), float(found.get("sum", 0))
+
+
+def _beside_idle_files(lab: Lab, name: str, count: int) -> Row:
+    m1 = lab.node("m1")
+    m1.flota("volume", "create", "--node", "m1", name)
+    _small_files(count)(m1.disk / f"flota/volumes/{name}/_data")
+    mount = f"source={name},target=/data,copies=2,every=5s"
+    before, began = _freezes(m1), time.monotonic()
+    _create(lab, name, "--init", "--mount", mount, "busybox", "sh", "-c", "while sleep 0.1; do date >>/data/log; done")
+    freezes: list[float] = []
+    first_copy = 0.0
+    while len(freezes) < _CYCLES or not first_copy:
+        if time.monotonic() > began + _LIMIT:
+            raise SystemExit(f"no copy after {_LIMIT:g} s; freezes: {freezes}")
+        time.sleep(1)
+        if (now := _freezes(m1))[0] > before[0]:
+            freezes.append(round((now[1] - before[1]) / (now[0] - before[0]), 3))
+            before = now
+        is_awaited = bool(freezes) and not first_copy
+        if (
+            is_awaited
+            and m1.flota("volume", "inspect", "--format", "{{range .Copies}}{{.TakenAt}}{{end}}", name).strip()
+        ):
+            first_copy = round(time.monotonic() - began, 1)
+    m1.flota("service", "rm", name)
+    return {"first_copy_s": first_copy, "freezes_s": freezes}
+
+
 def _database(lab: Lab, image: str, size: int) -> Iterator[Row]:
     m1 = lab.node("m1")
 
@@ -154,19 +194,24 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--bytes", default="1g", help="sizes of volumes with large files, separated by commas")
     parser.add_argument("--files", default="50000", help="numbers of files of 2 KiB, separated by commas")
+    parser.add_argument("--idle-files", default="", help="numbers of idle files in a volume with a copy, likewise")
     parser.add_argument("--postgres", type=Path, metavar="FILE", help="an archive as `docker save` makes it")
     parser.add_argument("--postgres-name", default="postgres:15", metavar="IMAGE")
     parser.add_argument("--database", default="1g", metavar="SIZE")
     options = parser.parse_args()
-    if shutil.which("rsync") is None:
-        raise SystemExit("rsync is needed: apt-get install rsync")
     sizes = [parse_size(one) for one in options.bytes.split(",") if one]
     cases = [(format_size(size), _large_files(size)) for size in sizes]
     cases += [(f"{count} files", _small_files(int(count))) for count in options.files.split(",") if count]
+    if cases and shutil.which("rsync") is None:
+        raise SystemExit("rsync is needed: apt-get install rsync")
     with Lab.up(f"volumes{os.getpid()}", 1, 1, [options.postgres] if options.postgres else []) as lab:
-        _start_rsync(lab.node("w1"))
+        if cases:
+            _start_rsync(lab.node("w1"))
         for number, (words, fill) in enumerate(cases):
             print(json.dumps({"volume": words} | _beside_rsync(lab, f"data{number}", fill)), flush=True)
+        for count in filter(None, options.idle_files.split(",")):
+            row = _beside_idle_files(lab, f"idle{count}", int(count))
+            print(json.dumps({"volume": f"{count} idle files"} | row), flush=True)
         if options.postgres:
             size = parse_size(options.database)
             for row in _database(lab, options.postgres_name, size):

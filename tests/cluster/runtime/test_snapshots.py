@@ -43,7 +43,7 @@ async def writes_on(data):
 
 
 async def test_a_state_is_of_one_moment_and_a_pause_that_is_too_short_gives_none(world, runtime):
-    id, data = await writer(world, runtime, files=1000)
+    id, data = await writer(world, runtime, files=2500)
     snapshots = Snapshots(runtime, lambda container, volume: False)
     async with snapshots.kept(["data"]) as snapshot:
         with pytest.raises(NoState, match=r"within 0\.001 s|pause of 0\.001 s"):

@@ -2,7 +2,6 @@
 
 import mmap
 import os
-import shutil
 import stat
 import struct
 from contextlib import closing, suppress
@@ -15,7 +14,7 @@ from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import BLOCK, CHUNK, Index
 from flota.worker.volumes.transfer.tree import TransferError
-from tests.unit.transfer.trees import Mirror, account
+from tests.unit.transfer.trees import Mirror, account, disturb, write_at
 
 
 @pytest.fixture(autouse=True)
@@ -35,12 +34,6 @@ def source(tmp_path):
 @pytest.fixture
 def mirror(source, tmp_path):
     return Mirror(source, tmp_path / "copy")
-
-
-def write_at(path, offset, data):
-    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b") as file:
-        file.seek(offset)
-        file.write(data)
 
 
 @pytest.mark.needs("root")
@@ -122,34 +115,6 @@ def test_a_store_into_a_mapped_page_that_was_dirty_is_found(source, mirror, monk
         page[0] = 2
         mirror.run()
     assert (mirror.copy / "file").read_bytes()[0] == 2
-
-
-def disturb(root, rng):
-    """One random change, which may not be possible."""
-
-    def some_path():
-        return root.joinpath(*rng.choices("abc", k=rng.choice([1, 1, 2, 3])))
-
-    path, size = some_path(), rng.choice([0, 1, 4096, BLOCK - 1, BLOCK, BLOCK + 1, CHUNK, CHUNK + BLOCK + 7])
-    with suppress(OSError):
-        match rng.randrange(11):
-            case 0 | 1 | 2:
-                write_at(path, size, rng.choice([rng.randbytes, bytes])(rng.choice([1, BLOCK, 2 * BLOCK + 3])))
-            case 3:
-                os.truncate(path, size)
-            case 4 | 5:
-                path.mkdir()
-            case 6:
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
-            case 7:
-                os.link(path, some_path(), follow_symlinks=False)
-            case 8:
-                path.rename(some_path())
-            case 9:
-                path.symlink_to(f"none/{rng.random()}")
-            case 10:
-                with path.open("r+b") as file:
-                    system.punch_hole(file.fileno(), 0, size + 1)
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -1,12 +1,14 @@
 """What the tests of transfers share: an account of a tree that owes nothing to the engine, and a local pass."""
 
 import os
+import shutil
 import stat
-from contextlib import closing
+from contextlib import closing, suppress
 
-from flota.worker.volumes.transfer import frames
+from flota.worker.volumes.transfer import frames, system
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.differ import Differ, scan
+from flota.worker.volumes.transfer.index import BLOCK, CHUNK
 
 
 def account(root):
@@ -23,6 +25,40 @@ def account(root):
             status.st_mode, status.st_uid, status.st_gid, status.st_mtime_ns, content, target, extended, first_name,
         )  # fmt: skip
     return found
+
+
+def write_at(path, offset, data):
+    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b") as file:
+        file.seek(offset)
+        file.write(data)
+
+
+def disturb(root, rng):
+    """One random change, which may not be possible."""
+
+    def some_path():
+        return root.joinpath(*rng.choices("abc", k=rng.choice([1, 1, 2, 3])))
+
+    path, size = some_path(), rng.choice([0, 1, 4096, BLOCK - 1, BLOCK, BLOCK + 1, CHUNK, CHUNK + BLOCK + 7])
+    with suppress(OSError):
+        match rng.randrange(11):
+            case 0 | 1 | 2:
+                write_at(path, size, rng.choice([rng.randbytes, bytes])(rng.choice([1, BLOCK, 2 * BLOCK + 3])))
+            case 3:
+                os.truncate(path, size)
+            case 4 | 5:
+                path.mkdir()
+            case 6:
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+            case 7:
+                os.link(path, some_path(), follow_symlinks=False)
+            case 8:
+                path.rename(some_path())
+            case 9:
+                path.symlink_to(f"none/{rng.random()}")
+            case 10:
+                with path.open("r+b") as file:
+                    system.punch_hole(file.fileno(), 0, size + 1)
 
 
 class Mirror:

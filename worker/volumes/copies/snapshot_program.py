@@ -1,20 +1,26 @@
 """The helper process that takes crash-consistent states of volumes into their snapshots.
 
 For each state: passes while the writers run; then a freeze, and a last pass that reads only what has changed since.
+In a volume with many files, the kernel reports what changes after the first of these passes, and the later ones visit
+nothing else. Each state begins with a pass over all files, so nothing depends on events from before it.
 A pass that outlasts the budget goes on after the thaw: it gives no state, but leaves less for the next one.
 """
 
+import gc
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from flota.worker.volumes import space
+from flota.worker.volumes.copies import open_files
 from flota.worker.volumes.copies.freeze import Freeze
 from flota.worker.volumes.transfer import helper
 from flota.worker.volumes.transfer.helper import Order
 from flota.worker.volumes.transfer.mirror import Mirror
 
-_MAX_PASSES = 3
+_MAX_PASSES = 4
+# Visiting fewer files than this takes some milliseconds, and is not worth watching the whole file system.
+_MIN_TRACKED_FILES = 2000
 
 
 def main(next_order: Callable[[], Order]) -> None:
@@ -23,20 +29,29 @@ def main(next_order: Callable[[], Order]) -> None:
     mirrors = [Mirror(source, snapshot) for source, snapshot in volumes]
     sizes, files = zip(*(mirror.needed() for mirror in mirrors), strict=True)
     space.require(volumes[0][1], "the local snapshot", sum(sizes), sum(files))
+    _run_passes(mirrors)
     while True:
         budget = next_order()["budget"]
+        for mirror in mirrors:
+            if mirror.files >= _MIN_TRACKED_FILES:
+                mirror.start_tracking()
         _catch_up(mirrors, budget)
         helper.say(ready=True)
-        freeze = Freeze(next_order()["containers"], budget, lambda: helper.say(thawed=True))
+        containers = next_order()["containers"]
+        freeze = Freeze(containers, budget, lambda: helper.say(thawed=True))
+        # A full garbage collection takes time in proportion to the number of files.
+        gc.disable()
         try:
             is_frozen = freeze.begin()
-            for mirror in mirrors if is_frozen else ():
-                mirror.run(settle=False)
+            if is_frozen:
+                _last_pass(mirrors, [group for group, _ in containers])
             is_whole = is_frozen and freeze.holds()
         finally:
             freeze.end()
+            gc.enable()
         for mirror in mirrors:
             mirror.finish()
+            mirror.stop_tracking()
         clones = all(mirror.clones for mirror in mirrors)
         helper.say(frozen=is_frozen, whole=is_whole, seconds=freeze.seconds, clones=clones)
 
@@ -45,11 +60,28 @@ def _catch_up(mirrors: list[Mirror], budget: float) -> None:
     """Until a pass is so short that little can have changed meanwhile."""
     for _ in range(_MAX_PASSES):
         began = time.monotonic()
-        for mirror in mirrors:
-            mirror.run(settle=True)
-            mirror.finish()
+        _run_passes(mirrors)
         if time.monotonic() - began < budget:
             return
+
+
+def _run_passes(mirrors: list[Mirror]) -> None:
+    for mirror in mirrors:
+        mirror.run(settle=True)
+        mirror.finish()
+
+
+def _last_pass(mirrors: list[Mirror], groups: list[str]) -> None:
+    """The pass during the freeze. A file that is still open or mapped may have changed without an event."""
+    if tracked := [mirror for mirror in mirrors if mirror.is_tracking]:
+        inodes = open_files.writable_inodes(groups, limit=sum(mirror.files for mirror in tracked))
+        for mirror in tracked:
+            if inodes is None:
+                mirror.stop_tracking()
+            else:
+                mirror.revisit(inodes)
+    for mirror in mirrors:
+        mirror.run(settle=False)
 
 
 if __name__ == "__main__":

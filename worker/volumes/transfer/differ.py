@@ -16,6 +16,7 @@ from pathlib import Path
 from flota.worker.volumes.transfer import attributes, frames, system, tree
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import BLOCK, CHUNK, Entry, Hashes, Index, packed, unpacked
+from flota.worker.volumes.transfer.tracker import Tracker
 
 _MARGIN_NS = 2_000_000_000
 _READ = os.O_RDONLY | os.O_CLOEXEC | os.O_NOATIME
@@ -26,6 +27,8 @@ class Differ:
 
     def __init__(self, root: Path, index: Index) -> None:
         self.index = index
+        # With a tracker, a pass visits only the paths that may have changed.
+        self.tracker: Tracker | None = None
         # Of the pass in progress.
         self.seen_bytes = self.seen_files = 0
         self._root = root
@@ -52,7 +55,6 @@ class Differ:
     def _changes(self, settle: bool) -> Iterator[Change]:
         entries = self.index.entries
         self.seen_bytes = self.seen_files = 0
-        missing = set(entries)
         first_paths: dict[tuple[int, int], str] = {}
         # Paths that get a new inode in this pass: their further names must be linked again.
         made: set[str] = set()
@@ -61,7 +63,9 @@ class Differ:
                 began = time.time_ns()
                 system.sync_file_system(root)
                 self._trusted_before = began - _MARGIN_NS
-            for path, parent, name, status in tree.walk(root):
+            selected = self.tracker.select(root) if self.tracker is not None else None
+            missing = set(entries) if selected is None else {path for path in selected if path in entries}
+            for path, parent, name, status in tree.walk(root) if self.tracker is None else self.tracker.walk(root):
                 self.seen_files += 1
                 old = entries.get(path)
                 is_linked = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
@@ -82,6 +86,8 @@ class Differ:
                 if is_linked:
                     first_paths.setdefault((status.st_dev, status.st_ino), path)
                 missing.discard(path)
+        if self.tracker is not None:
+            missing |= self.tracker.forget(missing)
         for path in sorted(missing, reverse=True):
             self.index.remove(path)
             yield Change(frames.REMOVE, path)
@@ -95,6 +101,8 @@ class Differ:
             try:
                 new = Entry(attributes.read(file, status), status.st_mtime_ns, b"", stamp)
                 is_file = old is not None and attributes.type_and_size(old.attributes)[0] == stat.S_IFREG
+                if not is_file:
+                    made.add(path)
                 yield from self._compare_file(path, file, status, old if is_file else None, new)
             finally:
                 os.close(file)

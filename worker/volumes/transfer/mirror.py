@@ -9,16 +9,18 @@ import errno
 import fcntl
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from flota.specs.volumes.room import Size
 from flota.worker.volumes import space
-from flota.worker.volumes.transfer import frames, tree
+from flota.worker.volumes.transfer import attributes, frames, tree
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.differ import Differ
 from flota.worker.volumes.transfer.frames import Change
-from flota.worker.volumes.transfer.index import Entry, Hashes, Index, packed
+from flota.worker.volumes.transfer.index import CHUNK, Entry, Hashes, Index, packed
+from flota.worker.volumes.transfer.tracker import Tracker
 
 # ioctl_ficlone(2), and how it says that these two files cannot share extents.
 _FICLONE = 0x40049409
@@ -44,6 +46,10 @@ def has_reflinks(directory: Path) -> bool:
     with tempfile.TemporaryFile(dir=directory) as source, tempfile.TemporaryFile(dir=directory) as target:
         os.write(source.fileno(), bytes(_PROBE_BYTES))
         return _clone(source.fileno(), target.fileno())
+
+
+def _is_large_and_untrusted(entry: Entry) -> bool:
+    return not entry.stamp and attributes.type_and_size(entry.attributes)[1] >= CHUNK
 
 
 class _CloningDiffer(Differ):
@@ -84,8 +90,38 @@ class Mirror:
         size, files = tree.measure(self._source)
         return Size(0 if self.clones else size, files)
 
+    @property
+    def files(self) -> int:
+        """The number of paths in the snapshot."""
+        return len(self._differ.index.entries)
+
+    @property
+    def is_tracking(self) -> bool:
+        """Whether passes may skip the paths for which the kernel has reported no change."""
+        return self._differ.tracker is not None
+
+    def start_tracking(self) -> None:
+        """After the next pass, visit only the paths that change. Does nothing where the kernel cannot report them."""
+        with suppress(OSError), tree.opened(self._source) as root:
+            self._differ.tracker = Tracker(root)
+
+    def revisit(self, inodes: Iterable[int]) -> None:
+        """Have the next pass visit these inodes, which may have changed without an event."""
+        if self._differ.tracker is not None:
+            self._differ.tracker.revisit(inodes)
+
+    def stop_tracking(self) -> None:
+        """Have later passes visit all paths again."""
+        tracker, self._differ.tracker = self._differ.tracker, None
+        if tracker is not None:
+            tracker.close()
+
     def run(self, settle: bool) -> None:
         """One pass. If the source is still meanwhile, the snapshot has its state after `finish`."""
+        if settle and self._differ.tracker is not None:
+            # After this pass's sync their timestamps may be trusted, which saves reading them during the freeze.
+            entries = self._differ.index.entries.items()
+            self._differ.tracker.revisit_paths(path for path, entry in entries if _is_large_and_untrusted(entry))
         for change in self._differ.changes(settle):
             self._meter.charge(change)
             self._applier.apply(change)
@@ -96,4 +132,5 @@ class Mirror:
 
     def close(self) -> None:
         """Release the descriptors."""
+        self.stop_tracking()
         self._applier.close()

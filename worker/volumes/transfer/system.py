@@ -11,6 +11,8 @@ _PUNCH_HOLE_KEEP_SIZE = 0x03
 _SYNC_FILE_RANGE_WRITE = 2
 # statfs(2): TMPFS_MAGIC, RAMFS_MAGIC.
 _IN_MEMORY = (0x01021994, 0x858458F6)
+# EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC, TMPFS_MAGIC.
+_LOCAL = (0xEF53, 0x58465342, 0x9123683E, 0x01021994)
 _ZEROS = bytes(1 << 20)
 
 
@@ -44,6 +46,15 @@ def punch_hole(descriptor: int, offset: int, length: int) -> None:
 
 def is_in_memory(descriptor: int) -> bool:
     """Whether the file system never writes pages back: there a store into a mapped file may change no time stamp."""
+    return _type_of(descriptor) in _IN_MEMORY
+
+
+def is_local(descriptor: int) -> bool:
+    """Whether the file system is of a type that only this kernel changes, unlike a network share or FUSE."""
+    return _type_of(descriptor) in _LOCAL
+
+
+def _type_of(descriptor: int) -> int:
     status = (ctypes.c_long * 32)()
     _check(_libc.fstatfs(descriptor, status))
-    return status[0] & 0xFFFFFFFF in _IN_MEMORY
+    return int(status[0]) & 0xFFFFFFFF

@@ -7,7 +7,7 @@ touches no device and waits for no pipe; what is read afterwards is that very in
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -17,6 +17,10 @@ DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 # The name is gone, or is no directory any longer.
 GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 ROOT = "."
+# A path, its open parent, its name in that parent, and its status.
+Visit = tuple[str, int, str, os.stat_result]
+# Gives the names to visit in the directory with this path; None stands for all.
+Selection = Callable[[str], Collection[str] | None]
 
 
 class TransferError(Exception):
@@ -33,13 +37,13 @@ def opened(root: Path) -> Iterator[int]:
         os.close(descriptor)
 
 
-def walk(root: int) -> Iterator[tuple[str, int, str, os.stat_result]]:
-    """Path, open parent, name and status of the root and all below it; sorted, each directory before its content.
+def walk(root: int, select: Selection = lambda _: None) -> Iterator[Visit]:
+    """Visit the root and everything selected below it, in sorted order and each directory before its content.
 
     Raises TransferError, OSError.
     """
     yield ROOT, root, ".", os.fstat(root)
-    levels = [_level("", os.open(".", DIRECTORY, dir_fd=root))]
+    levels = [_level("", os.open(".", DIRECTORY, dir_fd=root), select(ROOT))]
     try:
         while levels:
             prefix, parent, names = levels[-1]
@@ -54,7 +58,7 @@ def walk(root: int) -> Iterator[tuple[str, int, str, os.stat_result]]:
                 if inner is None:
                     yield prefix + name, parent, name, status
                     continue
-                levels.append(_level(f"{prefix}{name}/", inner))
+                levels.append(_level(f"{prefix}{name}/", inner, select(prefix + name)))
                 if len(levels) > DEEPEST + 1:
                     raise TransferError(f"directories are nested more than {DEEPEST} deep below {prefix[:60]!r}")
                 # By its own descriptor: the name may lead elsewhere by now.
@@ -67,11 +71,11 @@ def walk(root: int) -> Iterator[tuple[str, int, str, os.stat_result]]:
             os.close(descriptor)
 
 
-def _level(prefix: str, directory: int) -> tuple[str, int, Iterator[str]]:
+def _level(prefix: str, directory: int, selected: Collection[str] | None) -> tuple[str, int, Iterator[str]]:
     names: list[str] = []
     try:
         with suppress(FileNotFoundError):
-            names = sorted(os.listdir(directory))
+            names = sorted(os.listdir(directory) if selected is None else selected)
     except BaseException:
         os.close(directory)
         raise
