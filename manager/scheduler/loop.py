@@ -244,7 +244,9 @@ class Scheduler(WatchLoop):
 
     def _place_on_former_node(self, task: Task, outcome: Outcome) -> bool:
         """Give a task the node of the one whose place it takes, even under pressure, if it fits there otherwise."""
-        info = self._nodes.nodes.get(task.former_node_id)
+        # After a failover or a failed move, the task's place is its volume's new home.
+        forced = (one for one in homes.homes_of(task, self._store) if one.HasField("promoted") or one.move.returning)
+        info = self._nodes.nodes.get(next((home.node_id for home in forced), task.former_node_id))
         if info is None or task.moves or not (task.room_after or info.node.description.pressures):
             return False
         attempt = Outcome()

@@ -14,7 +14,8 @@ def of_move(home: VolumeHome, old: object, name_of: Callable[[str], str]) -> tup
         return "move", named
     if move.phase == VolumeMove.PHASE_ARRIVED != before.phase:
         return "moved", named
-    if move.phase == VolumeMove.PHASE_FAILED and (move.phase, move.error) != (before.phase, before.error):
+    has_failed = move.phase == VolumeMove.PHASE_FAILED or (move.phase == VolumeMove.PHASE_DONE and move.start_failure)
+    if has_failed and (move.phase, move.error) != (before.phase, before.error):
         return "move-failed", named | {"reason": move.error}
     return None
 

@@ -42,8 +42,8 @@ async def move(
 ) -> None:
     """Move the volume NAME to NODE, together with the tasks that use it and their other volumes.
 
-    The data is copied while the tasks run; they stop only for the rest. After a failure the volume stays where it was.
-    Ctrl-C ends the wait, not the move.
+    The data is copied while the tasks run; they stop only for the rest. The move succeeds when they are ready on NODE.
+    After a failure the volume stays where it was, or goes back there. Ctrl-C ends the wait, not the move.
     """
     from flota.cli.service.scalars import read_flag
     from flota.cli.volumes import moves as moving

@@ -58,6 +58,8 @@ async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> Volu
 
 def activity(status: VolumeMoveStatus) -> str:
     """What happens now; it changes with each step, not with each byte."""
+    if status.move.returning:
+        return f"moving back to {status.target_hostname}, because {status.move.start_failure}"
     if status.waits_for:
         return f"waiting for {status.waits_for}"
     if status.move.phase == VolumeMove.PHASE_COPYING and status.pass_number > 1:
@@ -73,14 +75,19 @@ def report(session: Session, status: VolumeMoveStatus) -> str:
     """Print the result of a move that succeeded; of one that failed return the reason."""
     move, names = status.move, ", ".join(status.volumes)
     if move.phase == VolumeMove.PHASE_FAILED:
-        return f"volume {names} stays on {status.source_hostname}: {move.error}"
+        return (
+            f"volume {names} {'is back' if move.start_failure else 'stays'} on {status.source_hostname}: {move.error}"
+        )
+    if move.start_failure:
+        return f"volume {names} is on {status.target_hostname}, but {move.error}"
     for name in status.set_aside:
         session.warn(f"{status.target_hostname} had another volume of that name, which is now {name}")
     if move.error:
         session.warn(move.error)
     away = ""
     if move.HasField("stopped_at") and not move.error:
-        away = f", tasks away for {(move.since.ToNanoseconds() - move.stopped_at.ToNanoseconds()) / 1e9:.1f} s"
+        ready_at = move.ready_at if move.HasField("ready_at") else move.since
+        away = f", tasks away for {(ready_at.ToNanoseconds() - move.stopped_at.ToNanoseconds()) / 1e9:.1f} s"
     click.echo(f"Volume {names} is on {status.target_hostname} ({decimal_size(status.sent_bytes)} sent{away}).")
     return ""
 

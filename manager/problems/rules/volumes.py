@@ -25,6 +25,7 @@ from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import lasting_volumes, may_be_local, written_alone
 from flota.v1.objects_pb2 import Service, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount
+from flota.v1.volume_moves import is_unfinished
 
 COPIES_BEHIND = Code(
     "volume-copies-behind",
@@ -154,7 +155,7 @@ async def copies_and_moves(view: View) -> AsyncFindings:
             yield MOVE_FAILED.problem(
                 _volume(view, home), text, f"flota {show}; make a node available that can take it"
             )
-        elif move.failures and move.phase == VolumeMove.PHASE_COPYING:
+        elif move.failures and is_unfinished(move):
             yield MOVE_FAILED.undecided(_volume(view, home))
 
 

@@ -7,21 +7,22 @@ from flota.base.backoff import doubled
 from flota.manager.availability import availability
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.restart import STOP_TIMEOUT
-from flota.manager.orchestrator.tasks import serves
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
+from flota.manager.volumes.moves import readiness
 from flota.manager.volumes.moves.groups import Group, group_of, is_wanted
 from flota.manager.volumes.moves.targets import name_of, slot_name
 from flota.specs.constraints import node_fits
 from flota.specs.defaults import STOP_GRACE_SECONDS
+from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 from flota.v1.volume_moves import is_unfinished
 
-# Seconds for the tasks to start at the new home; the move is over then in any case.
-START_LIMIT = 60.0
-# Seconds before managers try again: doubled after each failure.
-_FIRST_RETRY, _MAX_RETRY = 2.0, 60.0
+# Seconds for the new home to report the volumes.
+_REPORT_TIMEOUT = 60.0
+# Seconds before managers try again: doubled after each failure. A failed start costs downtime, so it waits longer.
+_RETRY_DELAYS, _RETRY_DELAYS_AFTER_START = (2.0, 60.0), (30.0, 3600.0)
 # Moves that managers begin from one node at a time.
 AT_ONCE = 2
 
@@ -36,6 +37,8 @@ class Action(Enum):
     # Nothing has the volumes: the last pass, and the change of home.
     HAND_OVER = auto()
     FINISH = auto()
+    # A task did not become ready at the new home.
+    GO_BACK = auto()
     FAIL = auto()
     # It has ended, or another move has taken its place.
     NOTHING = auto()
@@ -85,19 +88,24 @@ def _failure(move: VolumeMove, stored: list[VolumeHome], group: Group, tables: R
         return "a volume has got another home meanwhile"
     if more := sorted(home.name for home in group.homes if home.id not in move.epochs):
         return f"its tasks now need volume {more[0]} too"
-    for node_id in (move.source_id, move.target_id):
-        node, name = tables.nodes.get(node_id), name_of(node_id, tables)
-        if node is None:
-            return f"node {name} was removed"
-        if node.status.state == NodeState.NODE_STATE_DOWN:
-            return f"{name} is down"
-        if node.description.shutting_down:
-            return f"{name} is shutting down"
-        if node_id == move.target_id and availability(node) != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
-            return f"{name} takes no tasks any longer"
+    if why := _unreachable(move.source_id, tables) or _unreachable(move.target_id, tables):
+        return why
+    target = tables.nodes.get(move.target_id)
+    assert target is not None
+    if availability(target) != NodeAvailability.NODE_AVAILABILITY_ACTIVE and not move.returning:
+        return f"{name_of(target.id, tables)} takes no tasks any longer"
     if move.phase == VolumeMove.PHASE_COPYING and move.cause and cause_of(group, tables) is None:
         return f"the volume may stay on {name_of(move.source_id, tables)}"
     return ""
+
+
+def _unreachable(node_id: str, tables: ReadTables) -> str:
+    node, name = tables.nodes.get(node_id), name_of(node_id, tables)
+    if node is None:
+        return f"node {name} was removed"
+    if node.status.state == NodeState.NODE_STATE_DOWN:
+        return f"{name} is down"
+    return f"{name} is shutting down" if node.description.shutting_down else ""
 
 
 def _not_now(group: Group) -> str:
@@ -113,18 +121,39 @@ def _not_now(group: Group) -> str:
 
 
 def _after_arrival(move: VolumeMove, group: Group, tables: ReadTables, now: float) -> Step:
-    node = tables.nodes.get(move.target_id)
+    node, name = tables.nodes.get(move.target_id), name_of(move.target_id, tables)
     if node is None or group.node_id != node.id:
-        return Step(Action.FINISH, "its new home was lost")
+        return Step(Action.GO_BACK, f"{name} was lost")
+    slots = readiness.of_stopped_slots(move, group, tables, now)
+    if failed := [slot for slot in slots if slot.failure]:
+        return Step(Action.GO_BACK, failed[0].failure)
+    if late := [(slot.wait_until, slot_name(slot.task)) for slot in slots if slot.wait_until is not None]:
+        until, slot = min(late)
+        if node.status.state == NodeState.NODE_STATE_DOWN:
+            return Step(Action.GO_BACK, f"{name} went down before {slot} was ready")
+        return Step(Action.WAIT, f"{slot} to start", until)
     missing = set(group.names).difference(volume.name for volume in node.description.volumes)
-    late = [task for task in group.future if task.id and not serves(task) and move.HasField("stopped_at")]
-    until = seconds(move.since) + START_LIMIT
-    if now < until and (late or missing):
-        return Step(Action.WAIT, f"{slot_name(late[0])} to start" if late else "the report of its new home", until)
-    if not late:
-        return Step(Action.FINISH)
-    status = late[0].status
-    return Step(Action.FINISH, f"{slot_name(late[0])} does not run yet: {status.error or status.message}")
+    if missing and now < (until := seconds(move.since) + _REPORT_TIMEOUT):
+        return Step(Action.WAIT, "the report of its new home", until)
+    return Step(Action.FINISH)
+
+
+def why_no_return(move: VolumeMove, group: Group, tables: ReadTables) -> str:
+    """Why volumes that have arrived cannot go back to the source; empty if they can."""
+    if not features.supports(next(iter(tables.clusters), None), features.MOVE_BACK):
+        return "not all managers are upgraded"
+    if group.node_id != move.target_id:
+        return "it has another home now"
+    if why := _unreachable(move.target_id, tables) or _unreachable(move.source_id, tables):
+        return why
+    source, name = tables.nodes.get(move.source_id), name_of(move.source_id, tables)
+    assert source is not None
+    if source.spec.availability == NodeAvailability.NODE_AVAILABILITY_PAUSE:
+        return f"{name} is paused"
+    for task in group.future:
+        if not node_fits(task.spec.placement.constraints, source):
+            return f"the constraints of {slot_name(task)} exclude {name}"
+    return ""
 
 
 def cause_of(group: Group, tables: ReadTables) -> "VolumeMove.Cause.ValueType | None":
@@ -150,8 +179,12 @@ def _writes(task: Task, home: VolumeHome, tables: ReadTables) -> bool:
 def retry_at(group: Group) -> float:
     """From when on managers may begin to move the group (wall seconds)."""
     failed = [home.move for home in group.homes if home.move.phase == VolumeMove.PHASE_FAILED]
-    waits = (doubled(_FIRST_RETRY, _MAX_RETRY, max(one.failures - 1, 0)) for one in failed)
+    waits = (doubled(*_retry_delays(one), max(one.failures - 1, 0)) for one in failed)
     return max((seconds(one.since) + wait for one, wait in zip(failed, waits, strict=True)), default=0.0)
+
+
+def _retry_delays(move: VolumeMove) -> tuple[float, float]:
+    return _RETRY_DELAYS_AFTER_START if move.cause and move.start_failure else _RETRY_DELAYS
 
 
 def has_turn(group: Group, tables: ReadTables) -> bool:

@@ -20,6 +20,7 @@ from flota.manager.volumes.moves.runner import Runner
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import node_fits
+from flota.v1 import features
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, Task, VolumeHome, VolumeMove
 from flota.v1.store_pb2 import StoreAction
@@ -30,6 +31,7 @@ from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 _MAX_ASKED, _MAX_NAMED = 5, 3
 # Seconds between checks of a node whose volumes are waiting to move, and the timeout for measuring volumes.
 _RECHECK_INTERVAL, _MEASURE_LIMIT = 5.0, 600.0
+_CHECK_TIMEOUT = 30.0
 
 
 class Refused(FailedPrecondition):
@@ -80,7 +82,7 @@ class Moves(KeyedController[_Key]):
         snapshot, reasons = await snapshot_of(self._store), []
         fitting: list[str] = []
         for node in [only] if only is not None else targets.in_order(group, snapshot, self._store):
-            if why := targets.misfit(group, node, snapshot, self._store):
+            if why := targets.misfit(group, node, snapshot, self._store) or await self._unmet_need(group, node):
                 reasons.append(f"{targets.name_of(node.id, self._store)}: {why}")
             elif len(fitting := [*fitting, node.id]) == _MAX_ASKED:
                 break
@@ -102,6 +104,17 @@ class Moves(KeyedController[_Key]):
                 return VolumeMove(id=new_id(self._rng), target_id=node_id, size_bytes=size, bytes_per_second=rate)
             reasons.append(f"{targets.name_of(node_id, self._store)}: {why}")
         raise Refused("; ".join(reasons[:_MAX_NAMED]), fitting[0])
+
+    async def _unmet_need(self, group: Group, node: Node) -> str:
+        """The first path or device that a task needs and the node lacks; empty if the node has them all."""
+        tasks = filter(targets.needs_host_paths, group.future) if features.supports(node, features.MOVE_BACK) else ()
+        for task in tasks:
+            try:
+                async with asyncio.timeout(_CHECK_TIMEOUT):
+                    await self._nodes.check_task(node, task)
+            except (FlotaError, TimeoutError) as error:
+                return f"{targets.slot_name(task)}: {str(error) or 'the node does not answer'}"
+        return ""
 
     async def _measure(self, node_id: str, group: Group) -> tuple[MeasureVolumesResponse, str]:
         try:

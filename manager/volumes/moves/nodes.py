@@ -11,10 +11,15 @@ from flota.base.background import cancel
 from flota.base.pipe import Pipe
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied, Unavailable
-from flota.v1.objects_pb2 import Task
+from flota.specs.rules.images import same_registry
+from flota.specs.services.task_templates import expand
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.types_pb2 import Mount
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     AdoptCopyResponse,
+    CheckTaskRequest,
+    CheckTaskResponse,
     FetchImageRequest,
     FetchImageResponse,
     MeasureVolumesRequest,
@@ -42,8 +47,12 @@ class TransferNodes(Protocol):
         """Sizes, users and room."""
         ...
 
+    async def check_task(self, node: Node, task: Task) -> None:
+        """Raises FailedPrecondition if the node lacks a path or a device that the task needs."""
+        ...
+
     async def fetch_image(self, node_id: str, task: Task) -> None:
-        """Returns when the node has the task's image."""
+        """Returns when the node has the task's image, and the images that it mounts."""
         ...
 
     def transfer(
@@ -75,11 +84,21 @@ class CalledTransferNodes:
         except PermissionDenied:
             raise FailedPrecondition("its release cannot move volumes: upgrade flota there") from None
 
+    async def check_task(self, node: Node, task: Task) -> None:
+        request = CheckTaskRequest(mounts=task.spec.container.mounts, devices=task.spec.container.devices)
+        for mount in request.mounts:
+            mount.source = expand(mount.source, task, node)
+            options = mount.volume_driver.options
+            if "device" in options:
+                options["device"] = expand(options["device"], task, node)
+        await self._calls.ask(node.id, f"{_SERVICE}CheckTask", request, CheckTaskResponse)
+
     async def fetch_image(self, node_id: str, task: Task) -> None:
         container = task.spec.container
-        login = await self._credentials(container.image) or container.registry_auth
-        request = FetchImageRequest(reference=container.image, registry_auth=login)
-        await self._calls.ask(node_id, f"{_SERVICE}FetchImage", request, FetchImageResponse)
+        for image in (container.image, *(one.source for one in container.mounts if one.type == Mount.TYPE_IMAGE)):
+            stored = container.registry_auth if same_registry(image, container.image) else ""
+            request = FetchImageRequest(reference=image, registry_auth=await self._credentials(image) or stored)
+            await self._calls.ask(node_id, f"{_SERVICE}FetchImage", request, FetchImageResponse)
 
     async def adopt(self, node_id: str, request: AdoptCopyRequest) -> str:
         return (await self._calls.ask(node_id, f"{_SERVICE}AdoptCopy", request, AdoptCopyResponse)).set_aside_as

@@ -67,10 +67,10 @@ class Runner:
             waiter.set()
 
     async def run(self) -> None:
-        """Until the move has ended."""
+        """Run until the move has ended or has turned around. The way back gets a runner of its own."""
         move = self._move
         await self._write(lambda tx: writes.start_again(tx, move, self._clock.now()))
-        if self._phase() == VolumeMove.PHASE_COPYING:
+        if self._phase() in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING):
             try:
                 await _first_of(self._transfer(), self._guard())
             except (FlotaError, StoreError) as error:
@@ -80,9 +80,10 @@ class Runner:
         if self._phase() == VolumeMove.PHASE_ARRIVED:
             if not (left := await self._retire_source()):
                 await self._write(lambda tx: writes.record_source(tx, move))
-            step = await self._until(Action.FINISH, Action.NOTHING)
-            await self._write(lambda tx: writes.finish(tx, move, step.why or left, not left, self._clock.now()))
-        elif self._phase() == VolumeMove.PHASE_FAILED:
+            while self._phase() == VolumeMove.PHASE_ARRIVED:
+                await self._until(Action.FINISH, Action.GO_BACK, Action.NOTHING)
+                await self._write(lambda tx: writes.conclude(tx, move, left, self._clock.now(), self._rng))
+        elif self._phase() in (VolumeMove.PHASE_FAILED, VolumeMove.PHASE_DONE):
             for home in self._adopted:
                 # If the target cannot be reached, the next transfer to it does this.
                 await self._retire(move.target_id, home, undo=True)
@@ -117,7 +118,9 @@ class Runner:
         _log.info("moved volumes", volumes=group.names, target=move.target_id, sent_bytes=self.status.sent_bytes)
 
     async def _fetch_images(self, group: Group) -> None:
-        for image, task in {task.spec.container.image: task for task in group.future if task.id}.items():
+        # On the way back, a registry that is unreachable must not keep the volumes from the node where they worked.
+        tasks = () if self._move.returning else group.future
+        for image, task in {task.spec.container.image: task for task in tasks if task.id}.items():
             try:
                 await self._nodes.fetch_image(self._move.target_id, task)
             except FlotaError as error:

@@ -43,9 +43,9 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
         await self._store.catch_up()
         self._store.trial().check_feature(features.VOLUME_MOVES)
         target, home = find(self._store.nodes, "node", request.node), self._home(request)
-        if is_unfinished(home.move) and home.move.target_id == target.id:
+        if is_unfinished(home.move) and home.move.target_id == target.id and not home.move.returning:
             return self._status([home])
-        if home.node_id == target.id:
+        if home.node_id == target.id and not home.move.returning:
             return VolumeMoveStatus(volumes=[home.name], target_hostname=name_of(target.id, self._store))
         group = group_of(home, self._store)
         # What the store alone can refuse comes first.
@@ -71,7 +71,11 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
             def cancel(tx: Transaction) -> VolumeHome:
                 op.caller_in(tx)
                 for home in tx.volume_homes.by("name", request.name):
-                    if is_moving(home) and writes.fail(tx, home.move, "it was cancelled", op.now()):
+                    if (
+                        is_moving(home)
+                        and not home.move.returning
+                        and writes.fail(tx, home.move, "it was cancelled", op.now())
+                    ):
                         return tx.volume_homes.get(home.id) or home
                 raise FailedPrecondition(f"volume {request.name} is not being moved, or is at its new home already")
 
@@ -93,7 +97,7 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
     def _leaving(self, node_id: str) -> Iterator[VolumeMoveStatus]:
         running: dict[str, list[VolumeHome]] = {}
         for home in self._store.volume_homes.by("moving", True):
-            if home.move.source_id == node_id:
+            if (home.move.target_id if home.move.returning else home.move.source_id) == node_id:
                 running.setdefault(home.move.id, []).append(home)
         yield from map(self._status, running.values())
         for group in groups_on(node_id, self._store):

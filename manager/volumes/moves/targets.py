@@ -11,7 +11,10 @@ from flota.manager.volumes.homes import external_bindings
 from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.readers import is_global_reader
 from flota.manager.volumes.room import transfer_shortage
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Node, Task
+from flota.v1.types_pb2 import Mount, OnLoss
 from flota.v1.volume_moves import is_moving, newest_state, recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
@@ -37,6 +40,9 @@ def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables)
             if binding.node_ids and node.id not in binding.node_ids:
                 where = " or ".join(binding.hostnames)
                 return f"{slot_name(task)} also needs volume {binding.volume}, whose device is a path on {where}"
+        if name := _left_behind(task, group, node, tables):
+            source = name_of(group.node_id, tables)
+            return f"{slot_name(task)} also needs volume {name}, which is on {source} and does not move: create it here"
     info = snapshot.nodes.nodes.get(node.id)
     if info is None:
         return "it was removed"
@@ -66,14 +72,37 @@ def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables)
             snapshot.nodes.release(id)
 
 
+def _left_behind(task: Task, group: Group, target: Node, tables: ReadTables) -> str:
+    """A volume without a home that the task needs from the source, and that would be created empty on the target."""
+    for mount in lasting_volumes(task.spec.container.mounts):
+        name = expand(mount.source, task, None)
+        if name in group.names or mount.volume_driver.options or mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY:
+            continue
+        holders = {node.id: node for node in tables.nodes.by("volume", name)}
+        if group.node_id not in holders or target.id in holders:
+            continue
+        has_options = any(one.options for one in holders[group.node_id].description.volumes if one.name == name)
+        # A plain volume that several tasks write to is expected to start empty on each node.
+        if mount.read_only or mount.volume_node_affinity or has_options:
+            return name
+    return ""
+
+
+def needs_host_paths(task: Task) -> bool:
+    """Whether the task uses paths or devices of its node, which only the node can check."""
+    container = task.spec.container
+    paths = (one.type == Mount.TYPE_BIND or "device" in one.volume_driver.options for one in container.mounts)
+    return bool(container.devices) or any(paths)
+
+
 def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables) -> list[Node]:
     """All other nodes, the best first: one with a copy, with few tasks.
 
-    Last come the target of two failures, and the node with the only whole copy: the source is about to leave.
+    Last come the target of two failed moves or of a failed start, and the node with the only whole copy.
     """
     last = group.homes[0].move
     avoided = {home.copies[0].node_id for home in group.homes if len(home.copies) == 1}
-    avoided.update([last.target_id] if last.failures >= 2 else [])
+    avoided.update([last.target_id] if last.failures >= 2 or last.start_failure else [])
     copies = {f"{name}.copy" for name in group.names}
     services = {task.service_id for task in group.future}
 

@@ -1,6 +1,6 @@
 """The transactions of a move. Each decides again on what it reads, so a late or repeated one changes nothing. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from random import Random
 
 from flota.manager.clock import timestamp
@@ -11,16 +11,19 @@ from flota.manager.orchestrator.slots import World, successor_of
 from flota.manager.orchestrator.tasks import serves, wanted
 from flota.manager.store import Transaction
 from flota.manager.volumes.copies.plan import is_wanted_copied
-from flota.manager.volumes.moves.decide import Action, decide, homes_in
+from flota.manager.volumes.moves import readiness
+from flota.manager.volumes.moves.decide import Action, decide, homes_in, why_no_return
 from flota.manager.volumes.moves.groups import Group, group_of, is_wanted
 from flota.manager.volumes.moves.readers import replace_readers
 from flota.manager.volumes.moves.targets import name_of
 from flota.rpc.errors import FailedPrecondition
+from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
+from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
 
-_MAX_ERROR = 500
+_MAX_ERROR, _MAX_START_FAILURE = 500, 300
 
 
 def begin(tx: Transaction, group: Group, move: VolumeMove, now: float) -> VolumeMove:
@@ -57,18 +60,28 @@ def stop_tasks(tx: Transaction, move: VolumeMove, now: float, rng: Random) -> No
     stored = homes_in(move, tx)
     group = group_of(stored[0], tx)
     stopping = _in_phase(stored[0].move, VolumeMove.PHASE_STOPPING, now)
-    if any(map(serves, group.placed)):
+    if (running := list(filter(serves, group.placed))) and not stopping.returning:
         stopping.stopped_at.CopyFrom(timestamp(now))
+        if features.supports(next(iter(tx.clusters), None), features.MOVE_BACK):
+            known = {(one.service_id, one.slot) for one in stopping.stopped}
+            for task in (task for task in running if (task.service_id, task.slot) not in known):
+                stopping.stopped.add(service_id=task.service_id, slot=task.slot, created_index=task.meta.created_index)
     _write(tx, stored, stopping)
     replace_tasks(tx, group, f"volume {', '.join(group.names)} moves to {name_of(move.target_id, tx)}", now, rng)
 
 
-def replace_tasks(tx: Transaction, group: Group, why: str, now: float, rng: Random) -> None:
-    """Stop the group's tasks and create their replacements. This does not count as a restart."""
-    world = World(tx, now, rng)
+def replace_tasks(
+    tx: Transaction, group: Group, why: str, now: float, rng: Random, failed: Sequence[Task] = ()
+) -> None:
+    """Stop the group's tasks and create their replacements. This does not count as a restart.
+
+    The `failed` tasks have ended already. Their slots start afresh, even if their restart policy has given up.
+    """
+    world, afresh = World(tx, now, rng), {(task.service_id, task.slot) for task in failed}
     has_successor = {(task.service_id, task.slot) for task in group.tasks if is_wanted(task) and not task.node_id}
-    for task in filter(is_wanted, group.placed):
-        tx.update(wanted(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
+    for task in (*filter(is_wanted, group.placed), *failed):
+        if task.desired_state < TaskState.TASK_STATE_SHUTDOWN:
+            tx.update(wanted(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
         service = tx.services.get(task.service_id)
         # A job's orchestrator makes its own tasks.
         if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in has_successor:
@@ -79,13 +92,16 @@ def replace_tasks(tx: Transaction, group: Group, why: str, now: float, rng: Rand
         ready, told = TaskState.TASK_STATE_READY, f"replaces {short(task.id)}: {why}"
         successor = successor_of(service, task.slot, task, world, ready, "", told, MOVE)
         schedule(successor, task, None, now)
+        if (task.service_id, task.slot) in afresh:
+            successor.restarts.Clear()
+            successor.not_before.CopyFrom(timestamp(now))
         tx.create(successor)
 
 
 def start_again(tx: Transaction, move: VolumeMove, now: float) -> None:
     """For a new leader, which has no transfer yet: the tasks run at the source until the target has caught up again."""
     stored = homes_in(move, tx)
-    if stored and stored[0].move.phase == VolumeMove.PHASE_STOPPING:
+    if stored and stored[0].move.phase == VolumeMove.PHASE_STOPPING and not stored[0].move.returning:
         copying = _in_phase(stored[0].move, VolumeMove.PHASE_COPYING, now)
         copying.ClearField("stopped_at")
         _write(tx, stored, copying)
@@ -120,19 +136,42 @@ def record_source(tx: Transaction, move: VolumeMove) -> None:
         tx.update(changed)
 
 
-def finish(tx: Transaction, move: VolumeMove, remark: str, is_retired: bool, now: float) -> None:
-    """`remark` says what is left undone. A source that is not retired is set aside when it answers again."""
+def conclude(tx: Transaction, move: VolumeMove, left: str, now: float, rng: Random) -> None:
+    """End a move that has changed the home, or turn it around if a task has failed on the target.
+
+    `left` says why the source still has its directories; they are set aside when it answers again.
+    """
+    step = decide(move, tx, now, caught_up=True)
+    if step.action not in (Action.FINISH, Action.GO_BACK):
+        return
     stored = homes_in(move, tx)
-    if stored and stored[0].move.phase == VolumeMove.PHASE_ARRIVED:
-        done = _in_phase(stored[0].move, VolumeMove.PHASE_DONE, now)
-        done.error, done.failures = remark[:_MAX_ERROR], 0
-        for home in stored:
-            changed = _with(home, done)
-            if not is_retired:
-                source = name_of(move.source_id, tx)
-                changed.former_homes.add(node_id=move.source_id, hostname=source, epoch=move.epochs[home.id])
-            tx.update(changed)
-            replace_readers(tx, move.source_id, [home.name], f"volume {home.name} has moved away", now)
+    move, group = stored[0].move, group_of(stored[0], tx)
+    slots = readiness.of_stopped_slots(move, group, tx, now)
+    if move.returning:
+        ended = _in_phase(_reversed(move), VolumeMove.PHASE_FAILED, now)
+        ended.error = "; ".join(filter(None, (move.start_failure, step.why, left)))[:_MAX_ERROR]
+        ended.failures += 1
+    elif step.action is Action.FINISH:
+        ended = _in_phase(move, VolumeMove.PHASE_DONE, now)
+        ended.error, ended.failures = left[:_MAX_ERROR], 0
+        if slots:
+            ended.ready_at.CopyFrom(timestamp(max(slot.running_since for slot in slots)))
+    elif why := left or why_no_return(move, group, tx):
+        ended = _stranded(move, step.why, why, now)
+    else:
+        ended = _in_phase(_reversed(move), VolumeMove.PHASE_STOPPING, now)
+        ended.start_failure = step.why[:_MAX_START_FAILURE]
+        ended.epochs.update({home.id: home.epoch for home in stored})
+        failed = [slot.task for slot in slots if slot.failure and is_terminal(slot.task)]
+        why = f"volume {', '.join(group.names)} moves back to {name_of(move.source_id, tx)}"
+        replace_tasks(tx, group, why, now, rng, failed)
+    for home in stored:
+        changed = _with(home, ended)
+        if left:
+            source = name_of(move.source_id, tx)
+            changed.former_homes.add(node_id=move.source_id, hostname=source, epoch=move.epochs[home.id])
+        tx.update(changed)
+        replace_readers(tx, move.source_id, [home.name], f"volume {home.name} has moved away", now)
 
 
 def fail(tx: Transaction, move: VolumeMove, why: str, now: float) -> bool:
@@ -140,12 +179,31 @@ def fail(tx: Transaction, move: VolumeMove, why: str, now: float) -> bool:
     stored = homes_in(move, tx)
     if not stored or not is_moving(stored[0]):
         return False
-    failed = _in_phase(stored[0].move, VolumeMove.PHASE_FAILED, now)
-    failed.error = why[:_MAX_ERROR]
-    failed.failures += 1
+    move = stored[0].move
+    if move.returning:
+        failed = _stranded(_reversed(move), move.start_failure, why, now)
+    else:
+        failed = _in_phase(move, VolumeMove.PHASE_FAILED, now)
+        failed.error = why[:_MAX_ERROR]
+        failed.failures += 1
     _write(tx, stored, failed)
     _tell_tasks(tx, group_of(stored[0], tx), f"the move of its volume failed: {failed.error}", now)
     return True
+
+
+def _reversed(move: VolumeMove) -> VolumeMove:
+    changed = VolumeMove()
+    changed.CopyFrom(move)
+    changed.source_id, changed.target_id, changed.returning = move.target_id, move.source_id, not move.returning
+    return changed
+
+
+def _stranded(move: VolumeMove, start_failure: str, why: str, now: float) -> VolumeMove:
+    """The end of a move whose volumes stay on the target, although a task has failed there."""
+    done = _in_phase(move, VolumeMove.PHASE_DONE, now)
+    done.start_failure, done.failures = start_failure[:_MAX_START_FAILURE], 0
+    done.error = f"{done.start_failure}; the volume cannot go back: {why}"[:_MAX_ERROR]
+    return done
 
 
 def forget(tx: Transaction, group: Group) -> None:

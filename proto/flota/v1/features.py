@@ -70,6 +70,7 @@ ORDERED_RELEASES = Feature(5, "a release of a stack that can be held or rolled b
 RECOVERY = Feature(5, "the recovery of a swarm")
 RESTORE_TESTS = Feature(5, "a restore test")
 RESTORES_IN_PLACE = Feature(5, "a restore in place")
+MOVE_BACK = Feature(5, "a volume that goes back after a failed move")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

@@ -2033,6 +2033,30 @@ class VolumeMove(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Slot(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SERVICE_ID_FIELD_NUMBER: _builtins.int
+        SLOT_FIELD_NUMBER: _builtins.int
+        CREATED_INDEX_FIELD_NUMBER: _builtins.int
+        service_id: _builtins.str
+        slot: _builtins.int
+        created_index: _builtins.int
+        """Of the task that was stopped. Later tasks of the slot are its replacements."""
+        def __init__(
+            self,
+            *,
+            service_id: _builtins.str = ...,
+            slot: _builtins.int = ...,
+            created_index: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["created_index", b"created_index", "service_id", b"service_id", "slot", b"slot"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     PHASE_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
@@ -2046,6 +2070,10 @@ class VolumeMove(_message.Message):
     BEGAN_AT_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
     STOPPED_AT_FIELD_NUMBER: _builtins.int
+    STOPPED_FIELD_NUMBER: _builtins.int
+    READY_AT_FIELD_NUMBER: _builtins.int
+    START_FAILURE_FIELD_NUMBER: _builtins.int
+    RETURNING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     phase: Global___VolumeMove.Phase.ValueType
     cause: Global___VolumeMove.Cause.ValueType
@@ -2060,6 +2088,10 @@ class VolumeMove(_message.Message):
     """For people: why it failed; when it is done, what is left undone."""
     failures: _builtins.int
     """Failures in a row of a move that managers began; they try again later."""
+    start_failure: _builtins.str
+    """For people: why a task did not become ready on the target. In PHASE_DONE, the volumes could not go back."""
+    returning: _builtins.bool
+    """The volumes are going back after a start failure. Source and target are swapped until the move ends. Feature level 5."""
     @_builtins.property
     def epochs(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Of the homes that move together: id → epoch at the source."""
@@ -2073,6 +2105,14 @@ class VolumeMove(_message.Message):
     @_builtins.property
     def stopped_at(self) -> _timestamp_pb2.Timestamp:
         """When running tasks were told to stop; unset = none ran."""
+
+    @_builtins.property
+    def stopped(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeMove.Slot]:
+        """The slots that were running. The move succeeds when all of them are ready on the target. Feature level 5."""
+
+    @_builtins.property
+    def ready_at(self) -> _timestamp_pb2.Timestamp:
+        """When the last of them began to run on the target."""
 
     def __init__(
         self,
@@ -2090,10 +2130,14 @@ class VolumeMove(_message.Message):
         began_at: _timestamp_pb2.Timestamp | None = ...,
         since: _timestamp_pb2.Timestamp | None = ...,
         stopped_at: _timestamp_pb2.Timestamp | None = ...,
+        stopped: _abc.Iterable[Global___VolumeMove.Slot] | None = ...,
+        ready_at: _timestamp_pb2.Timestamp | None = ...,
+        start_failure: _builtins.str = ...,
+        returning: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "since", b"since", "stopped_at", b"stopped_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "ready_at", b"ready_at", "since", b"since", "stopped_at", b"stopped_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "bytes_per_second", b"bytes_per_second", "cause", b"cause", "epochs", b"epochs", "error", b"error", "failures", b"failures", "id", b"id", "phase", b"phase", "since", b"since", "size_bytes", b"size_bytes", "source_id", b"source_id", "stopped_at", b"stopped_at", "target_id", b"target_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "bytes_per_second", b"bytes_per_second", "cause", b"cause", "epochs", b"epochs", "error", b"error", "failures", b"failures", "id", b"id", "phase", b"phase", "ready_at", b"ready_at", "returning", b"returning", "since", b"since", "size_bytes", b"size_bytes", "source_id", b"source_id", "start_failure", b"start_failure", "stopped", b"stopped", "stopped_at", b"stopped_at", "target_id", b"target_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

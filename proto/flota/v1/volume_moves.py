@@ -21,6 +21,8 @@ def is_unfinished(move: VolumeMove) -> bool:
 def outlasts_drain(home: VolumeHome) -> bool:
     """Whether its tasks run and restart at the home although that is drained: the volume is about to leave."""
     move = home.move
+    if move.returning:
+        return move.phase == VolumeMove.PHASE_ARRIVED
     will_retry = move.phase == VolumeMove.PHASE_FAILED and move.cause == VolumeMove.CAUSE_DRAIN
     return move.source_id == home.node_id and bool(move.target_id) and (is_moving(home) or will_retry)
 

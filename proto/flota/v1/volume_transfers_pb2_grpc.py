@@ -60,6 +60,11 @@ class VolumeTransfersStub:
                 request_serializer=flota_dot_v1_dot_volume__transfers__pb2.RetireVolumeRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_volume__transfers__pb2.RetireVolumeResponse.FromString,
                 _registered_method=True)
+        self.CheckTask = channel.unary_unary(
+                '/flota.v1.VolumeTransfers/CheckTask',
+                request_serializer=flota_dot_v1_dot_volume__transfers__pb2.CheckTaskRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_volume__transfers__pb2.CheckTaskResponse.FromString,
+                _registered_method=True)
         self.FetchImage = channel.unary_unary(
                 '/flota.v1.VolumeTransfers/FetchImage',
                 request_serializer=flota_dot_v1_dot_volume__transfers__pb2.FetchImageRequest.SerializeToString,
@@ -104,6 +109,13 @@ class VolumeTransfersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckTask(self, request, context):
+        """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def FetchImage(self, request, context):
         """Gets the image of a task that is about to come with its volume.
         """
@@ -138,6 +150,11 @@ def add_VolumeTransfersServicer_to_server(servicer, server):
                     servicer.RetireVolume,
                     request_deserializer=flota_dot_v1_dot_volume__transfers__pb2.RetireVolumeRequest.FromString,
                     response_serializer=flota_dot_v1_dot_volume__transfers__pb2.RetireVolumeResponse.SerializeToString,
+            ),
+            'CheckTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckTask,
+                    request_deserializer=flota_dot_v1_dot_volume__transfers__pb2.CheckTaskRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_volume__transfers__pb2.CheckTaskResponse.SerializeToString,
             ),
             'FetchImage': grpc.unary_unary_rpc_method_handler(
                     servicer.FetchImage,
@@ -281,6 +298,33 @@ class VolumeTransfers:
             '/flota.v1.VolumeTransfers/RetireVolume',
             flota_dot_v1_dot_volume__transfers__pb2.RetireVolumeRequest.SerializeToString,
             flota_dot_v1_dot_volume__transfers__pb2.RetireVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckTask(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.VolumeTransfers/CheckTask',
+            flota_dot_v1_dot_volume__transfers__pb2.CheckTaskRequest.SerializeToString,
+            flota_dot_v1_dot_volume__transfers__pb2.CheckTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,8 @@ class VolumeTransfersStub:
     """NAME.copy becomes NAME."""
     RetireVolume: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.RetireVolumeRequest, _volume_transfers_pb2.RetireVolumeResponse]
     """NAME becomes NAME.copy."""
+    CheckTask: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.CheckTaskRequest, _volume_transfers_pb2.CheckTaskResponse]
+    """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5."""
     FetchImage: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.FetchImageRequest, _volume_transfers_pb2.FetchImageResponse]
     """Gets the image of a task that is about to come with its volume."""
 
@@ -57,6 +59,8 @@ class VolumeTransfersAsyncStub(VolumeTransfersStub):
     """NAME.copy becomes NAME."""
     RetireVolume: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.RetireVolumeRequest, _volume_transfers_pb2.RetireVolumeResponse]  # type: ignore[assignment]
     """NAME becomes NAME.copy."""
+    CheckTask: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.CheckTaskRequest, _volume_transfers_pb2.CheckTaskResponse]  # type: ignore[assignment]
+    """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5."""
     FetchImage: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.FetchImageRequest, _volume_transfers_pb2.FetchImageResponse]  # type: ignore[assignment]
     """Gets the image of a task that is about to come with its volume."""
 
@@ -100,6 +104,14 @@ class VolumeTransfersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_volume_transfers_pb2.RetireVolumeResponse, _abc.Awaitable[_volume_transfers_pb2.RetireVolumeResponse]]:
         """NAME becomes NAME.copy."""
+
+    @_abc_1.abstractmethod
+    def CheckTask(
+        self,
+        request: _volume_transfers_pb2.CheckTaskRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volume_transfers_pb2.CheckTaskResponse, _abc.Awaitable[_volume_transfers_pb2.CheckTaskResponse]]:
+        """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5."""
 
     @_abc_1.abstractmethod
     def FetchImage(

@@ -162,7 +162,8 @@ def test_a_home_reboots_and_a_volume_moves_through_every_site(make_lab: MakeLab)
 
         m1.flota(
             *("service", "create", "-q", "--name", "db", "--constraint", "node.hostname==m1", "--init"),
-            *("--hostname", "{{.Node.Hostname}}", "--mount", "source=data,target=/data", "busybox:latest"),
+            *("--hostname", "{{.Node.Hostname}}", "--mount", "source=data,target=/data"),
+            *("--update-monitor", "0s", "busybox:latest"),
             *("busybox", "sh", "-c", "busybox hostname >>/data/was; exec busybox sleep 1000"),
         )
         m1.flota("service", "update", "-q", "--constraint-rm", "node.hostname==m1", "db")

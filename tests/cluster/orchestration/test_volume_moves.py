@@ -19,7 +19,7 @@ def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_l
         m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
 
         def create(name: str, *flags: str) -> None:
-            m1.flota("service", "create", "--detach", "--name", name, "--init", *flags)
+            m1.flota("service", "create", "--detach", "--name", name, "--init", "--update-monitor", "0s", *flags)
 
         def refusal(*words: str) -> str:
             done = m1.exec(["flota", "volume", "move", *words], check=False)
@@ -69,6 +69,35 @@ def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_l
 
         m1.flota("node", "update", "--availability", "drain", "--wait", "m1")
         assert "volume data cannot leave m1: w1: its availability is drain" in m1.flota("doctor", check=False)
+
+
+@pytest.mark.slow
+def test_a_move_checks_the_target_and_goes_back_when_the_task_fails_there(make_lab) -> None:
+    with Swarm(make_lab(1, 1)) as swarm:
+        m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
+
+        def failure() -> str:
+            done = m1.exec(["flota", "volume", "move", "--quiet", "data", "w1"], check=False, timeout=240)
+            assert done.returncode
+            return done.stderr
+
+        for node in (m1, w1):
+            (node.disk / "flota" / node.name).mkdir()
+        path = f"{m1.disk.parent}/{{{{.Node.Hostname}}}}/flota/{{{{.Node.Hostname}}}}/settings"
+        (m1.disk / "flota/m1/settings").write_text("good")
+        mounts = ("--mount", "source=data,target=/data", "--mount", f"type=bind,source={path},target=/settings")
+        program = "cat /settings >>/data/starts; grep -q good /settings && exec sleep 9999"
+        m1.flota("node", "update", "--availability", "pause", "w1")
+        flags = ("--name", "db", "--init", "--restart-condition", "none", "--update-monitor", "10s", *mounts)
+        m1.flota("service", "create", "--detach", *flags, "busybox", "sh", "-c", program)
+        wait_until(lambda: swarm.running("db") == {"m1": 1}, "it runs")
+        m1.flota("node", "update", "--availability", "active", "w1")
+        assert "w1: db.1: invalid mount source" in failure()
+
+        (w1.disk / "flota/w1/settings").write_text(" bad ")
+        assert "volume data is back on m1: db.1 failed on w1" in failure()
+        wait_until(lambda: swarm.running("db") == {"m1": 1}, "it runs again")
+        assert (m1.disk / "flota/volumes/data/_data/starts").read_text() == "good bad good"
 
 
 @pytest.mark.slow

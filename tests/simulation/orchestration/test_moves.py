@@ -12,7 +12,7 @@ from flota.manager.volumes.moves.groups import group_of
 from flota.manager.volumes.moves.loop import Moves, Refused
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeMove
-from flota.v1.types_pb2 import NodeAvailability, OnLoss, UpdateStatus, Volume
+from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RestartPolicy, UpdateStatus, Volume
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, PassProgress
 from tests.simulation.orchestration.homes import DRAIN, database, machines, set_swarm
 from tests.simulation.orchestration.seeds import seeds
@@ -34,6 +34,7 @@ class Disks:
         self.first_pass, self.free, self.fails = 5.0, 1 << 40, lambda call: False
         self.faults: list[str] = []
         self.users: list[str] = []
+        self.without_paths: set[str] = set()
         started, start_leader = world.promises.started, world.start_leader
 
         def start(program) -> None:
@@ -56,7 +57,8 @@ class Disks:
 
     def names(self, program, writable: bool = False) -> list[str]:
         mounts = [one for one in program.task.spec.container.mounts if not (writable and one.read_only)]
-        return [one.source.replace("{{.Task.Slot}}", str(program.task.slot)) for one in mounts]
+        volumes = (one for one in mounts if one.type == Mount.TYPE_VOLUME)
+        return [one.source.replace("{{.Task.Slot}}", str(program.task.slot)) for one in volumes]
 
     def check(self, program) -> None:
         for name in self.names(program):
@@ -88,6 +90,11 @@ class Disks:
             if self.volumes.get((node_id, name)):
                 answer.volumes[name].bytes = 1 << 30
         return answer
+
+    async def check_task(self, node, task):
+        await self.call("check", node.id)
+        if node.id in self.without_paths:
+            raise FailedPrecondition("there is no such path on this node")
 
     async def fetch_image(self, node_id, task):
         await self.call("image", node_id)
@@ -134,7 +141,7 @@ class Disks:
 @asynccontextmanager
 async def swarm(nodes: int = 3, seed: int = 1, faults: Faults | None = None):
     async with Weather(seed, faults or Faults()).alive(nodes) as world:
-        await set_swarm(world)
+        await set_swarm(world, level=5)
         disks = Disks(world)
         yield world, disks
         assert not disks.faults
@@ -283,6 +290,71 @@ async def test_no_task_stops_while_a_backup_has_the_volume(world, disks, db, hom
     disks.users = []
     await asyncio.sleep(10)
     assert machines(world, db) == [target]
+
+
+def crash_away_from(world, *nodes) -> None:
+    world.crashing = lambda task: None if task.node_id in [node.id for node in nodes] else 1.0
+
+
+@pytest.mark.parametrize("case", ["command", "no restarts", "new leader", "drain"])
+@with_database
+async def test_a_volume_goes_back_when_its_task_fails_on_the_target(world, disks, db, home, case) -> None:
+    if case == "no restarts":
+        await world.update(db, lambda spec: setattr(spec.task.restart, "condition", RestartPolicy.CONDITION_NONE))
+        await asyncio.sleep(30)
+    crash_away_from(world, home)
+    await (world.set_availability(home.id, DRAIN) if case == "drain" else disks.move("data", other(world, home)))
+    await world.until(lambda: disks.last().returning)
+    if case == "new leader":
+        world.stop_leader()
+        await asyncio.sleep(1)
+        world.start_leader()
+    await world.until(lambda: disks.last().phase == VolumeMove.PHASE_FAILED)
+    assert machines(world, db) == [home]
+    assert (disks.last().source_id, disks.last().returning) == (home.id, False)
+    assert disks.last().error.startswith("db.1 failed")
+    if case == "drain":
+        [good] = [one for one in world.machines if one.id not in (home.id, disks.last().target_id)]
+        crash_away_from(world, home, good)
+        await asyncio.sleep(25)
+        assert machines(world, db) == [home]
+        await asyncio.sleep(35)
+        assert (machines(world, db), disks.last().phase) == ([good], VolumeMove.PHASE_DONE)
+
+
+@pytest.mark.parametrize("case", ["constraints", "last pass failed"])
+@with_database
+async def test_a_move_fails_although_the_volume_cannot_go_back(world, disks, db, home, case) -> None:
+    crash_away_from(world, home)
+    if case == "constraints":
+        await world.update(db, lambda spec: spec.task.placement.constraints.append(f"node.id!={home.id}"))
+    else:
+        await disks.move("data", other(world, home))
+        await world.until(lambda: disks.last().returning)
+        disks.fails = lambda call: call == "last pass"
+    await asyncio.sleep(60)
+    assert disks.last().phase == VolumeMove.PHASE_DONE
+    assert disks.last().start_failure
+    assert case in disks.last().error.partition("cannot go back")[2]
+    assert world.store.volume_homes.by("name", "data")[0].node_id == disks.last().target_id != home.id
+
+
+@pytest.mark.parametrize("case", ["path", "volume"])
+@with_database
+async def test_a_node_that_lacks_what_the_task_needs_is_refused_and_a_drain_avoids_it(world, disks, db, home, case):
+    bad, good = (one for one in world.machines if one is not home)
+    if case == "path":
+        mount, disks.without_paths = Mount(type=Mount.TYPE_BIND, source="/srv", target="/srv"), {bad.id}
+    else:
+        mount = Mount(type=Mount.TYPE_VOLUME, source="settings", target="/settings", read_only=True)
+        await disks.report(good.id, "settings")
+    await world.update(db, lambda spec: spec.task.container.mounts.append(mount))
+    await asyncio.sleep(30)
+    with pytest.raises(Refused, match=r"db\.1(: there is no such path| also needs volume settings)"):
+        await disks.move("data", bad)
+    await world.set_availability(home.id, DRAIN)
+    await asyncio.sleep(30)
+    assert machines(world, db) == [good]
 
 
 async def weather(seed: int) -> None:

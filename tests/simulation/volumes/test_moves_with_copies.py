@@ -155,6 +155,26 @@ async def test_a_repeated_retirement_takes_no_new_volume_for_the_copy(world, ser
     assert source.volumes.get("data.copy").created == created
 
 
+@pytest.mark.parametrize("mount", ["copies=1", "copies=2,every=5s,on-loss=copy,lease=8s"])
+def test_a_volume_goes_back_with_what_was_written_on_the_target(mount):
+    async def main():
+        async with World(1).alive(2) as world:
+            await set_swarm(world, level=5)
+            service_id = await deploy(world, "db", [f"source=data,{mount}"])
+            await asyncio.sleep(15)
+            [source] = machines(world, service_id)
+            [target] = (one for one in world.machines if one is not source)
+            world.crashing = lambda task: 2.0 if task.node_id == target.id else None
+            assert not await begin_move(world, "data", target.id)
+            await asyncio.sleep(90)
+            assert (home(world).move.phase, home(world).epoch) == (VolumeMove.PHASE_FAILED, 3)
+            assert target in [program.machine for program in world.runs(service_id)]
+            assert machines(world, service_id) == [source]
+            assert not list(world.folder.glob("*/volumes/*diverged*"))
+
+    run(main())
+
+
 async def global_reader(world):
     spec = world.spec("agent")
     spec.ClearField("endpoint")

@@ -11,6 +11,8 @@ from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     AdoptCopyResponse,
+    CheckTaskRequest,
+    CheckTaskResponse,
     FetchImageRequest,
     FetchImageResponse,
     MeasureVolumesRequest,
@@ -27,7 +29,7 @@ from flota.worker.runtime.container import BadContainer
 from flota.worker.volumes import space
 from flota.worker.volumes.copy_store import Copies, copy_name
 from flota.worker.volumes.store import Volumes
-from flota.worker.volumes.transfer import journal, sessions, tree
+from flota.worker.volumes.transfer import journal, requirements, sessions, tree
 from flota.worker.volumes.transfer.mirror import has_reflinks
 
 
@@ -112,6 +114,12 @@ class TransferCalls:
         with as_api_errors():
             await self._copies.retire(request)
         return RetireVolumeResponse()
+
+    async def CheckTask(self, request: CheckTaskRequest, context: Any) -> CheckTaskResponse:
+        """Fails if this node lacks a path or a device that the task needs."""
+        with as_api_errors():
+            await requirements.check(request)
+        return CheckTaskResponse()
 
     async def FetchImage(self, request: FetchImageRequest, context: Any) -> FetchImageResponse:
         """As a task would get it."""

@@ -1,0 +1,88 @@
+"""Decides whether the tasks that a move has stopped are ready on the new node, or have failed there. Pure."""
+
+import math
+from dataclasses import dataclass
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.started import ran_since, started_at
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.store import ReadTables
+from flota.manager.volumes.moves.groups import Group
+from flota.manager.volumes.moves.targets import name_of, slot_name
+from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.order import creation_order
+from flota.specs.services.replicas import replicas_of
+from flota.v1.objects_pb2 import Service, Task, VolumeMove
+from flota.v1.types_pb2 import TaskState
+
+# Seconds for a task to be assigned to the new node.
+PLACEMENT_TIMEOUT = 60.0
+# The longest time for which a task without a health check must run before it counts as ready.
+_MAX_MONITOR = 30.0
+# One failure proves little: the task may depend on another one that is still starting.
+_START_ATTEMPTS = 3
+_FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
+
+
+@dataclass(frozen=True)
+class Readiness:
+    """The state of one slot on the new node. It is ready if it has neither a `failure` nor a `wait_until`."""
+
+    task: Task
+    # For users: why the slot counts as failed.
+    failure: str = ""
+    # When to decide again, and since when the ready task has run (wall seconds).
+    wait_until: float | None = None
+    running_since: float = 0.0
+
+
+def of_stopped_slots(move: VolumeMove, group: Group, tables: ReadTables, now: float) -> list[Readiness]:
+    """The state of each slot that ran before the move and is still wanted."""
+    slots = list(move.stopped)
+    if not slots and move.HasField("stopped_at"):
+        # Below feature level 5 the slots are not stored.
+        slots = [VolumeMove.Slot(service_id=task.service_id, slot=task.slot) for task in group.future if task.id]
+    found = []
+    for slot in slots:
+        service = tables.services.get(slot.service_id)
+        if service is not None and (readiness := _of_slot(move, service, slot, tables, now)) is not None:
+            found.append(readiness)
+    return found
+
+
+def _of_slot(
+    move: VolumeMove, service: Service, slot: VolumeMove.Slot, tables: ReadTables, now: float
+) -> Readiness | None:
+    tasks = [task for task in tables.tasks.by("service", service.id) if task.slot == slot.slot]
+    tasks.sort(key=lambda task: creation_order(task.meta))
+    failed = [
+        task
+        for task in tasks
+        if task.node_id == move.target_id
+        and task.status.state in _FAILED
+        and task.meta.created_index > slot.created_index
+        and task.desired_state != TaskState.TASK_STATE_REMOVE
+    ]
+    wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
+    if not wanted:
+        # Either its restart policy allows no further attempt, or the slot was scaled away.
+        return _failure(failed[-1], "failed", move, tables) if failed and replicas_of(service) else None
+    task, plan = wanted[-1], Plan.of(service)
+    started = started_at(task, min(plan.trial, _MAX_MONITOR)) if task.node_id == move.target_id else None
+    if started is not None:
+        return Readiness(task, running_since=ran_since(task)) if started <= now else Readiness(task, wait_until=started)
+    # The task history may be too short to hold all attempts.
+    if max(len(failed), task.restarts.short_runs) >= _START_ATTEMPTS:
+        return _failure((failed or wanted)[-1], f"failed {_START_ATTEMPTS} times", move, tables)
+    timeout = plan.deadline if math.isfinite(plan.deadline) else UPDATE_DEADLINE_SECONDS
+    if not task.node_id and not failed:
+        timeout = min(timeout, PLACEMENT_TIMEOUT)
+    if now < (deadline := seconds(move.since) + timeout):
+        return Readiness(task, wait_until=deadline)
+    return _failure((failed or wanted)[-1], f"was not ready within {timeout:g} s", move, tables)
+
+
+def _failure(task: Task, what: str, move: VolumeMove, tables: ReadTables) -> Readiness:
+    cause = task.status.error or task.status.message
+    text = f"{slot_name(task)} {what} on {name_of(move.target_id, tables)}"
+    return Readiness(task, failure=f"{text}: {cause}" if cause else text)

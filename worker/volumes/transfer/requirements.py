@@ -1,0 +1,44 @@
+"""Checks, before a volume moves here, that this node has the paths and devices that its task needs."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from flota.v1.types_pb2 import Mount
+from flota.v1.volume_transfers_pb2 import CheckTaskRequest
+from flota.worker.runtime import devices, mount_config, shares
+from flota.worker.runtime.container import BadContainer
+
+# Seconds for a path to answer: it may be on a network share.
+_PATH_TIMEOUT = 10.0
+
+
+async def check(request: CheckTaskRequest) -> None:
+    """Run the checks of a container's creation that change nothing on the node. Raises BadContainer, OSError."""
+    probe: Callable[[], object]
+    for mount in request.mounts:
+        if mount.type == Mount.TYPE_BIND and not mount.bind_create_source:
+            path, probe = mount.source, partial(mount_config.bind, mount)
+        elif (path := mount.volume_driver.options.get("device", "")) and _is_local_path(mount):
+            probe = partial(_require_device, mount.source, path)
+        else:
+            continue
+        try:
+            async with asyncio.timeout(_PATH_TIMEOUT):
+                await shares.call(Path(path), probe)
+        except TimeoutError:
+            raise BadContainer(f"path {path} does not answer within {_PATH_TIMEOUT:g} s") from None
+    if request.devices:
+        await asyncio.to_thread(devices.find, request.devices)
+
+
+def _is_local_path(mount: Mount) -> bool:
+    """Whether the volume's `device` is a path on the node; a Windows share begins with two slashes."""
+    device = mount.volume_driver.options["device"]
+    return device.startswith("/") and not device.startswith("//")
+
+
+def _require_device(volume: str, path: str) -> None:
+    if not Path(path).exists():
+        raise BadContainer(f"the device of volume {volume}, {path}, is not on this node")
