@@ -8,7 +8,10 @@ from contextlib import closing
 
 import pytest
 
+from flota.v1.volume_transfers_pb2 import AdoptCopyRequest
 from flota.worker.volumes import space
+from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.store import Volume, Volumes
 from flota.worker.volumes.transfer import frames, journal
 from flota.worker.volumes.transfer.differ import Differ, scan
 from flota.worker.volumes.transfer.frames import Change
@@ -85,3 +88,18 @@ def test_a_held_pass_is_applied_on_a_disk_that_has_filled_since(disk, source):
     assert journal.release(copy, 2)
     recover(copy)
     assert (journal.state(copy), account(copy / "_data")) == ((1, 2), account(source))
+
+
+async def test_a_copy_is_promoted_on_a_disk_that_has_filled_since(disk, source):
+    volumes = Volumes(disk / "volumes")
+    volumes.create_files(Volume("data.copy", "2026-01-01T00:00:00+00:00", copy_of="home"))
+    copy = volumes.directory / "data.copy"
+    (source / "rows").write_text("precious")
+    passes = Passes(copy, 1, whole=True, held=False, recorded=False)
+    differ = Differ(source, scan(copy / "_data", passes.applier.index.seed))
+    with closing(passes.applier):
+        changes = [*differ.changes(False), Change(frames.END, "", 1, differ.index.digest.to_bytes(16))]
+        passes.store(Change(frames.BEGIN, "", 1), iter(changes))
+    fill(disk)
+    await Copies(volumes).adopt(AdoptCopyRequest(name="data", home_id="home", epoch=1, serial=1, new_epoch=2))
+    assert (volumes.get("data").epoch, (volumes.mountpoint("data") / "rows").read_text()) == (2, "precious")

@@ -10,7 +10,7 @@ from flota.manager.volumes.moves import writes
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import VolumeMove
-from flota.v1.types_pb2 import Driver, Mount
+from flota.v1.types_pb2 import Driver, Mount, NodePressure
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, RetireVolumeRequest
 from flota.worker.volumes.copy_store import Copies
@@ -173,6 +173,16 @@ def test_a_volume_goes_back_with_what_was_written_on_the_target(mount):
             assert not list(world.folder.glob("*/volumes/*diverged*"))
 
     run(main())
+
+
+@with_volume("copies=2,every=5s,on-loss=copy,lease=8s", nodes=2)
+async def test_a_task_fails_over_to_a_copy_whose_node_reports_a_full_disk(world, service_id):
+    [source] = machines(world, service_id)
+    [target] = (one for one in world.machines if one is not source)
+    await world.change_node(target.id, lambda node: node.description.pressures.append(NodePressure.NODE_PRESSURE_DISK))
+    await source.lose_power()
+    await asyncio.sleep(60)
+    assert machines(world, service_id) == [target]
 
 
 async def global_reader(world):
