@@ -27,6 +27,7 @@ from flota.node.certificate import now as _now
 from flota.node.expired_certificate import after_refusal
 from flota.node.node import Node
 from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.x509_facts import lifetime
 from flota.rpc.calls import messages
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.v1.dispatcher_pb2 import SessionMessage
@@ -42,8 +43,8 @@ _PAUSE = 0.1
 # Between two tries to get a certificate: grows from the first to the second.
 _FIRST_RETRY = 0.2
 _MAX_RETRY = 60.0
-# A wait is never so long that a clock that was set, or a machine that slept, matters.
-_MAX_WAIT = 600.0
+# Seconds between checks of the clock, which may have been corrected, or the machine suspended.
+_MAX_WAIT = 10.0
 
 
 class ClusterSync:
@@ -206,5 +207,6 @@ class ClusterSync:
 
 def renewal_time(certificate: x509.Certificate, random: Random) -> datetime.datetime:
     """When a certificate must be renewed."""
-    begin, end = certificate.not_valid_before_utc + BACKDATE, certificate.not_valid_after_utc
+    begin, end = lifetime(certificate)
+    begin += BACKDATE
     return begin + (end - begin) * random.uniform(0.5, 0.8)

@@ -2,11 +2,10 @@
 
 import datetime
 
-from cryptography import x509
-
 from flota.manager.store import Store
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.tokens import JoinToken, join_authority
+from flota.rpc.auth.x509_facts import validity
 from flota.v1.objects_pb2 import Certificate, Cluster, RootCa
 from flota.v1.types_pb2 import NodeRole
 
@@ -78,4 +77,4 @@ def begin_of(certificate: Certificate) -> datetime.datetime:
     """Since when a node's certificate is good. Without one, no other is newer."""
     if not certificate.certificate_chain:
         return datetime.datetime.max.replace(tzinfo=datetime.UTC)
-    return x509.load_pem_x509_certificate(certificate.certificate_chain).not_valid_before_utc
+    return validity(certificate.certificate_chain)[0]

@@ -18,6 +18,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from flota.rpc.auth.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU
 from flota.rpc.auth.key_requests import create_request as create_request
 from flota.rpc.auth.tokens import key_pem
+from flota.rpc.auth.x509_facts import validity
 from flota.rpc.errors import InvalidArgument
 from flota.v1.objects_pb2 import RootCa
 from flota.v1.types_pb2 import NodeRole
@@ -27,6 +28,9 @@ NODE_LIFE = datetime.timedelta(days=90)
 MINIMUM_NODE_LIFE = datetime.timedelta(hours=1)
 # Certificates are valid from an hour ago, for clocks that are behind.
 BACKDATE = datetime.timedelta(hours=1)
+# The notBefore of roots and node certificates. One that was issued while the clock was ahead would otherwise become
+# invalid when the clock is corrected, and its node could not even ask for another one.
+EARLIEST = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 # Bytes of a request; one with a key as they are has some 400.
 LARGEST_REQUEST = 8192
 _HOST = re.compile(r"[A-Za-z0-9_.-]{1,253}")
@@ -43,7 +47,7 @@ def create_root(name: str = "swarm-ca") -> tuple[bytes, bytes]:
         .issuer_name(subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATE)
+        .not_valid_before(min(EARLIEST, now - BACKDATE))
         .not_valid_after(now + ROOT_LIFE)
         .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
@@ -72,7 +76,7 @@ def cross_sign(root_pem: bytes, by_pem: bytes, by_key_pem: bytes) -> bytes:
         .issuer_name(by.subject)
         .public_key(public_key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATE)
+        .not_valid_before(min(EARLIEST, now - BACKDATE))
         .not_valid_after(min(root.not_valid_after_utc, by.not_valid_after_utc))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
@@ -163,24 +167,27 @@ class Signer:
         former: bytes = b"",
         begin: datetime.datetime | None = None,
         now: datetime.datetime | None = None,
+        outlasts_clock: bool = False,
     ) -> bytes:
         """PEM of the node's certificate followed by its chain. Raises InvalidArgument for a bad request.
 
         `begin`: since when it is good, if not since an hour ago. `former` is the certificate that the node has now: the
         new one begins later, even if the clock of the manager that made that one was ahead, as a newer certificate
         shows a manager that its store is behind (manager/access/trust.py).
+
+        With `outlasts_clock`, notBefore is EARLIEST, and that beginning is in an extension (`x509_facts.lifetime`).
+        Release 0.2.0 does not read it.
         """
         unit = MANAGER_OU if role == NodeRole.NODE_ROLE_MANAGER else WORKER_OU
         now = now or datetime.datetime.now(datetime.UTC)
         begin = begin or now - BACKDATE
-        if former and (before := x509.load_pem_x509_certificate(former).not_valid_before_utc) <= now:
+        if former and ((before := validity(former)[0]) <= now or outlasts_clock):
             begin = max(begin, before + datetime.timedelta(seconds=1))
         names = [x509.DNSName(node_id), x509.DNSName(unit)]
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        end = now + max(life, MINIMUM_NODE_LIFE)
-        return self._with_chain(
-            self._certificate(request_pem, (cluster_id, unit, node_id), names, purposes, begin, end)
-        )
+        end = max(now, begin) + max(life, MINIMUM_NODE_LIFE)
+        subject = (cluster_id, unit, node_id)
+        return self._with_chain(self._certificate(request_pem, subject, names, purposes, begin, end, outlasts_clock))
 
     def _certificate(
         self,
@@ -190,12 +197,16 @@ class Signer:
         purposes: Sequence[x509.ObjectIdentifier],
         begin: datetime.datetime,
         end: datetime.datetime,
+        outlasts_clock: bool = False,
     ) -> x509.Certificate:
         """For the key of a request. `subject` is O, OU, CN and perhaps serialNumber. Raises InvalidArgument."""
         kinds = NameOID.ORGANIZATION_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.COMMON_NAME, NameOID.SERIAL_NUMBER
+        builder = x509.CertificateBuilder()
+        if outlasts_clock:
+            period = x509.PrivateKeyUsagePeriod(begin.replace(microsecond=0), None)
+            builder, begin = builder.add_extension(period, critical=False), min(begin, EARLIEST)
         return (
-            x509.CertificateBuilder()
-            .subject_name(
+            builder.subject_name(
                 x509.Name([x509.NameAttribute(kind, text) for kind, text in zip(kinds, subject, strict=False)])
             )
             .issuer_name(self._root.subject)

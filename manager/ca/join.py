@@ -168,7 +168,9 @@ async def _issue(
     request_pem, key_pem = create_request()
     try:
         answer: IssueNodeCertificateResponse = await stub.IssueNodeCertificate(
-            IssueNodeCertificateRequest(csr=request_pem, availability=availability, address_ranges=address_ranges),
+            IssueNodeCertificateRequest(
+                csr=request_pem, availability=availability, address_ranges=address_ranges, reads_usage_period=True
+            ),
             timeout=_ISSUE_TIMEOUT if patient else _TIMEOUT,
             wait_for_ready=patient,
         )

@@ -16,6 +16,7 @@ from flota.manager.ca.service import certificate_life
 from flota.manager.raft.storage import Storage
 from flota.manager.store import Store
 from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.x509_facts import lifetime
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.raft_pb2 import Entry
@@ -33,10 +34,10 @@ def sign_for_itself(
     if cluster is None or not cluster.root_ca.private_key:
         raise FailedPrecondition(f"{raft} holds no root key")
     request, key = create_request()
-    begin = min(identity.certificate.not_valid_before_utc, now - BACKDATE)
+    begin = min(lifetime(identity.certificate)[0], now - BACKDATE)
     life = max(certificate_life(cluster), identity.certificate.not_valid_after_utc - now)
     chain = Signer.of(cluster.root_ca).sign(
-        request, identity.node_id, identity.role, cluster.id, life, begin=begin, now=now
+        request, identity.node_id, identity.role, cluster.id, life, begin=begin, now=now, outlasts_clock=True
     )
     return IssuedIdentity(identity.node_id, cluster.id, identity.role, chain, key, identity.root_pem)
 

@@ -12,7 +12,7 @@ from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.networks.subnets import warnings_for_node
-from flota.v1 import ca_pb2_grpc
+from flota.v1 import ca_pb2_grpc, features
 from flota.v1.address_ranges import MAX_RANGES, parsed
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import (
@@ -56,7 +56,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
                 node.CopyFrom(stored)
             else:
                 raise NotFound(f"node {caller.node_id} is not of this cluster (any longer)")
-            self._sign(cluster, node, request.csr)
+            self._sign(cluster, node, request)
             if joins:
                 tx.create(node)
             else:
@@ -102,11 +102,14 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
         return IssueServerCertificateResponse(certificate=chain, root=roots_of(cluster))
 
     @staticmethod
-    def _sign(cluster: Cluster, node: Node, csr: bytes) -> None:
+    def _sign(cluster: Cluster, node: Node, request: IssueNodeCertificateRequest) -> None:
         life, former = certificate_life(cluster), node.certificate.certificate_chain
-        chain = Signer.of(cluster.root_ca).sign(csr, node.id, node.role, cluster.id, life, former)
+        outlasts_clock = request.reads_usage_period and features.supports(cluster, features.USAGE_PERIODS)
+        chain = Signer.of(cluster.root_ca).sign(
+            request.csr, node.id, node.role, cluster.id, life, former, outlasts_clock=outlasts_clock
+        )
         node.certificate.CopyFrom(
-            Certificate(role=node.role, csr=csr, state=Certificate.STATE_ISSUED, certificate_chain=chain)
+            Certificate(role=node.role, csr=request.csr, state=Certificate.STATE_ISSUED, certificate_chain=chain)
         )
 
 

@@ -62,11 +62,12 @@ def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
 
 def certificate(directory: Path, now: datetime.datetime) -> Iterator[Finding]:
     """This node's certificate is renewed in time."""
+    from flota.rpc.auth import x509_facts
     from flota.rpc.auth.identity import Identity
 
     try:
         mine = Identity(directory)
-        begun, end = mine.certificate.not_valid_before_utc, mine.certificate.not_valid_after_utc
+        begun, end = x509_facts.lifetime(mine.certificate)
     except (OSError, ValueError):
         return
     share = (now - begun) / (end - begun)
@@ -75,8 +76,8 @@ def certificate(directory: Path, now: datetime.datetime) -> Iterator[Finding]:
         # Do not advise a manager to leave: if it is the last one, the swarm is lost.
         cure = "restart flota: a manager signs another one" if mine.is_manager else "flota swarm leave, then join anew"
         yield failure("certificate", f"it was {told}", f"{cure}; is the clock right?")
-    elif share < 0:
-        yield failure("certificate", f"valid from {begun:%Y-%m-%d %H:%M} UTC only", "set the clock")
+    elif now < (valid_from := mine.certificate.not_valid_before_utc):
+        yield failure("certificate", f"valid from {valid_from:%Y-%m-%d %H:%M} UTC only", "set the clock")
     elif share > _LATE:
         yield warning("certificate", f"{told} and not renewed", "does this node reach a manager? Is there a leader?")
     else:

@@ -20,6 +20,7 @@ from cryptography.x509.oid import NameOID
 
 from flota.rpc.auth.callers import Caller, Trust, UserRemoved
 from flota.rpc.auth.identity import USER_OU, role_of_unit
+from flota.rpc.auth.x509_facts import lifetime
 from flota.rpc.errors import PermissionDenied, Unauthenticated
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.types_pb2 import NodeRole
@@ -90,7 +91,7 @@ class CertificateAuthenticator:
             except ValueError as error:
                 raise Unauthenticated(str(error)) from None
             kind = Kind.CALLER_MANAGER if role == NodeRole.NODE_ROLE_MANAGER else Kind.CALLER_WORKER
-            return Caller(kind, name, role, since=certificate.not_valid_before_utc)
+            return Caller(kind, name, role, since=lifetime(certificate)[0])
         for authority_pem, role in trust.joiners:
             if issued_by(certificate, x509.load_pem_x509_certificate(authority_pem)):
                 return Caller(Kind.CALLER_JOINER, "", role)

@@ -57,10 +57,22 @@ def is_issuer(root_pem: bytes, told: TlsInfo) -> bool:
     return (told.issuer_subject, told.issuer_public_key) == (issuer.subject_der, issuer.public_key_der)
 
 
+def lifetime(certificate: x509.Certificate) -> tuple[datetime.datetime, datetime.datetime]:
+    """When a node's certificate was meant to begin, and when it expires. Renewals and their order go by this.
+
+    Its notBefore may be years earlier (manager/ca/certificates.py).
+    """
+    from cryptography import x509
+
+    periods = (one.value for one in certificate.extensions if isinstance(one.value, x509.PrivateKeyUsagePeriod))
+    begin = next((period.not_before for period in periods), None)
+    begin = certificate.not_valid_before_utc if begin is None else begin.replace(tzinfo=datetime.UTC)
+    return begin, certificate.not_valid_after_utc
+
+
 def validity(pem: bytes) -> tuple[datetime.datetime, datetime.datetime]:
-    """When the first certificate in `pem` becomes valid, and when it expires. Raises ValueError."""
-    certificate = _first(pem)
-    return certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    """The `lifetime` of the first certificate in `pem`. Raises ValueError."""
+    return lifetime(_first(pem))
 
 
 def dns_names(pem: bytes) -> list[str]:

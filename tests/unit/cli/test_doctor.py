@@ -122,11 +122,12 @@ def test_control_groups_of_old_machines(tmp_path: Path) -> None:
 
 def test_a_certificate_that_is_not_renewed(tmp_path: Path) -> None:
     identity, _ = first_identity()
+    from flota.rpc.auth import x509_facts
     from flota.rpc.auth.identity import Identity
 
     Identity.store(tmp_path, identity.certificate_pem, identity.key_pem, identity.root_pem)
     mine = Identity(tmp_path).certificate
-    begun, end = mine.not_valid_before_utc, mine.not_valid_after_utc
+    begun, end = x509_facts.lifetime(mine)
     life = end - begun
 
     def verdict(now: datetime.datetime) -> str:
@@ -135,7 +136,8 @@ def test_a_certificate_that_is_not_renewed(tmp_path: Path) -> None:
 
     assert verdict(begun + life * 0.6) == "ok"
     assert verdict(begun + life * 0.95) == "warning"
-    assert verdict(end + life) == verdict(begun - life) == "failure"
+    assert verdict(end + life) == verdict(mine.not_valid_before_utc - life) == "failure"
+    assert verdict(begun - life) == "ok"
     assert list(swarm.certificate(tmp_path / "nowhere", end)) == []
 
 

@@ -16,6 +16,7 @@ from flota.manager.store import Store
 from flota.rpc.auth.authentication import CertificateAuthenticator
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.x509_facts import lifetime
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.auth_pb2 import Caller as Kind
@@ -56,7 +57,7 @@ async def test_a_manager_that_was_off_for_a_year_is_believed_again(tmp_path: Pat
     certificate = x509.load_pem_x509_certificate(issued.certificate_pem)
     assert certificate.not_valid_after_utc > LATER + datetime.timedelta(days=80)
     # No newer than what others know of the node, so that their stores decide what it is.
-    assert certificate.not_valid_before_utc == identity.certificate.not_valid_before_utc
+    assert lifetime(certificate)[0] == lifetime(identity.certificate)[0]
     caller = CertificateAuthenticator(lambda: Trust(identity.root_pem), lambda: LATER)(issued.certificate_pem)
     assert (caller.kind, caller.node_id) == (Kind.CALLER_MANAGER, identity.node_id)
 

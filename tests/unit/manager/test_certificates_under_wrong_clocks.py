@@ -1,0 +1,47 @@
+"""A node certificate that was issued while the clock was ahead stays valid when the clock is corrected."""
+
+import datetime
+from random import Random
+
+import pytest
+from cryptography import x509
+
+from flota.manager.ca.certificates import NODE_LIFE, Signer, create_request, create_root
+from flota.node.certificate import is_good
+from flota.node.cluster_sync import renewal_time
+from flota.rpc.auth.authentication import CertificateAuthenticator
+from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.x509_facts import validity
+from flota.v1.types_pb2 import NodeRole
+
+NOW = datetime.datetime.now(datetime.UTC)
+ROOT, KEY = create_root()
+AHEAD = [datetime.timedelta(hours=2), datetime.timedelta(days=60), datetime.timedelta(days=3650)]
+
+
+def issued(now, former=b"", role=NodeRole.NODE_ROLE_MANAGER):
+    return Signer(ROOT, KEY).sign(create_request()[0], "n1", role, "c1", former=former, now=now, outlasts_clock=True)
+
+
+@pytest.mark.parametrize("ahead", AHEAD)
+def test_it_is_accepted_under_the_right_clock(ahead):
+    chain = issued(NOW + ahead)
+    assert is_good(x509.load_pem_x509_certificate(chain), NOW)
+    assert CertificateAuthenticator(lambda: Trust(ROOT), lambda: NOW)(chain).node_id == "n1"
+
+
+@pytest.mark.parametrize("ahead", AHEAD)
+def test_a_later_certificate_still_counts_as_newer_and_is_renewed_before_it_expires(ahead):
+    first = issued(NOW + ahead)
+    demoted = issued(NOW, former=first, role=NodeRole.NODE_ROLE_WORKER)
+    assert validity(demoted)[0] > validity(first)[0]
+    assert NOW < renewal_time(x509.load_pem_x509_certificate(demoted), Random(1)) < validity(demoted)[1]
+
+
+def test_renewals_follow_the_lifetime_and_not_the_early_beginning():
+    chain, now, rng = b"", NOW, Random(1)
+    for _ in range(5):
+        chain = issued(now, former=chain)
+        due = renewal_time(x509.load_pem_x509_certificate(chain), rng)
+        assert 0.49 < (due - now) / NODE_LIFE < 0.81
+        now = due
