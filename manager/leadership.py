@@ -12,6 +12,7 @@ import structlog
 
 from flota.base.background import TaskGroup, cancel, essential
 from flota.base.backoff import Backoff
+from flota.manager.clock_steps import ClockSteps
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.leader_loops import LoopGroup
 from flota.manager.loop_health import LoopHealth
@@ -27,10 +28,13 @@ _HEALTHY_AFTER = 60.0
 
 
 class LeaderSupervisor:
-    """`groups` is called at the start of each term. Exceptions are recorded in `health`."""
+    """`groups` is called at the start of each term and after each step of the clock. Exceptions go to `health`."""
 
-    def __init__(self, raft: RaftNode, groups: Callable[[], Sequence[LoopGroup]], health: LoopHealth) -> None:
+    def __init__(
+        self, raft: RaftNode, groups: Callable[[], Sequence[LoopGroup]], health: LoopHealth, clock_steps: ClockSteps
+    ) -> None:
         self._raft, self._groups, self._health = raft, groups, health
+        self._clock_steps = clock_steps
 
     async def run(self) -> None:
         """Runs until cancelled, or until the Raft member stops."""
@@ -39,7 +43,7 @@ class LeaderSupervisor:
             async for leads in self._raft.leadership():
                 await cancel(term)
                 self._health.clear()
-                term = essential(self._term(), "the leader's work") if leads else None
+                term = essential(self._clock_steps.lead(self._term), "the leader's work") if leads else None
         finally:
             await cancel(term)
 

@@ -25,7 +25,8 @@ from flota.manager.autolock import Autolock, ManagerHere
 from flota.manager.bootstrap import begin_anew, create_cluster, take_over
 from flota.manager.ca.join import with_port
 from flota.manager.ca.service import NodeCa
-from flota.manager.clock import SystemClock
+from flota.manager.clock import SteadyClock
+from flota.manager.clock_steps import ClockSteps
 from flota.manager.control.event_summaries import summarize
 from flota.manager.control.servicer import Control
 from flota.manager.controllers.addresses import FloatingAddresses
@@ -114,14 +115,14 @@ class Manager:
     def __init__(self, config: ManagerConfig) -> None:
         """Raises FileNotFoundError or ValueError when the identity cannot be read."""
         self.config = config
-        self.store = Store(tell=summarize)
+        clock, rng = SteadyClock(), SystemRandom()
+        self.store = Store(clock, tell=summarize)
         # Servers and channels notice a renewed certificate by themselves, each through a separate Identity.
         self._server_identity = Identity(Path(config.identity_directory))
         self._identity = Identity(Path(config.identity_directory))
         self._router = LeaderRouter(Identity(Path(config.identity_directory)))
         self._transport = RaftTransport(config.node_id, self._channel)
         self._membership = MembershipServicer(self._feature_level)
-        clock, rng = SystemClock(), SystemRandom()
         self._clock, self._rng = clock, rng
         self._loop_health = LoopHealth()
         self._dispatcher = Dispatcher(
@@ -230,15 +231,17 @@ class Manager:
         """Run the manager until `stopping`, then transfer leadership. A defect in here is raised."""
         raft = self.raft
         assert raft is not None
+        clock_steps = ClockSteps(self.store, self._clock)
         async with TaskGroup() as group:
             tasks = [
+                group.create_task(clock_steps.run()),
                 group.create_task(self._router.run()),
                 group.create_task(self._unreachable_nodes.run()),
                 group.create_task(self._store_metrics.run()),
                 group.create_task(self._follow_cluster(raft)),
                 group.create_task(self._follow_group(raft)),
                 group.create_task(Autolock(self.store, raft, self._here).run()),
-                group.create_task(LeaderSupervisor(raft, self._loops, self._loop_health).run()),
+                group.create_task(LeaderSupervisor(raft, self._loops, self._loop_health, clock_steps).run()),
             ]
             await stopping.wait()
             self._router.stop_forwarding()

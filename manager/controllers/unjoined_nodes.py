@@ -52,6 +52,7 @@ class UnjoinedNodeReaper:
 
     async def run(self) -> None:
         """Runs until cancelled."""
+        await asyncio.sleep(self._store.waits_restart_at + UNJOINED_AFTER - self._clock.now())
         while True:
             voters = {member.node_id for member in self._members() if member.voter}
             for node in unjoined(self._store.nodes, self._clock.now()):

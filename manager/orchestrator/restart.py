@@ -176,7 +176,7 @@ def no_restart_in_words(service: Service, task: Task) -> str:
     return f"given up: its restart attempts are used up ({policy.max_attempts}{within})"
 
 
-def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf) -> float:
+def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf, waits_restart_at: float = 0.0) -> float:
     """When a task that is wanted READY may become wanted RUNNING (wall seconds; 0 = at once).
 
     It waits for every task of its slot that is to stop: the one it replaces may itself never have run, and have
@@ -187,10 +187,11 @@ def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf) -> float:
     if task.standby and any(one.id != task.id and one.desired_state <= TaskState.TASK_STATE_RUNNING for one in slot):
         return math.inf
     earliest = seconds(task.not_before) if task.HasField("not_before") else 0.0
-    return max([earliest, *(_gone_by(one, node_of(one.node_id)) for one in stopping(task.id, slot, node_of))])
+    others = stopping(task.id, slot, node_of)
+    return max([earliest, *(_gone_by(one, node_of(one.node_id), waits_restart_at) for one in others)])
 
 
-def _gone_by(task: Task, node: Node | None) -> float:
+def _gone_by(task: Task, node: Node | None, waits_restart_at: float) -> float:
     """When a task that was told to stop counts as gone even if its node, which is there, never says so."""
     container = task.spec.container
     grace = float(STOP_GRACE_SECONDS)
@@ -198,7 +199,7 @@ def _gone_by(task: Task, node: Node | None) -> float:
         grace = container.stop_grace_period.seconds + container.stop_grace_period.nanos / 1e9
     # It was written last when it was told to stop, or later. A node that was away hears of it on its return.
     told = max(seconds(task.meta.updated_at), seconds(node.status.since) if node is not None else 0.0)
-    return told + grace + STOP_TIMEOUT
+    return max(told, waits_restart_at) + grace + STOP_TIMEOUT
 
 
 def stopping(task_id: str, slot: Iterable[Task], node_of: NodeOf) -> list[Task]:

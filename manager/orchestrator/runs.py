@@ -29,7 +29,7 @@ def decide(service: Service, world: World) -> Decision:
     tasks = world.tables.tasks.by("service", service.id)
     has_begun = any(task.job_iteration.index == status.active.iteration for task in tasks)
     # Runs never overlap, whatever slots and nodes their tasks have.
-    if not has_begun and (at := may_start_at(Task(), tasks, world.node)) > world.now:
+    if not has_begun and (at := may_start_at(Task(), tasks, world.node, world.tables.waits_restart_at)) > world.now:
         return Decision(wake_at=at)
     job = as_job(service)
     return (jobs.decide_global if job.spec.HasField("global_job") else jobs.decide_replicated)(job, world)

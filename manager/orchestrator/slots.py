@@ -196,6 +196,8 @@ def _awaited_until(service: Service, task: Task, world: World) -> float:
     if not replacing.is_away(node) or not replacing.may_run(task) or is_presumed_lost(task):
         return 0.0
     at = replacing.lost_at(service, node, world.cluster)
+    if task.desired_state <= TaskState.TASK_STATE_COMPLETE and node.status.HasField("silent_since"):
+        at = max(at, world.tables.waits_restart_at + replacing.lost_after(service, world.cluster))
     # A node that was DOWN under an earlier leader may have come back while there was none.
     is_open = task.desired_state <= TaskState.TASK_STATE_COMPLETE or at > world.leads_since
     return max(at, world.found_by) if is_open and seconds(node.status.since) < world.leads_since else at
@@ -246,7 +248,8 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
             decision.groups.append(_succeed(service, slot, task, world))
         elif task.desired_state == TaskState.TASK_STATE_READY:
             in_slot = world.in_slot(service.id, slot.key)
-            at = max(may_start_at(task, in_slot, world.node), _stopped_by(service, in_slot, world))
+            at = may_start_at(task, in_slot, world.node, world.tables.waits_restart_at)
+            at = max(at, _stopped_by(service, in_slot, world))
             if _writer_stops_elsewhere(service, task, in_slot, world):
                 continue
             if at <= world.now:

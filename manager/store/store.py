@@ -18,7 +18,7 @@ import structlog
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.manager.clock import Clock, SystemClock
+from flota.manager.clock import Clock, SystemClock, seconds
 from flota.manager.store.recent_events import RecentEvents
 from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, wrap
 from flota.manager.store.streaming_decoder import whole_fields
@@ -92,6 +92,10 @@ class Store:
         self._hub = WatchHub()
         self._memory = RecentEvents(self._hub, None if tell is None else lambda event: tell(event, self))
         self._index = 0
+        # When the newest applied transaction was proposed, by its leader's clock.
+        self.proposed_at = 0.0
+        # Waits that must not end early count from this time at the earliest (clock_steps.py).
+        self.waits_restart_at = 0.0
         self._use_tables(_new_tables())
 
     def _use_tables(self, tables: dict[str, Table[Any]], unknown: dict[str, Table[Any]] | None = None) -> None:
@@ -158,7 +162,7 @@ class Store:
         # Whether the tables are known to hold what was committed before the call. A successful commit proves it.
         current = False
         for _ in range(_ATTEMPTS):
-            transaction, index = Transaction(self._tables), self._index
+            transaction, index = self.trial(), self._index
             try:
                 result = change(transaction)
             except Exception:
@@ -190,7 +194,7 @@ class Store:
 
     def trial(self) -> Transaction:
         """A transaction that is never committed: to find out what a change would do, or why it is refused."""
-        return Transaction(self._tables)
+        return Transaction(self._tables, self.waits_restart_at)
 
     async def batch(self, changes: Iterable[Callable[[Transaction], None]]) -> None:
         """Run many small changes, as many as fit in one transaction at a time. Not atomic as a whole."""
@@ -242,6 +246,7 @@ class Store:
         alone = len(actions) == 1
         proposed_at = Timestamp()
         proposed_at.CopyFrom(entry.proposed_at)
+        self.proposed_at = seconds(proposed_at)
         # Managers of earlier releases do not set it, and all managers must reach the same state.
         created_index = index if features.supports(self.cluster, features.CREATION_INDEX) else 0
         events: list[Event] = []
@@ -261,7 +266,10 @@ class Store:
             meta = thing.meta
             meta.version.index = index
             meta.updated_at.CopyFrom(proposed_at)
-            meta.created_at.CopyFrom(proposed_at if before is None else before.meta.created_at)
+            if before is None:
+                meta.created_at.CopyFrom(proposed_at)
+            elif not (created_index and _is_clamped(meta.created_at, before.meta.created_at, self.proposed_at)):
+                meta.created_at.CopyFrom(before.meta.created_at)
             meta.created_index = created_index if before is None else before.meta.created_index
             table.put(thing)
             if word in KINDS:
@@ -355,6 +363,11 @@ def _unknown_table(tables: dict[str, Table[Any]], word: str) -> Table[Any]:
     if word not in tables:
         tables[word] = Table(Kind(word, ObjectHead))
     return tables[word]
+
+
+def _is_clamped(created_at: Timestamp, stored: Timestamp, now: float) -> bool:
+    """Whether an update moves a creation time back that lay in the future, as stored_times.py does."""
+    return created_at.seconds > 0 and seconds(stored) > max(now, seconds(created_at))
 
 
 def _new_tables() -> dict[str, Table[Any]]:

@@ -72,7 +72,8 @@ class View(Generic[M]):
 class Transaction:
     """What a change function is given. It reads, decides, and calls create, update, remove and require."""
 
-    def __init__(self, tables: dict[str, Table[Any]]) -> None:
+    def __init__(self, tables: dict[str, Table[Any]], waits_restart_at: float = 0.0) -> None:
+        self.waits_restart_at = waits_restart_at
         self._views: dict[str, View[Any]] = {word: View(KINDS[word], table) for word, table in tables.items()}
         self.nodes: View[Node] = self._views["node"]
         self.services: View[Service] = self._views["service"]

@@ -73,7 +73,8 @@ class Rotation:
                 _log.info("WireGuard: the old key stays until managers and the other nodes have the new one")
             return
         left = keys.newest.made + self._life - time.time()
-        if left <= 0 or await self._advanced_within(min(left, _POLL_INTERVAL)):
+        # More than a whole life is left if the key was made by a clock that was ahead.
+        if not 0 < left <= self._life + _POLL_INTERVAL or await self._advanced_within(min(left, _POLL_INTERVAL)):
             await self._change(keys.announce(time.time()))
         else:
             await self._repair()

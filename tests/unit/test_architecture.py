@@ -57,7 +57,7 @@ LAYERS = {
         controllers.acme.dns_command controllers.acme.facts controllers.acme.settings
         operations changes allocator orchestrator dispatcher nodecalls logbroker volumes recovery controllers
         problems controllers.notifications control metrics
-        leader_loops leadership process __main__
+        stored_times clock_steps leader_loops leadership process __main__
     """.split(),  # noqa: SIM905
     "flota.worker": """
         chroot labels metrics overlayfs private_directories tars engine_events engine_metrics kept_packages

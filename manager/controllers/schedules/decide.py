@@ -90,9 +90,8 @@ def _watch_active(service: Service, tables: ReadTables, now: float, found_by: fl
         runs.end_run(status, outcome.state, now, outcome.message, outcome.exit_code)
         return math.inf
     limit = nanoseconds_of(service.spec.schedule.time_limit)
-    ends_at = (
-        max(seconds(status.active.started_at) + limit / NANO, _known_from(status, found_by)) if limit else math.inf
-    )
+    started_at = max(seconds(status.active.started_at), tables.waits_restart_at)
+    ends_at = max(started_at + limit / NANO, _known_from(status, found_by)) if limit else math.inf
     if ends_at <= now:
         runs.end_run(status, JobRun.STATE_TIMED_OUT, now, f"stopped at its time limit of {format_duration(limit)}")
         return math.inf

@@ -28,8 +28,6 @@ from flota.v1.users_pb2 import Owner
 _log = structlog.get_logger("schedules")
 # Services in one round, and their bytes in one transaction: many jobs are due at the same instant.
 _AT_ONCE, _BYTES_AT_ONCE = 50, 500_000
-# Seconds. Timers do not follow the wall clock when it is set, or the machine was suspended.
-_MAX_SLEEP = 60.0
 # Seconds of rest for each task that was looked at, so that a run of thousands cannot keep this loop busy.
 _PAUSE_PER_TASK = 0.000_02
 
@@ -48,7 +46,6 @@ class Schedules(WatchLoop):
         self._active: dict[str, None] = {}
         self._alarms: list[tuple[float, str]] = []
         self._alarm_of: dict[str, float] = {}
-        self._checked_at = 0.0
         self._found_by = 0.0
 
     def _begin(self) -> Iterator[None]:
@@ -82,11 +79,6 @@ class Schedules(WatchLoop):
 
     def _is_due(self) -> bool:
         now = self._clock.now()
-        if now < self._checked_at - _MAX_SLEEP:
-            # The clock was set back.
-            self._found_by = min(self._found_by, now)
-            self._dirty |= dict.fromkeys(self._alarm_of)
-        self._checked_at = now
         while self._alarms and self._alarms[0][0] <= now:
             at, service_id = heapq.heappop(self._alarms)
             if self._alarm_of.get(service_id) == at:
@@ -95,7 +87,7 @@ class Schedules(WatchLoop):
         return bool(self._dirty)
 
     def _wake_at(self) -> float | None:
-        return min(self._alarms[0][0], self._clock.now() + _MAX_SLEEP) if self._alarms else None
+        return self._alarms[0][0] if self._alarms else None
 
     async def _round(self) -> float:
         now = self._clock.now()

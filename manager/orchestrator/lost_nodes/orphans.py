@@ -24,20 +24,20 @@ ORPHAN_AFTER = 24 * 3600.0
 _RECHECK_INTERVAL = 3600.0
 
 
-def given_up_at(node: Node | None) -> float | None:
+def given_up_at(node: Node | None, tables: ReadTables) -> float | None:
     """When the node's tasks are given up (wall seconds; 0 = long ago), None while it may still say."""
     if node is None:
         return 0.0
     status = node.status
     if status.state != NodeState.NODE_STATE_DOWN or not status.HasField("since"):
         return None
-    return seconds(status.since) + ORPHAN_AFTER
+    return max(seconds(status.since), tables.waits_restart_at) + ORPHAN_AFTER
 
 
 def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
     """The node's tasks to give up on, as ORPHANED copies."""
     node = tables.nodes.get(node_id)
-    at = given_up_at(node)
+    at = given_up_at(node, tables)
     if at is None or at > now:
         return []
     why = "its node was removed from the swarm" if node is None else "its node has been down for 24 hours"
@@ -110,7 +110,7 @@ class Orphans(WatchLoop):
         now = self._clock.now()
         groups: list[Group] = []
         for node_id in sorted(dirty):
-            at = given_up_at(self._store.nodes.get(node_id))
+            at = given_up_at(self._store.nodes.get(node_id), self._store)
             if at is not None and at > now:
                 heapq.heappush(self._alarms, (at, node_id))
             elif is_away(self._store.nodes.get(node_id)) and at is not None:

@@ -129,7 +129,7 @@ def _count_requests(service: Service, task_id: str, world: World, decision: Deci
     service = gate_status.telling(service, f"{_step(service)} gets {step.percent} % of the requests {until}", world.now)
     if not time or update_status.is_paused(service):
         return service
-    if (end := seconds(service.gate.counted_since) + time) > world.now:
+    if (end := max(seconds(service.gate.counted_since), world.tables.waits_restart_at) + time) > world.now:
         decision.wake(end)
         return service
     return _end_step(service, task_id, world)

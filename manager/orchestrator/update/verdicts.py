@@ -162,15 +162,12 @@ def reported_by(task: Task, world: World) -> float:
     node = world.node(task.node_id)
     if node is None or not is_heard(node):
         return math.inf
-    ready_since = seconds(node.status.since)
-    if ready_since > world.now + _REPORTED_WITHIN:
-        # The clock was set back after the node became ready. The node has had its time to report.
-        ready_since = world.leads_since
-    return max(ready_since, world.leads_since) + _REPORTED_WITHIN
+    return max(seconds(node.status.since), world.leads_since) + _REPORTED_WITHIN
 
 
 def _watched_until(task: Task, plan: Plan, world: World) -> float:
-    return max(ran_since(task) + plan.monitor, reported_by(task, world) if plan.monitor else 0.0)
+    since = max(ran_since(task), world.tables.waits_restart_at)
+    return max(since + plan.monitor, reported_by(task, world) if plan.monitor else 0.0)
 
 
 def _crashed_while_watched(service: Service, task: Task, plan: Plan) -> bool:
@@ -186,7 +183,8 @@ def _crashed_while_watched(service: Service, task: Task, plan: Plan) -> bool:
 
 def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:
     """Whether `limit` seconds have passed, not counting a pause; if not, the decision is made again then."""
-    due = max(max(since, seconds(service.update_status.resumed_at)) + limit, world.leads_since + NEW_LEADER_GRACE)
+    since = max(since, seconds(service.update_status.resumed_at), world.tables.waits_restart_at)
+    due = max(since + limit, world.leads_since + NEW_LEADER_GRACE)
     if due > world.now:
         decision.wake(due)
     return due <= world.now

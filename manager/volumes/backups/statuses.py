@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from flota.base.backoff import doubled
 from flota.base.restic.repository import CHECK_FAILED
-from flota.manager.clock import seconds, timestamp
+from flota.manager.clock import MAX_SKEW, seconds, timestamp
 from flota.manager.volumes.backups.series import Series
 from flota.specs.cron import parse_cron
 from flota.specs.syntax.units import format_size
@@ -37,6 +37,9 @@ def current(stored: BackupStatus | None, series: Series, now: float) -> BackupSt
         # Another schedule does not make up for a backup that is owed.
         if not schedule or not _is_owed(status, now):
             _plan_next(status, now)
+    elif status.HasField("due_at") and seconds(status.due_at) > (_next(status, now + MAX_SKEW) or math.inf):
+        # It was planned by a clock that was ahead.
+        _plan_next(status, now)
     if CHECK_FAILED in status.error and not status.damage:
         # Release 0.2.0 recorded a failed check only as an error.
         status.damage = status.error

@@ -101,7 +101,8 @@ def reboot_deadline(group: plan.Group, tables: ReadTables) -> float:
     node = tables.nodes.get(group.node_id)
     if group.mount.volume_on_loss != OnLoss.ON_LOSS_COPY or node is None or not node.description.shutting_down:
         return 0.0
-    return seconds(node.status.since) + _REBOOT_TIMEOUT if node.status.state == NodeState.NODE_STATE_DOWN else math.inf
+    since = max(seconds(node.status.since), tables.waits_restart_at)
+    return since + _REBOOT_TIMEOUT if node.status.state == NodeState.NODE_STATE_DOWN else math.inf
 
 
 def is_awaited(group: plan.Group, tables: ReadTables, now: float) -> bool:

@@ -1,52 +1,129 @@
-"""The wall clock is corrected while the swarm runs, as NTP does after a boot with a wrong hardware clock."""
+"""The leader's wall clock steps, or a new leader's differs from the last one's, in the middle of every kind of wait."""
 
 import asyncio
+from random import Random
 
 import pytest
 
-from flota.v1.types_pb2 import RestartPolicy, UpdateStatus
+from flota.v1.types_pb2 import RestartPolicy, TaskState, UpdateStatus
+from tests.simulation.orchestration.clocks import LeadersClock
 from tests.simulation.orchestration.stories import story
 
-STEPS = [600, 3600, 365 * 86400]
+YEAR = 365 * 86400
+BACK, FORWARD = [-20, -600, -YEAR], [20, 600, YEAR]
+each_way = pytest.mark.parametrize("how", ["step", "fail_over"])
+each_step = pytest.mark.parametrize("seconds", BACK + FORWARD)
+
+
+def elapsed():
+    return asyncio.get_running_loop().time()
 
 
 def set_version(version):
     return lambda spec: spec.task.container.env.append(f"V={version}")
 
 
-async def lead_with_clock_ahead(world, seconds):
-    world.stop_leader()
-    world.clock.offset = seconds
-    world.start_leader()
-    await asyncio.sleep(10)
+def state_of(world, service_id):
+    return world.store.services.get(service_id).update_status.state
 
 
-@pytest.mark.parametrize("ahead", STEPS)
+@each_way
+@each_step
 @story(1)
-async def test_a_run_once_service_runs_once_per_version_after_the_clock_is_set_back(world, ahead):
-    await lead_with_clock_ahead(world, ahead)
-    spec = world.spec("migrate")
+async def test_a_run_once_service_runs_once_per_version(world, how, seconds):
+    clock, spec = LeadersClock(world), world.spec("migrate")
     spec.task.restart.condition = RestartPolicy.CONDITION_NONE
     world.duration_of = lambda task: 1.0
     service_id = await world.deploy(spec)
-    await asyncio.sleep(30)
+    await asyncio.sleep(10)
 
-    world.clock.offset = 0
+    await getattr(clock, how)(seconds)
     await world.update(service_id, set_version(2))
-    await asyncio.sleep(120)
+    await asyncio.sleep(40)
     assert [list(run.task.spec.container.env) for run in world.runs(service_id)] == [[], ["V=2"]]
 
 
-@pytest.mark.parametrize("ahead", STEPS)
+@each_way
+@each_step
 @story(2)
-async def test_an_update_completes_after_the_leaders_clock_is_set_back(world, ahead):
-    await lead_with_clock_ahead(world, ahead)
-    service_id = await world.deploy(world.spec("web", 2))
-    await asyncio.sleep(30)
-
-    world.clock.offset = 0
+async def test_an_update_monitors_each_task_for_the_whole_time_and_completes(world, how, seconds):
+    clock, spec = LeadersClock(world), world.spec("web", 2)
+    spec.update.monitor.seconds, spec.update.parallelism, spec.update.deadline.seconds = 20, 1, 30
+    service_id = await world.deploy(spec)
+    began = elapsed()
     await world.update(service_id, set_version(2))
-    await world.until(
-        lambda: world.store.services.get(service_id).update_status.state == UpdateStatus.STATE_COMPLETED, within=60
-    )
-    assert [list(run.task.spec.container.env) for run in world.programs(service_id)] == [["V=2"]] * 2
+    await asyncio.sleep(5)
+
+    await getattr(clock, how)(seconds)
+    await world.until(lambda: state_of(world, service_id) == UpdateStatus.STATE_COMPLETED, within=60)
+    assert elapsed() - began >= 20
+    assert [list(run.task.spec.container.env) for run in world.runs(service_id)] == [[], [], ["V=2"], ["V=2"]]
+
+
+@each_way
+@each_step
+@story(1)
+async def test_an_updates_deadline_is_neither_cut_short_nor_put_off(world, how, seconds):
+    clock, spec = LeadersClock(world), world.spec("web")
+    spec.update.deadline.seconds = 40
+    service_id = await world.deploy(spec)
+    began = elapsed()
+    await world.update(service_id, lambda spec: setattr(spec.task.resources.reservations, "nano_cpus", 10**12))
+    await asyncio.sleep(5)
+
+    await getattr(clock, how)(seconds)
+    await world.until(lambda: state_of(world, service_id) == UpdateStatus.STATE_PAUSED, within=45)
+    assert elapsed() - began >= 40
+
+
+@each_way
+@pytest.mark.parametrize("seconds", BACK)
+@story(1)
+async def test_a_restart_delay_does_not_wait_for_the_clock(world, how, seconds):
+    clock, spec = LeadersClock(world), world.spec("web")
+    spec.task.restart.delay.seconds = 15
+    world.duration_of = lambda task: None if task.replaces else 4.0
+    service_id = await world.deploy(spec)
+    await asyncio.sleep(3)
+
+    await getattr(clock, how)(seconds)
+    await asyncio.sleep(10)
+    assert len(world.runs(service_id)) == 1
+    await world.until(lambda: len(world.runs(service_id)) == 2, within=10)
+
+
+@each_way
+@each_step
+@story(3)
+async def test_a_lost_nodes_task_is_replaced_after_lost_after(world, how, seconds):
+    clock, spec = LeadersClock(world), world.spec("web")
+    spec.lost_after.duration.seconds = 60
+    service_id = await world.deploy(spec)
+    (program,) = world.programs(service_id)
+    machine = next(one for one in world.machines if one.id == program.task.node_id)
+    machine.cut()
+    await asyncio.sleep(10)
+
+    await getattr(clock, how)(seconds)
+    # The check of the swarm's promises measures this node's silence by the leader's clock.
+    machine.heard_at += seconds
+    await asyncio.sleep(45)
+    assert len(world.runs(service_id)) == 1
+    assert world.store.tasks.get(program.task.id).status.state == TaskState.TASK_STATE_RUNNING
+    await world.until(lambda: len(world.runs(service_id)) == 2, within=20)
+
+
+@pytest.mark.parametrize("seed", range(4))
+@story(2)
+async def test_updates_and_jobs_finish_once_under_a_series_of_steps(world, seed):
+    clock, rng = LeadersClock(world), Random(seed)
+    service_id = await world.deploy(world.spec("web", 2))
+    for version in range(4):
+        job_id = await world.create(world.job(f"job{version}"))
+        await world.update(service_id, set_version(version))
+        for _ in range(2):
+            await asyncio.sleep(rng.uniform(0, 6))
+            await rng.choice([clock.step, clock.fail_over])(rng.choice([-1, 1]) * YEAR ** rng.random())
+        await asyncio.sleep(40)
+        assert state_of(world, service_id) == UpdateStatus.STATE_COMPLETED
+        assert (len(world.runs(job_id)), len(world.runs(service_id))) == (1, 2 * (version + 2))

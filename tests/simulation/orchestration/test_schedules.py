@@ -8,7 +8,6 @@ import pytest
 
 from flota.manager.clock import timestamp
 from flota.manager.control.event_summaries import summarize
-from flota.manager.controllers.schedules import loop
 from flota.manager.operations import files, runs, services
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, OutOfSequence, PermissionDenied
 from flota.specs.schedules import schedule_warnings
@@ -16,6 +15,7 @@ from flota.specs.services.convergence import Convergence
 from flota.v1.specs_pb2 import SecretSpec
 from flota.v1.types_pb2 import Annotations, NodeState, TaskState
 from flota.v1.users_pb2 import User, UserRole
+from tests.simulation.orchestration.clocks import LeadersClock
 from tests.simulation.orchestration.scheduled import HOURLY, at, change_cluster, jobs
 from tests.simulation.scenes import on_virtual_time
 
@@ -49,11 +49,7 @@ def expected_scheduled_times(zone, local_time, days):
     ("seed", "days"), [(0, "SUN"), *(pytest.param(n, "*", marks=pytest.mark.soak) for n in (0, 1))]
 )
 @on_virtual_time
-async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no_scheduled_time(
-    seed, days, monkeypatch
-):
-    # It is for clocks that are set; half a million wake-ups would only make the test slow.
-    monkeypatch.setattr(loop, "_MAX_SLEEP", 86400.0)
+async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no_scheduled_time(seed, days):
     # These times are skipped or repeated once in the year. Lord Howe's clocks change by half an hour.
     times = {"Europe/Madrid": time(2, 30), "America/Havana": time(0, 30), "Australia/Lord_Howe": time(2, 15)}
     if seed % 2:
@@ -364,13 +360,29 @@ async def test_runs_need_the_rights_of_who_set_the_schedule():
 
 
 @on_virtual_time
+async def test_a_clock_that_is_set_back_a_little_repeats_no_run():
+    async with jobs() as world:
+        clock = LeadersClock(world)
+        await world.add()
+        # Each time from five past the hour to five to it.
+        for time, correct in (("01:05:00", clock.step), ("02:05:00", clock.fail_over)):
+            await world.until_time(time)
+            await correct(-600)
+            await asyncio.sleep(2)
+        await world.until_time("03:30:00")
+        assert world.runs() == ["01:00 succeeded", "02:00 succeeded", "03:00 succeeded"]
+
+
+@on_virtual_time
 async def test_a_clock_that_was_far_ahead_does_not_end_the_schedule():
     async with jobs() as world:
+        clock = LeadersClock(world)
         await world.add()
         await world.until_time("00:10:00")
-        world.clock.EPOCH += 365 * 86400
+        await clock.step(365 * 86400)
         await asyncio.sleep(120)
-        world.clock.EPOCH -= 365 * 86400
+        await clock.step(-365 * 86400)
+        await asyncio.sleep(2)
         await world.until_time("01:30:00")
         assert world.started() == ["2027-01-01T00:00:00Z", "2026-01-01T01:00:00Z"]
 

@@ -23,6 +23,8 @@ REMOVE = TaskState.TASK_STATE_REMOVE
 class Tables:
     """A cluster at a moment."""
 
+    waits_restart_at = 0.0
+
     def __init__(self) -> None:
         self.nodes: Table[Node] = Table(KINDS["node"])
         self.services: Table[Service] = Table(KINDS["service"])

@@ -1,0 +1,84 @@
+"""Keeps steps of the wall clock away from the leader's loops.
+
+The loops read a SteadyClock, so all that they measure while they run is elapsed time. When the wall clock steps, they
+are stopped, the clock follows, and they begin again from the store as a new leader's would.
+
+Stored timestamps may then come from a clock that differed from this one. Those in the future are clamped
+(stored_times.py). Those that seem too old cannot be recognized, so waits that would do harm by ending early start
+again at `Store.waits_restart_at`.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import structlog
+
+from flota.base.background import TaskGroup
+from flota.manager import stored_times
+from flota.manager.clock import SteadyClock
+from flota.manager.raft.interface import RaftError
+from flota.manager.store import Store, StoreError
+from flota.rpc.errors import FlotaError
+
+_log = structlog.get_logger("clock")
+_POLL_INTERVAL = 1.0
+# Seconds by which a transaction's time may differ from this manager's when it is noticed: the skew of two clocks, the
+# time that the commit took, and one poll.
+_MAX_LAG = 5.0
+
+
+class ClockSteps:
+    """Follows the wall clock for one manager. `run` it as long as the process lives."""
+
+    def __init__(self, store: Store, clock: SteadyClock) -> None:
+        self._store, self._clock = store, clock
+        self._checked_index = 0
+        # Set to stop the leader's loops; None while this manager does not lead.
+        self._stepped: asyncio.Event | None = None
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        while True:
+            if self._stepped is None:
+                self._follow()
+            elif self._clock.step():
+                self._stepped.set()
+            await asyncio.sleep(_POLL_INTERVAL)
+
+    async def lead(self, loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run `loops` until cancelled, and start it again after each step."""
+        self._stepped = stepped = asyncio.Event()
+        try:
+            while True:
+                stepped.clear()
+                self._follow()
+                if not await self._clamp():
+                    await asyncio.sleep(_POLL_INTERVAL)
+                    continue
+                async with TaskGroup() as group:
+                    running = group.create_task(loops())
+                    await stepped.wait()
+                    running.cancel()
+                self._checked_index = self._store.index
+        finally:
+            self._stepped, self._checked_index = None, self._store.index
+
+    def _follow(self) -> None:
+        store = self._store
+        if step := self._clock.step():
+            _log.warning("the clock has stepped", seconds=round(step))
+            self._clock.follow()
+        is_new, self._checked_index = store.index != self._checked_index, store.index
+        # A replayed log looks like another clock. It is as unknown how much time has really passed.
+        if step or (is_new and abs(self._clock.now() - store.proposed_at) > _MAX_LAG):
+            store.waits_restart_at = self._clock.now()
+
+    async def _clamp(self) -> bool:
+        try:
+            if count := await stored_times.clamp(self._store, self._clock.now()):
+                _log.warning("clamped stored times that were in the future", objects=count)
+        except (StoreError, RaftError, FlotaError) as error:
+            _log.warning("cannot clamp stored times, retrying", reason=str(error))
+            return False
+        return True

@@ -1,0 +1,127 @@
+"""Classifies the timestamps in the store, and clamps those that a clock running ahead has written.
+
+The leader measures many waits from stored timestamps. If these lie in the future, because the clock was set back or an
+earlier leader's was ahead, each wait would last until the clock has caught up.
+"""
+
+import copy
+from collections.abc import Iterator
+from functools import cache, partial
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from flota.manager.clock import MAX_SKEW, seconds, timestamp
+from flota.manager.steps import go_through
+from flota.manager.store import Store, Transaction
+from flota.manager.store.schema import StoreObject
+from flota.v1.objects_pb2 import Task
+
+# The beginnings and ends of waits, by the leader's clock. These are clamped.
+WAITS = frozenset({
+    "Acknowledgement.until", "Alert.absent_since", "BackupStatus.checked_at", "BackupStatus.damaged_at",
+    "BackupStatus.failed_at", "BrowserSession.expires_at", "CertificateRetry.failed_at", "FollowStatus.failed_at",
+    "FollowStatus.looked_at", "FormerMachine.lost_at", "Gate.counted_since", "Gate.since", "Invitation.expires_at",
+    "JobRun.started_at", "NodeStatus.back_by", "NodeStatus.replace_after", "NodeStatus.returned_at",
+    "NodeStatus.silent_since", "NodeStatus.since", "Notice.at", "Notifier.announced", "Notifier.failed_at",
+    "Notifier.paid_until", "Notifier.sent_at", "Problem.since", "ScaleStatus.Change.at", "SetAside.reported_at",
+    "Task.not_before", "Task.released_at", "Task.resumed_at", "Task.running_since", "TaskStatus.applied_at",
+    "UpdateStatus.completed_at", "UpdateStatus.resumed_at", "UpdateStatus.retried_at", "UpdateStatus.started_at",
+    "VolumeCopy.taken_at", "VolumeMove.began_at", "VolumeMove.since", "VolumeMove.stopped_at",
+})  # fmt: skip
+# Times of day and certificates' dates. Schedules and backup plans follow a corrected clock by their own rules.
+CALENDAR = frozenset({
+    "BackupStatus.due_at", "BackupStatus.overdue_at", "Cluster.removed_nodes", "JobRun.planned_at",
+    "ScheduleStatus.next_at", "ScheduleStatus.planned_until", "ScheduleStatus.queued", "User.expires_at",
+})  # fmt: skip
+# Records for people, and readings of other nodes' clocks. Of Meta, only a task's creation time is clamped.
+DISPLAY = frozenset({
+    "Alert.since", "AuditRecord.at", "BackupSnapshot.time", "ContainerStatus.first_ended_at",
+    "ContainerStatus.running_at", "ContainerStatus.started_at", "Decision.at", "FormerMachine.got_at",
+    "JobRun.ended_at", "JobStatus.last_execution", "Meta.created_at", "Meta.updated_at", "Node.obsolete_copies",
+    "NodeUsage.measured_at", "ScheduleStatus.succeeded_at", "Service.asleep_since", "Service.rebalance_asked",
+    "ServiceRevision.since", "Task.running_since_on_node", "TaskStatus.timestamp", "User.created_at",
+    "User.renewed_at", "Volume.created_at",
+})  # fmt: skip
+# Seconds between two clamped events. It keeps their order, and is just above the resolution of a float.
+_TICK = 1e-6
+
+
+async def clamp(store: Store, now: float) -> int:
+    """Rewrite the waits of all objects that were written in the future, and return how many objects there were.
+
+    An event in the future is taken to happen now, and a due time is as far ahead as it was when it was written. So a
+    wait may start again, but is never cut short.
+    """
+    ahead: list[StoreObject] = []
+    events: set[float] = set()
+
+    def find() -> Iterator[None]:
+        for thing in store.everything():
+            if (written_at := seconds(thing.meta.updated_at)) > now + MAX_SKEW and _has_waits(thing.DESCRIPTOR):
+                ahead.append(thing)
+                events.update(at for at in map(seconds, _waits(thing)) if now < at <= written_at)
+            yield
+
+    await go_through(find())
+    clamped = {at: now + rank * _TICK for rank, at in enumerate(sorted(events))}
+    await store.batch(partial(_rewrite, found=thing, clamped=clamped, now=now) for thing in ahead)
+    return len(ahead)
+
+
+def _rewrite(tx: Transaction, found: StoreObject, clamped: dict[float, float], now: float) -> None:
+    thing = copy.deepcopy(tx.table(type(found)).get(found.id))
+    if thing is None:
+        return
+    written_at = seconds(found.meta.updated_at)
+    for stamp in _waits(thing):
+        if (at := seconds(stamp)) > written_at:
+            stamp.CopyFrom(timestamp(now + at - written_at))
+        elif at in clamped:
+            stamp.CopyFrom(timestamp(clamped[at]))
+    tx.update(thing)
+
+
+def _waits(message: Message) -> Iterator[Timestamp]:
+    if isinstance(message, Task):
+        yield message.meta.created_at
+    for field, value in message.ListFields():
+        if (content := _content_of(field)) is not None and (_name_of(field) in WAITS or _has_waits(content)):
+            parts = [value] if isinstance(value, Message) else value.values() if _is_map(field) else value
+            for part in parts:
+                yield from [part] if isinstance(part, Timestamp) else _waits(part)
+
+
+@cache
+def _has_waits(descriptor: Descriptor) -> bool:
+    return not WAITS.isdisjoint(timestamp_fields(descriptor))
+
+
+def timestamp_fields(descriptor: Descriptor) -> set[str]:
+    """The names of all timestamp fields in a message, at any depth."""
+    names, seen, pending = set(), {descriptor}, [descriptor]
+    while pending:
+        for field in pending.pop().fields:
+            content = _content_of(field)
+            if content == Timestamp.DESCRIPTOR:
+                names.add(_name_of(field))
+            elif content is not None and content not in seen:
+                seen.add(content)
+                pending.append(content)
+    return names
+
+
+def _content_of(field: FieldDescriptor) -> Descriptor | None:
+    """The type of the messages that a field holds; None for scalars."""
+    content: Descriptor | None = field.message_type
+    return _content_of(content.fields_by_name["value"]) if content is not None and _is_map(field) else content
+
+
+def _name_of(field: FieldDescriptor) -> str:
+    """A field's name as the lists above have it."""
+    return str(field.full_name).removeprefix("flota.v1.")
+
+
+def _is_map(field: FieldDescriptor) -> bool:
+    return field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
