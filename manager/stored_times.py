@@ -39,7 +39,8 @@ CALENDAR = frozenset({
 DISPLAY = frozenset({
     "Alert.since", "AuditRecord.at", "BackupSnapshot.time", "ContainerStatus.first_ended_at",
     "ContainerStatus.running_at", "ContainerStatus.started_at", "Decision.at", "FormerMachine.got_at",
-    "JobRun.ended_at", "JobStatus.last_execution", "Meta.created_at", "Meta.updated_at", "Node.obsolete_copies",
+    "JobRun.ended_at", "JobStatus.last_execution", "LostVolume.last_backup_at",
+    "Meta.created_at", "Meta.updated_at", "Node.obsolete_copies",
     "NodeUsage.measured_at", "ScheduleStatus.succeeded_at", "Service.asleep_since", "Service.rebalance_asked",
     "ServiceRevision.since", "Task.running_since_on_node", "TaskStatus.timestamp", "User.created_at",
     "User.renewed_at", "Volume.created_at",

@@ -27,12 +27,13 @@ from flota.node.certificate import now as _now
 from flota.node.expired_certificate import after_refusal
 from flota.node.node import Node
 from flota.rpc.auth.identity import Identity
-from flota.rpc.auth.x509_facts import lifetime
+from flota.rpc.auth.x509_facts import lifetime, validity
 from flota.rpc.calls import messages
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.local_pb2 import WatchManagerRequest, WatchSessionRequest
 from flota.v1.local_pb2_grpc import AgentStub, ManagerHereStub
+from flota.v1.objects_pb2 import Certificate
 
 _log = structlog.get_logger("node")
 _RENEWAL, _NEW_ROOT = "renewal", "the new root certificate"
@@ -171,7 +172,9 @@ class ClusterSync:
                 session is not None
                 and session != self._answered
                 and session.node.id == identity.node_id
-                and wants_new_certificate(session.node, identity.role)
+                and (
+                    wants_new_certificate(session.node, identity.role) or has_missed(session.node.certificate, identity)
+                )
             )
             if not (asked or node.key_exposed or self._failed_to_store) and self._seconds_left() > 0:
                 return True
@@ -203,6 +206,11 @@ class ClusterSync:
         if not is_good(identity.certificate, _now()):
             return 0.0
         return min(max(0.0, (self._due[1] - _now()).total_seconds()), _MAX_WAIT)
+
+
+def has_missed(stored: Certificate, identity: Identity) -> bool:
+    """Whether the managers have issued a newer certificate, whose answer was lost or could not be stored."""
+    return bool(stored.certificate_chain) and validity(stored.certificate_chain)[0] > lifetime(identity.certificate)[0]
 
 
 def renewal_time(certificate: x509.Certificate, random: Random) -> datetime.datetime:

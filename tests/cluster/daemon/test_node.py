@@ -11,6 +11,7 @@ import grpc.aio
 import pytest
 from cryptography import x509
 
+from flota.manager.ca.join import renew_certificate
 from flota.node import certificate, cluster_sync, join
 from flota.node import record as records
 from flota.node.cluster_sync import ClusterSync
@@ -95,6 +96,19 @@ async def test_a_certificate_is_renewed_when_its_time_has_come(
     assert {one.id for one in nodes} == {begun.node_id, identity.node_id}
     shown = next(one.certificate.certificate_chain for one in nodes if one.id == identity.node_id)
     assert shown == identity.certificate_pem
+
+
+async def test_a_node_that_has_missed_a_certificate_asks_for_another(one: Daemon, node: Node) -> None:
+    begun = await one.init()
+    await join.join(node, joining(begun, begun.tokens.worker, begun.address))
+    identity = node.identity
+    first = identity.certificate_pem
+    missed = await renew_certificate(identity, [begun.address])
+
+    async def renewed() -> bool:
+        return identity.certificate_pem not in (first, missed.certificate_pem)
+
+    await eventually(renewed)
 
 
 async def test_a_join_without_a_session_ends_in_time_and_leaves_nothing(
