@@ -29,11 +29,13 @@ WAITS = frozenset({
     "Task.not_before", "Task.released_at", "Task.resumed_at", "Task.running_since", "TaskStatus.applied_at",
     "UpdateStatus.completed_at", "UpdateStatus.resumed_at", "UpdateStatus.retried_at", "UpdateStatus.started_at",
     "VolumeCopy.taken_at", "VolumeMove.began_at", "VolumeMove.since", "VolumeMove.stopped_at",
+    "VolumeMove.ready_at", "RestoreTest.failed_at", "RestoreTest.passed_at",
 })  # fmt: skip
 # Times of day and certificates' dates. Schedules and backup plans follow a corrected clock by their own rules.
 CALENDAR = frozenset({
     "BackupStatus.due_at", "BackupStatus.overdue_at", "Cluster.removed_nodes", "JobRun.planned_at",
     "ScheduleStatus.next_at", "ScheduleStatus.planned_until", "ScheduleStatus.queued", "User.expires_at",
+    "RestoreTest.due_at",
 })  # fmt: skip
 # Records for people, and readings of other nodes' clocks. Of Meta, only a task's creation time is clamped.
 DISPLAY = frozenset({

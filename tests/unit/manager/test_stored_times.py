@@ -23,7 +23,8 @@ WALL_CLOCK_READERS = {
 
 
 def test_every_stored_timestamp_is_in_one_list_of_stored_times_py():
-    assert sorted([*WAITS, *CALENDAR, *DISPLAY]) == sorted(timestamp_fields(Object.DESCRIPTOR))
+    assert timestamp_fields(Object.DESCRIPTOR) == WAITS | CALENDAR | DISPLAY
+    assert len(WAITS | CALENDAR | DISPLAY) == len(WAITS) + len(CALENDAR) + len(DISPLAY)
 
 
 def test_only_the_listed_modules_read_the_wall_clock():
