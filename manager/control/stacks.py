@@ -41,9 +41,8 @@ class Stacks(ControlBase):
     async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
         """The lock, the release and the history of a stack; all are empty for an unknown name."""
         store, name = await self._fresh(), request.name
-        stack = store.stacks.by_name(name)
         return api.GetStackResponse(
-            release=None if stack is None else members.as_of_now(store, stack.release),
+            release=members.as_of_now(store, release.newest(store, name)),
             locked_by=lock.locked_by(store, name, self.followers, self._clock.now()),
             running=any(not run.finished for run in store.stack_runs.by("stack", name)),
             revisions=history.revisions(store, name) if request.with_revisions else (),

@@ -157,7 +157,7 @@ class Submission:
         if holder := lock.locked_by(tx, self.name, self.followers, self.op.now()):
             raise OutOfSequence(f"{holder} is deploying stack {self.name}")
         newest = release.newest_run(tx, self.name)
-        if self.followed_id and newest is not None and not yields_to_commit(newest.release):
+        if self.followed_id and newest is not None and not yields_to_commit(release.newest(tx, self.name)):
             raise OutOfSequence(f"{newest.started_by} is deploying stack {self.name}")
 
     async def _accept(
@@ -209,7 +209,7 @@ class Submission:
         stored = tx.stacks.by_name(self.name)
         stack = Stack(id=self.op.new_id(), name=self.name) if stored is None else copy.deepcopy(stored)
         if run.release.state:
-            run.release.members.extend(members.inherited(tx, stack.release))
+            run.release.members.extend(members.inherited(tx, release.newest(tx, self.name)))
         if (previous := release.newest_run(tx, self.name)) is not None and not previous.finished:
             previous = copy.deepcopy(previous)
             release.supersede(tx, previous, run)

@@ -35,6 +35,13 @@ def newest_run(tables: Store | Transaction, name: str) -> StackRun | None:
     return tables.stack_runs.get(stack.run_id) if stack is not None else None
 
 
+def newest(tables: Store | Transaction, name: str) -> Release:
+    """The newest release of a stack. It is empty if a leader of release 0.2.0 has ended it, without a final state."""
+    stack, run = tables.stacks.by_name(name), newest_run(tables, name)
+    is_running = run is not None and not run.finished and is_active(run.release)
+    return stack.release if stack is not None and (is_running or not is_active(stack.release)) else Release()
+
+
 def next_change(tables: Store | Transaction, run: StackRun) -> StackChange | None:
     """The change that the run executes, or waits at."""
     batch = tables.stack_batches.get(run.batch_ids[0]) if run.batch_ids else None
@@ -227,7 +234,7 @@ def _decided_run(tx: Transaction, op: Operation, call: str, name: str, event: Ev
     op.record(call, name)
     check_stack(op.caller_in(tx), name)
     run = newest_run(tx, name)
-    if run is None or not is_active(run.release):
+    if run is None or not is_active(newest(tx, name)):
         raise FailedPrecondition(f"stack {name} has no unfinished release; to go back: flota stack rollback {name}")
     if next_state(run.release.state, event) is None:
         state = state_name(run.release.state)

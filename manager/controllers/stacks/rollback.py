@@ -13,7 +13,7 @@ from flota.stacks.difference import differing_fields, merged
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import Release, StackRun
 from flota.v1.task_states import is_release
-from flota.v1.types_pb2 import TaskState, Version
+from flota.v1.types_pb2 import TaskState, UpdateStatus, Version
 
 _WROTE_DATA = "its new version has written to a volume"
 _RUNS_AGAIN = "a rollback would run the job again"
@@ -73,7 +73,8 @@ def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Se
             raise _Left("it has been given another version since")
         fields -= differing_fields(written, service.spec)
     target = merged(service.spec, before, fields)
-    if not differing_fields(target, service.spec):
+    is_unfinished = service.gate.stage or service.update_status.state == UpdateStatus.STATE_PAUSED
+    if not differing_fields(target, service.spec) and not is_unfinished:
         return ""
     if is_job(service) and not is_scheduled(service):
         raise _Left(_RUNS_AGAIN)

@@ -16,18 +16,16 @@ import structlog
 
 from flota.manager.access.owners import caller_of
 from flota.manager.access.permissions import check_stack
-from flota.manager.controllers.stacks import history, lock, members, release, rollback, waits
+from flota.manager.controllers.stacks import history, lock, release, rollback, waits
+from flota.manager.controllers.stacks.applying import apply, is_newest, try_removal
 from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.controllers.stacks.verdict import Failure, Observation, Wait
-from flota.manager.controllers.stacks.writes import remove, write
 from flota.manager.operations import Operation, Operations
 from flota.manager.operations.routes import resolution_warnings
-from flota.manager.operations.services import move_barrier
-from flota.manager.operations.signatures import Unproven
 from flota.manager.store import Conflict, Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable
-from flota.specs.services.convergence import Goal, update_mark
+from flota.specs.services.convergence import Goal
 from flota.specs.services.stability import Stuck
 from flota.specs.stack_releases import Event, is_active, next_state
 from flota.stacks import changes, records
@@ -180,7 +178,7 @@ class Runner:
     async def _write(self, seen: StackRun, group: list[StackChange]) -> None:
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:
             for change in group:
-                _apply(tx, op, run, change)
+                apply(tx, op, run, change)
 
         try:
             await self._commit(seen, step, len(group))
@@ -336,12 +334,12 @@ class Runner:
         trimmed = await asyncio.to_thread(records.trim, past, state)
 
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:
-            if not _is_newest(tx, run):
+            if not is_newest(tx, run):
                 return
             for kind, id in trimmed.unneeded:
                 # A service of another stack may use it.
                 with suppress(FlotaError):
-                    _try_removal(tx, op, kind, id)
+                    try_removal(tx, op, kind, id)
             if trimmed.notice and any(event.counts_as == changes.ROTATED for event in run.events):
                 run.events.add(text=trimmed.notice)
 
@@ -360,11 +358,6 @@ def _is_immediate(change: StackChange) -> bool:
     return change.action in (*changes.WRITES, StackChange.ACTION_WARN, StackChange.ACTION_MOVE_BARRIER)
 
 
-def _is_newest(tx: Transaction, run: StackRun) -> bool:
-    stack = tx.stacks.by_name(run.stack)
-    return stack is not None and stack.run_id == run.id
-
-
 def _advance(tx: Transaction, run: StackRun, count: int) -> None:
     batch = tx.stack_batches.get(run.batch_ids[0])
     assert batch is not None
@@ -377,51 +370,3 @@ def _advance(tx: Transaction, run: StackRun, count: int) -> None:
     if not run.batch_ids:
         release.signal(run, Event.DETACH)
         lock.finish(tx, run)
-
-
-def _apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) -> None:
-    """Make one change and log it in `run`. Raises FlotaError, which names the object."""
-    if change.action == StackChange.ACTION_WARN:
-        run.events.append(changes.event_of(change))
-        return
-    if change.action == StackChange.ACTION_MOVE_BARRIER:
-        for waiting in filter(None, map(tx.services.by_name, change.service_names)):
-            move_barrier(tx, waiting, change.barrier)
-        return
-    what = f"{change.kind} {change.name}"
-    if not _is_newest(tx, run):
-        # Only pruning comes after the lock is released, and the later deploy may need the object.
-        run.events.add(
-            kind=StackEvent.KIND_NOT_REMOVED, text=f"{what}: it is left to a later deploy", counts_as=change.counts_as
-        )
-        return
-    if change.may_fail:
-        run.events.append(changes.event_of(change))
-        try:
-            _try_removal(tx, op, change.kind, change.object_id)
-        except FlotaError as error:
-            run.events.add(kind=StackEvent.KIND_NOT_REMOVED, text=f"{what}: {error}")
-        return
-    before = tx.services.get(change.object_id)
-    try:
-        service = write(tx, op, change)
-    except Unproven as error:
-        raise FailedPrecondition(f"{what}: {error}, which was not required when the deploy began") from None
-    except FlotaError as error:
-        raise type(error)(f"{what}: {error}") from None
-    changed = service is None or service != before
-    run.events.append(changes.event_of(change, changed))
-    if service is None and before is not None:
-        members.add_removed(run.release, before)
-    if service is not None:
-        members.add_written(tx, run.release, before, service)
-        move_barrier(tx, service, change.barrier)
-        mark = update_mark(service)
-        run.deployed.add(id=service.id, name=change.name, created=before is None, changed=changed, update_mark=mark)
-        run.pending_services.remove(change.name)
-
-
-def _try_removal(tx: Transaction, op: Operation, kind: str, id: str) -> None:
-    """A removal whose failure does not end the transaction, and so must not be in its audit records."""
-    with op.unrecorded_on_error():
-        remove(tx, op, kind, id)

@@ -98,7 +98,7 @@ class Judge:
         for id, member in self._wait.judged.items():
             convergence = self._services[id]
             status, prefix = convergence.service.update_status, f"service {member.name} does not converge"
-            if is_reverted(member, convergence.service):
+            if not member.restored and is_reverted(member, convergence.service):
                 reason = f"{prefix}: service rolled back: {status.failure or 'a user has aborted its update'}"
                 raise Failure(Stuck(reason, status.failed_task_id), id, is_reverted=True)
             if self._hold_by(convergence) is None and (progress := convergence.progress(lines=False)).failure:

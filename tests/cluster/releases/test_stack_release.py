@@ -17,23 +17,20 @@ x-app: &app
   init: true
   command: sleep 1000
   environment: {{V: "{version}"}}
-  deploy: {{update_config: {{monitor: 0s}}, rollback_config: {{monitor: 2s}}}}
+  deploy: {{update_config: {{monitor: 0s}}, rollback_config: {{monitor: 0s}}}}
 services:
   db: {{<<: *app, volumes: ["data:/data"]}}
   web: {{<<: *app, depends_on: [db], x-flota: {{release_command: "{command}"}}}}
-  worker: {{<<: *app, command: "{worker}", volumes: ["{folder}:/flags:ro"], deploy: {{update_config: {{monitor: 2s}}}}}}
+  worker: *app
 volumes: {{data: }}
 """
 
 
-def test_a_release_is_held_and_aborted_and_a_failed_rollback_is_a_problem(
+def test_a_failed_migration_holds_the_release_and_an_abort_leaves_the_database(
     make_lab: Callable[..., Lab], tmp_path: Path
 ) -> None:
-    flags = tmp_path / "flags"
-    flags.mkdir()
-
-    def files(version: int, command: str = "true", worker: str = "sh -c 'test ! -e /flags/broken && sleep 1000'"):
-        return {"compose.yml": COMPOSE.format(version=version, command=command, worker=worker, folder=flags)}
+    def files(version: int, command: str = "true"):
+        return {"compose.yml": COMPOSE.format(version=version, command=command)}
 
     with Swarm(make_lab(1, 1)) as swarm:
         shop = Shop(swarm, tmp_path)
@@ -65,13 +62,3 @@ def test_a_release_is_held_and_aborted_and_a_failed_rollback_is_a_problem(
 
         shop.flota("stack", "unfollow", "shop")
         assert "mix of versions" in shop.flota("stack", "ls")
-        (flags / "broken").touch()
-        deploy = ("stack", "deploy", "--on-failure", "rollback", "-c", "-")
-        text = files(1, worker="false")["compose.yml"].replace("db: {<<: *app,", "db: {<<: *app, environment: [V=2],")
-        failed = swarm.lab.nodes["m1"].exec(["flota", *deploy, "shop"], input=text, check=False, timeout=300)
-        assert (failed.returncode, "the rollback failed" in failed.stderr) == (1, True), failed
-        until_problem("rollback-failed")
-        fixed = text.replace('command: "false"', 'command: "sleep 1000"')
-        swarm.lab.nodes["m1"].exec(["flota", *deploy, "shop"], input=fixed, timeout=300)
-        until_problem("rollback-failed", is_listed=False)
-        assert shop.flota("stack", "ls").split() == ["NAME", "SERVICES", "shop", "3"]

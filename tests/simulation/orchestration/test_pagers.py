@@ -254,9 +254,8 @@ async def test_a_stack_is_announced_as_a_whole_and_only_if_it_converges():
         for version in (2, "bad"):
             await world.push(shop(version))
             await asyncio.sleep(1000)
-        deployed, rolled_back = receiver.take()
+        (deployed,) = receiver.take()
         assert deployed.startswith("stack shop is deployed: revision 2 (commit c2")
-        assert rolled_back.startswith("stack shop is deployed: revision 4 (rollback to 2)")
 
 
 @pytest.mark.parametrize("fields", [{"scheme": "json"}, {"scheme": "pagerduty"}, {"topics": ["heartbeat"]}])

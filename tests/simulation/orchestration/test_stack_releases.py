@@ -256,6 +256,20 @@ async def test_a_superseded_release_is_rolled_back_with_the_one_that_fails():
 
 
 @on_virtual_time
+async def test_a_revert_whose_release_command_fails_leaves_no_paused_update():
+    def text(version):
+        return file(web=app(version, {"release_command": "true", **QUIET_CANARY}))
+
+    async with shop() as world:
+        await world.follow(text(1))
+        await world.push(text(2))
+        world.command_lasts = 1000
+        await world.push(text(1))
+        await asyncio.sleep(400)
+        assert (world.outcome, world.service("shop_web").gate.stage, world.ran("2")) == ("rolled back", 0, set())
+
+
+@on_virtual_time
 async def test_a_rollback_leaves_a_database_unless_its_own_update_failed():
     async with shop() as world:
         await world.follow(file(db=db(1), api=app(1), web=app(1, depends_on=["db", "api"])))

@@ -1,0 +1,66 @@
+"""Makes one change of a run inside a transaction, and records it in the run's log and release."""
+
+from flota.manager.controllers.stacks import members
+from flota.manager.controllers.stacks.writes import remove, write
+from flota.manager.operations import Operation
+from flota.manager.operations.services import move_barrier
+from flota.manager.operations.signatures import Unproven
+from flota.manager.store import Transaction
+from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.specs.services.convergence import update_mark
+from flota.stacks import changes
+from flota.v1.stack_pb2 import StackChange, StackEvent, StackRun
+
+
+def is_newest(tx: Transaction, run: StackRun) -> bool:
+    """Whether no later run of the stack has been accepted."""
+    stack = tx.stacks.by_name(run.stack)
+    return stack is not None and stack.run_id == run.id
+
+
+def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) -> None:
+    """Make one change and log it in `run`. Raises FlotaError, which names the object."""
+    if change.action == StackChange.ACTION_WARN:
+        run.events.append(changes.event_of(change))
+        return
+    if change.action == StackChange.ACTION_MOVE_BARRIER:
+        for waiting in filter(None, map(tx.services.by_name, change.service_names)):
+            move_barrier(tx, waiting, change.barrier)
+        return
+    what = f"{change.kind} {change.name}"
+    if not is_newest(tx, run):
+        # Only pruning comes after the lock is released, and the later deploy may need the object.
+        run.events.add(
+            kind=StackEvent.KIND_NOT_REMOVED, text=f"{what}: it is left to a later deploy", counts_as=change.counts_as
+        )
+        return
+    if change.may_fail:
+        run.events.append(changes.event_of(change))
+        try:
+            try_removal(tx, op, change.kind, change.object_id)
+        except FlotaError as error:
+            run.events.add(kind=StackEvent.KIND_NOT_REMOVED, text=f"{what}: {error}")
+        return
+    before = tx.services.get(change.object_id)
+    try:
+        service = write(tx, op, change)
+    except Unproven as error:
+        raise FailedPrecondition(f"{what}: {error}, which was not required when the deploy began") from None
+    except FlotaError as error:
+        raise type(error)(f"{what}: {error}") from None
+    changed = service is None or service != before
+    run.events.append(changes.event_of(change, changed))
+    if service is None and before is not None:
+        members.add_removed(run.release, before)
+    if service is not None:
+        members.add_written(tx, run.release, before, service)
+        move_barrier(tx, service, change.barrier)
+        mark = update_mark(service)
+        run.deployed.add(id=service.id, name=change.name, created=before is None, changed=changed, update_mark=mark)
+        run.pending_services.remove(change.name)
+
+
+def try_removal(tx: Transaction, op: Operation, kind: str, id: str) -> None:
+    """A removal whose failure does not end the transaction, and so must not be in its audit records."""
+    with op.unrecorded_on_error():
+        remove(tx, op, kind, id)

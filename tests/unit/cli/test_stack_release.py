@@ -1,0 +1,65 @@
+"""What the stack commands say about a release that waits, is held, or is rolled back."""
+
+from pathlib import Path
+
+import pytest
+
+from flota.v1.stack_pb2 import Release
+from tests.unit.cli.conftest import Flota
+from tests.unit.cli.daemon import Daemon
+
+CONTINUES = "The release continues in the background: flota stack ls shows its state"
+STACK = """
+x-quick: &quick {{update_config: {{monitor: 200ms}}, rollback_config: {{monitor: 0s}}}}
+services:
+  api: {{image: "{api}", deploy: *quick}}
+  web: {{image: "{web}", deploy: *quick, depends_on: [api]}}
+"""
+
+
+@pytest.fixture
+def deploy(flota: Flota, tmp_path: Path):
+    def run(api: str, web: str, *flags: str):
+        (tmp_path / "compose.yml").write_text(STACK.format(api=api, web=web))
+        return flota("stack", "deploy", "-q", *flags, "-c", str(tmp_path / "compose.yml"), "shop")
+
+    return run
+
+
+def images(daemon: Daemon) -> list[str]:
+    return [daemon.cluster.service(name).spec.task.container.image for name in ("shop_api", "shop_web")]
+
+
+def test_a_detached_deploy_returns_while_the_leader_keeps_the_order(swarm: Daemon, flota: Flota, deploy) -> None:
+    assert deploy("api:1", "web:1", "-d").status == 0
+    done = deploy("api:2", "web:2", "-d")
+    assert (done.status, done.lines[-1]) == (
+        0,
+        CONTINUES,
+    )
+    assert images(swarm) == ["api:2", "web:1"]
+    assert flota("stack", "ls", "--format", "{{.State}}").lines == ["deploying"]
+    assert "is not held or at a canary" in flota("stack", "promote", "shop").err
+    swarm.work()
+    swarm.until(lambda: swarm.cluster.store.stacks.by_name("shop").release.state == Release.STATE_DETACHED)
+    assert images(swarm) == ["api:2", "web:2"]
+
+
+def test_a_failed_deploy_is_held_until_it_is_aborted(working: Daemon, flota: Flota, deploy) -> None:
+    assert deploy("api:1", "web:1").status == 0
+    held = deploy("api:2", "crash")
+    assert (held.status, "flota stack promote|abort shop" in held.err) == (1, True)
+    assert flota("stack", "ls", "--format", "{{.State}}").lines == ["held"]
+    aborted = flota("stack", "abort", "shop")
+    assert (aborted.status, "Rolling back service shop_api" in aborted.lines) == (0, True)
+    assert images(working) == ["api:1", "web:1"]
+    assert flota("stack", "ls").lines[0].split() == ["NAME", "SERVICES"]
+    assert "has no unfinished release" in flota("stack", "abort", "shop").err
+
+
+def test_on_failure_is_refused_while_an_earlier_manager_may_lead(swarm: Daemon, deploy) -> None:
+    swarm.set_level(4)
+    assert deploy("api:1", "web:1", "--on-failure", "rollback").err.startswith(
+        "flota: --on-failure needs feature level 5"
+    )
+    assert not list(swarm.cluster.store.services)
