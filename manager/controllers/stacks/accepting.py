@@ -209,7 +209,11 @@ class Submission:
         stored = tx.stacks.by_name(self.name)
         stack = Stack(id=self.op.new_id(), name=self.name) if stored is None else copy.deepcopy(stored)
         if run.release.state:
-            run.release.members.extend(members.inherited(tx, release.newest(tx, self.name)))
+            earlier = release.newest(tx, self.name)
+            run.release.members.extend(members.inherited(tx, earlier))
+            if not run.unattended:
+                # The status of a followed stack remembers its own mix.
+                run.release.members.extend(members.left_by(tx, earlier, run.release.members))
         if (previous := release.newest_run(tx, self.name)) is not None and not previous.finished:
             previous = copy.deepcopy(previous)
             release.supersede(tx, previous, run)

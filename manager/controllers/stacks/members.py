@@ -35,10 +35,20 @@ def inherited(tables: ReadTables, previous: Release) -> list[Release.Member]:
         never_ran = previous.state == Release.STATE_FAILED and member.id == previous.failed_service_id
         service = tables.services.get(member.id)
         is_as_written = service is not None and service.spec_version.index == member.version
-        if not member.restored and (is_active(previous) or (never_ran and is_as_written)):
+        is_open = is_active(previous) and not member.restored and not member.left
+        if is_open or (never_ran and is_as_written):
             members.append(copy.deepcopy(member))
             members[-1].judged, members[-1].left = False, ""
     return members
+
+
+def left_by(tables: ReadTables, previous: Release, taken_over: Iterable[Release.Member]) -> list[Release.Member]:
+    """The services that an earlier rollback has left. The stack runs a mix until a release completes."""
+    known = {member.id for member in taken_over}
+    left = (one for one in as_of_now(tables, previous).members if one.left and one.id not in known)
+    return [
+        Release.Member(id=one.id, name=one.name, version=one.version, before=one.before, left=one.left) for one in left
+    ]
 
 
 def as_of_now(tables: ReadTables, release: Release) -> Release:
@@ -63,6 +73,11 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
     fields = differing_fields(old.spec, new.spec)
     is_unfinished = old.update_status.state in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
     is_unfinished = is_unfinished or bool(old.gate.stage)
+    if member is not None and member.left:
+        if not fields and not is_unfinished:
+            return
+        release.members.remove(member)
+        member = None
     is_judged = member is not None or is_unfinished or any(not path.startswith(_WITHOUT_EFFECT) for path in fields)
     if not fields and not is_judged:
         return
@@ -88,7 +103,7 @@ def add_removed(release: Release, service: Service) -> None:
         member = release.members.add(id=service.id, name=service.spec.annotations.name)
     is_completed = service.update_status.state not in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
     (spec,) = without_credentials([service.spec if is_completed else service.previous_spec])
-    member.version, member.before, member.judged = 0, service.spec_version.index, False
+    member.version, member.before, member.judged, member.left = 0, service.spec_version.index, False, ""
     if spec.annotations.name and release.ByteSize() + spec.ByteSize() <= _MAX_BYTES:
         member.removed.CopyFrom(spec)
 

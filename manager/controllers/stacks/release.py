@@ -75,6 +75,9 @@ def signal(run: StackRun, event: Event) -> bool:
     state = next_state(run.release.state, event)
     if state is not None:
         run.release.state = state
+    if state in (Release.STATE_COMPLETED, Release.STATE_DETACHED):
+        for member in run.release.members:
+            member.left = ""
     return state is not None
 
 

@@ -27,7 +27,7 @@ def is_possible(tx: Transaction, run: StackRun) -> bool:
     """False for a stack's first release, which has nothing to go back to."""
     created = {member.id for member in run.release.members if not member.before}
     has_older_services = any(service.id not in created for service in tx.services.by("stack", run.stack))
-    return bool(run.release.members) and (has_older_services or len(created) < len(run.release.members))
+    return bool(undecided(run.release)) and (has_older_services or len(created) < len(run.release.members))
 
 
 def undecided(release: Release) -> list[Release.Member]:

@@ -288,7 +288,8 @@ class Runner:
         judged = {one.id for one in run.release.members if one.judged}
         if not run.release.state:
             judged = {one.id for one in run.deployed if one.changed}
-        checks_all = not run.release.members and not run.pending_services and not run.unattended
+        has_changed = any(not one.left for one in run.release.members) or run.pending_services
+        checks_all = not has_changed and not run.unattended
         services = []
         for deployed in run.deployed:
             if (service := self._store.services.get(deployed.id)) is None:

@@ -291,6 +291,17 @@ async def test_a_rollback_restores_a_pruned_service_but_not_onto_a_converted_vol
 
 
 @on_virtual_time
+async def test_a_mix_is_shown_until_a_release_completes():
+    async with shop() as world:
+        for database, web, is_mixed in ((1, 1, False), (2, "bad", True), (2, "bad too", True), (2, 2, False)):
+            await world.deploy(file(db=db(database), web=app(web, depends_on=["db"])), on_failure=ON_FAILURE_ROLLBACK)
+            assert ("not rolled back: shop_db" in summary(world.release), world.specs()["db"]) == (
+                is_mixed,
+                str(database),
+            )
+
+
+@on_virtual_time
 async def test_a_service_that_was_unhealthy_before_fails_no_release():
     async with shop() as world:
         await world.deploy(file(web=app(1), importer=app("bad")), detach=True)
