@@ -13,10 +13,16 @@ from pathlib import Path
 from flota.lab import Lab
 from tests.cluster.swarm import Swarm
 from tests.needs import TOOLS
-from tests.storm import checks, faults, image, recovery, volumes
+from tests.storm import checks, faults, image, recovery, volumes, week
 from tests.storm.storm import Storm
 
-PARTS = {"services": faults.FAULTS, "volumes": volumes.FAULTS}
+PARTS = {"services": faults.FAULTS, "volumes": volumes.FAULTS, "releases": week.EPISODES}
+# The class and the checks of each part.
+_KINDS = {
+    "services": (Storm, checks.ROWS),
+    "volumes": (volumes.VolumeStorm, volumes.ROWS),
+    "releases": (week.WeekStorm, week.ROWS),
+}
 
 
 def main():
@@ -43,8 +49,8 @@ def main():
 
 def _run(part, chosen, seed, minutes):
     """Whether all is well."""
-    of_volumes = part == "volumes"
-    evidence = Path(f"build/storm/{seed}{'-volumes' if of_volumes else ''}")
+    kind, rows = _KINDS[part]
+    evidence = Path(f"build/storm/{seed}{'' if part == 'services' else f'-{part}'}")
     print(f"{part}: seed {seed}, {minutes:g} minutes", flush=True)
     with (
         # The lab's nodes see /var/tmp.
@@ -52,13 +58,13 @@ def _run(part, chosen, seed, minutes):
         Lab.up(f"storm{os.getpid()}", managers=3, workers=3, load=[image.archive()], forked=True) as lab,
         Swarm(lab) as swarm,
     ):
-        storm = (volumes.VolumeStorm if of_volumes else Storm)(swarm, Path(folder), seed)
+        storm = kind(swarm, Path(folder), seed)
         try:
-            storm.run(minutes * 60, chosen, *(() if of_volumes else (faults.WORK,)))
+            storm.run(minutes * 60, chosen, *((faults.WORK,) if part == "services" else ()))
         finally:
             _keep_evidence(storm, evidence)
-    text, well = checks.report(storm.record, volumes.ROWS if of_volumes else checks.ROWS)
-    text += f"\n\n{volumes.summary(storm.record)}" if of_volumes else ""
+    text, well = checks.report(storm.record, rows)
+    text += f"\n\n{volumes.summary(storm.record)}" if part == "volumes" else ""
     (evidence / "report").write_text(f"{text}\n")
     print(f"{text}\n\nseed {seed}; the nodes' logs and every container's times are in {evidence}\n")
     return well

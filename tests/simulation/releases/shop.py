@@ -115,9 +115,7 @@ class Shop(Followed):
             lasts = _MIGRATION_SECONDS
         elif name_of(task) == "report":
             lasts = _REPORT_SECONDS
-        elif tag_of(task.spec).endswith((f"-{name_of(task)}", "-broken")):
-            lasts = _CRASH_SECONDS
-        elif task.spec.container.image.endswith(self.bad_digests):
+        elif tag_of(task.spec).endswith((f"-{name_of(task)}", "-broken")) or task.spec.container.image.endswith(self.bad_digests):
             lasts = _CRASH_SECONDS
         else:
             return None
