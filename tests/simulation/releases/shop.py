@@ -99,6 +99,7 @@ class Shop(Followed):
         self.migrated, self.data_format = set(), 0
         # The services that a user has stopped.
         self.stopped = set()
+        self.bad_digests = ()
         self.violation, self.diary = None, []
         self._started = set()
         before = self.ledger._after_each
@@ -115,13 +116,15 @@ class Shop(Followed):
             lasts = _MIGRATION_SECONDS
         elif name_of(task) == "report":
             lasts = _REPORT_SECONDS
-        elif tag_of(task.spec).endswith((f"-{name_of(task)}", "-broken")) or task.spec.container.image.endswith(self.bad_digests):
+        elif self._crashes(task):
             lasts = _CRASH_SECONDS
         else:
             return None
         return seconds(task.running_since) + lasts - self.clock.now()
 
-    bad_digests = ()
+    def _crashes(self, task):
+        is_flawed = tag_of(task.spec).endswith((f"-{name_of(task)}", "-broken"))
+        return is_flawed or task.spec.container.image.endswith(self.bad_digests)
 
     def end_of(self, task_id):
         task = self.store.tasks.get(task_id)

@@ -119,7 +119,7 @@ class Team:
     async def decide(self):
         """Abort a release that is held or at its canary."""
         with suppress(FailedPrecondition):
-            await self.world.do(release.decide, "shop", True)
+            await self.world.do(release.abort, "shop")
             self.has_aborted = True
 
     def _next(self, flaw):
@@ -212,7 +212,7 @@ class Team:
         await self._settle()
         if world.state[0] == "held" and self.layout.canary == "pause":
             world.note("promote")
-            await world.do(release.decide, "shop", False)
+            await world.do(release.promote, "shop")
         await world.pass_time(2 * 3600)
         self._check_state()
         is_deployed = world.status.commit == world.servers.branch and not self._other_versions(self.tip)
