@@ -1,12 +1,16 @@
 """The state of a followed stack in words: for lists, events, metrics and notifications. Pure."""
 
-from flota.specs.stack_releases import state_name
+from flota.specs.stack_releases import NOT_ROLLED_BACK, state_name
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
 
 
 def state_of(status: FollowStatus) -> tuple[str, str]:
     """One word, and what is wrong if anything is."""
     failure = f"commit {short(status.failed_commit)} failed: {status.failure}" if status.failed_commit else ""
+    # A failure names only what its own release has left.
+    mixed = [name for name in status.mixed if name not in _left_by(status.failure)]
+    if failure and mixed and not status.run.id:
+        failure += f"; a mix of versions remains from failed commits: {', '.join(mixed)}"
     if status.run.state:
         commit = f"commit {short(status.run.commit)}: " if status.run.commit else ""
         return state_name(status.run.state), "; ".join(filter(None, [commit + status.run.reason, failure]))
@@ -24,6 +28,11 @@ def state_of(status: FollowStatus) -> tuple[str, str]:
     if rolled_back:
         return "rolled back", rolled_back
     return "synced" if status.commit and not status.outdated else "pending", ""
+
+
+def _left_by(failure: str) -> list[str]:
+    """The words of the part of a release's summary that lists the services which were not rolled back."""
+    return failure.partition(NOT_ROLLED_BACK)[2].split()
 
 
 def secrets_of(spec: FollowSpec) -> list[str]:

@@ -11,6 +11,9 @@ from flota.v1.stack_pb2 import Release
 
 State: TypeAlias = "Release.State.ValueType"
 
+# Begins the list of services in a summary that keep the version of a failed release.
+NOT_ROLLED_BACK = "not rolled back:"
+
 
 class Event(Enum):
     """What can happen to a release."""
@@ -83,7 +86,7 @@ def state_name(state: State) -> str:
 def mix_of(release: Release) -> str:
     """Which services keep the version of a failed release, and why; empty if none does."""
     left = [f"{member.name} ({member.left})" for member in release.members if member.left]
-    return f"the stack runs a mix of versions; not rolled back: {', '.join(left)}" if left else ""
+    return f"the stack runs a mix of versions; {NOT_ROLLED_BACK} {', '.join(left)}" if left else ""
 
 
 def shown(release: Release) -> tuple[str, str]:

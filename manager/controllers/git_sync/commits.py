@@ -4,7 +4,7 @@ import copy
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 
-from flota.stacks.difference import Baseline, changed_fields, is_any_different
+from flota.stacks.difference import Baseline, Fields, changed_fields, is_any_different
 from flota.stacks.records import CONVERGED, unpack
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitResponse
 from flota.v1.objects_pb2 import Service
@@ -77,15 +77,15 @@ def baseline(
     )
 
 
-def ended_rollbacks(since: Baseline, live: Mapping[str, ServiceSpec]) -> list[str]:
-    """The services that a user has rolled back, and that agree with the running commit again."""
+def still_different(since: Baseline, live: Mapping[str, ServiceSpec], fields: Fields) -> list[str]:
+    """The services of `fields` that differ from the running commit in those fields, or in whether they exist."""
 
     def differs(name: str) -> bool:
         if name not in since.services or name not in live:
             return (name in since.services) != (name in live)
-        return is_any_different(since.services[name], live[name], since.rolled_back[name])
+        return is_any_different(since.services[name], live[name], fields[name])
 
-    return [name for name in since.rolled_back if not differs(name)]
+    return sorted(filter(differs, fields))
 
 
 def _specs(stored: StoredRevision | None) -> dict[str, ServiceSpec]:

@@ -96,7 +96,7 @@ def refused(status: FollowStatus, commit: str, why: str, build_output: Iterable[
 def completed(status: FollowStatus, revision: int) -> FollowStatus:
     """The status after the run of a commit has succeeded and recorded `revision`."""
     changed = copy.deepcopy(status)
-    for field in ("run", "built", "unfinished", "drift", "build_output"):
+    for field in ("run", "built", "unfinished", "mixed", "drift", "build_output"):
         changed.ClearField(field)
     changed.commit, changed.revision = status.run.commit, revision
     changed.failed_commit = changed.failure = changed.error = changed.drift_checked = ""
@@ -119,6 +119,7 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, now: fl
             changed.failure = f"{status.failure}; going back failed: {run.failure}".lstrip("; ")[:_MAX_TEXT]
     elif run.failure:
         changed = failed(status, own.commit, run.failure)
+        changed.mixed[:], changed.drift_checked = [], ""
     else:
         changed = completed(status, revision)
     if run is not None and changed.failed_commit:

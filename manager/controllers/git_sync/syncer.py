@@ -287,11 +287,13 @@ class StackSyncer:
             return
         since = await self._baseline(stack, restores=True)
         paused: tuple[str, ...] = ()
-        ended: list[str] = []
+        rolled_back: list[str] = []
+        mixed: list[str] = []
         if since is not None:
             services = self._store.services.by("stack", stack.name)
             live = {one.spec.annotations.name: declared_form(self._store, one.spec) for one in services}
-            ended = await asyncio.to_thread(commits.ended_rollbacks, since, live)
+            rolled_back = await asyncio.to_thread(commits.still_different, since, live, since.rolled_back)
+            mixed = await asyncio.to_thread(commits.still_different, since, live, since.unfinished)
             # A paused update is not undone, but the change that began it is shown.
             paused, since = tuple(since.paused), replace(since, paused=())
         try:
@@ -319,8 +321,9 @@ class StackSyncer:
             if status.suspended or status.rolled_back != stack.status.rolled_back:
                 raise _Superseded
             changed = _with_run(status, run, outdated=status.outdated or bool(undoes and not can_undo))
-            for name in ended:
-                changed.rolled_back.pop(name, None)
+            for name in set(status.rolled_back) - set(rolled_back):
+                del changed.rolled_back[name]
+            changed.mixed[:] = mixed
             changed.drift[:], changed.drift_checked = drift, versions
             return changed
 

@@ -299,6 +299,7 @@ class FollowStatus(_message.Message):
     CHECKS_VARIABLES_FIELD_NUMBER: _builtins.int
     UNSET_VARIABLES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    MIXED_FIELD_NUMBER: _builtins.int
     error: _builtins.str
     """Why the last look led to nothing that should have happened. It is tried again."""
     commit: _builtins.str
@@ -363,6 +364,10 @@ class FollowStatus(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The warnings from reading the newest commit."""
 
+    @_builtins.property
+    def mixed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services in which failed commits have left values that `commit` does not have."""
+
     def __init__(
         self,
         *,
@@ -390,10 +395,11 @@ class FollowStatus(_message.Message):
         checks_variables: _builtins.bool = ...,
         unset_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        mixed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "looked_at", b"looked_at", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "outdated", b"outdated", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "mixed", b"mixed", "outdated", b"outdated", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

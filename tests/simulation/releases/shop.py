@@ -102,13 +102,8 @@ class Shop(Followed):
         self.bad_digests = ()
         self.violation, self.diary = None, []
         self._started = set()
-        before = self.ledger._after_each
-
-        def after_each():
-            before()
-            self._observe()
-
-        self.ledger._after_each = after_each
+        # The rules of other simulations do not know canaries and release commands.
+        self.ledger._after_each = self._observe
 
     def lifetime(self, task_id):
         task = self.store.tasks.get(task_id)

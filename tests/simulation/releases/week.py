@@ -184,7 +184,7 @@ class Team:
         elif state == "failed":
             require(world.status.failed_commit == branch, f"the branch is at {branch}")
             require(self.tip.flaw or self.has_aborted, "that commit is good")
-            require(all(f"shop_{name}" in note for name in others), f"{others} run another version")
+            require(all(f"shop_{name}" in note.partition("a mix of versions")[2] for name in others), f"{others} run another version")
         if self.replicas and not self.layout.undo_drift:
             has = world.service("shop_worker").spec.replicated.replicas
             world.require(has == self.replicas, "nothing stopped by hand is started", f"the worker is scaled to {has}")
