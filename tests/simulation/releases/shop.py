@@ -11,6 +11,7 @@ from tests.simulation.orchestration.followed import Followed, Servers, digest
 
 # The services that run the team's code, and need its migration.
 APPLICATION = ("web", "worker", "report")
+_ON_FIRST_NODE = "placement: {constraints: [node.hostname==node1]}"
 _MIGRATION_SECONDS, _REPORT_SECONDS, _CRASH_SECONDS = 25.0, 5.0, 1.0
 
 
@@ -57,7 +58,7 @@ class Commit:
         extension += [f"canary: '10%:90s', canary_too_few: {layout.canary}"] if layout.canary else []
         job = "deploy: {mode: replicated-job, restart_policy: {condition: none}}"
         services = [
-            f'db: {{image: "{self.images["db"]}", volumes: ["data:/data"]}}',
+            f'db: {{image: "{self.images["db"]}", volumes: ["data:/data"], deploy: {{{_ON_FIRST_NODE}}}}}',
             *([f"migrate: {{{image}, depends_on: [db], {job}}}"] if layout.migrates_by_job else []),
             f"web: {{{image}, depends_on: {migrated if layout.migrates_by_job else '[db]'}, "
             f"deploy: {{replicas: 2, {update}}}, x-flota: {{{', '.join(extension)}}}}}",

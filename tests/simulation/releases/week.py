@@ -4,6 +4,7 @@ Actions come in bursts, so that they hit running releases. After each burst the 
 what runs. Every evening the team ends what it has begun, and the last good commit has to run.
 """
 
+import asyncio
 import copy
 from contextlib import suppress
 from random import Random
@@ -54,10 +55,11 @@ class Team:
         self.world.note(str(self.layout))
         await self.world.follow(self.tip.text(self.layout), **fields)
         await self._evening()
+        self.world.ledger.latency = (0.001, 0.05)
         actions = [
             *(self.good_commit, self.bad_commit) * 3,
             *(self.unrelated_commit, self.revert, self.change_leader) * 2,
-            *(self.new_digest, self.stop, self.scale, self.drain, self.suspend, self.decide),
+            *(self.new_digest, self.stop, self.scale, self.drain, self.suspend, self.abort),
         ]
         for _ in range(_DAYS):
             for _ in range(_BURSTS_A_DAY):
@@ -105,18 +107,24 @@ class Team:
         await self._edit("worker", lambda spec: setattr(spec.replicated, "replicas", self.replicas))
 
     async def drain(self):
+        """Any node but that of the database's volume."""
         await self._activate()
-        self.drained = self.rng.choice(list(self.world.agents))
+        self.drained = self.rng.choice(list(self.world.agents)[1:])
         await self.world.set_availability(self.drained, NodeAvailability.NODE_AVAILABILITY_DRAIN)
 
     async def change_leader(self):
+        """At the next write of the stack's release, if there is one soon."""
+        with self.world.store.watch("stack_run", "followed_stack") as changes, suppress(TimeoutError):
+            async with asyncio.timeout(_POLL_INTERVAL):
+                for _ in range(self.rng.randint(1, 4)):
+                    await changes.next()
         await self.world.change_leader()
 
     async def suspend(self):
         self.is_suspended = not self.is_suspended
         await self.world.do(git_sync.suspend, "shop", self.is_suspended)
 
-    async def decide(self):
+    async def abort(self):
         """Abort a release that is held or at its canary."""
         with suppress(FailedPrecondition):
             await self.world.do(release.abort, "shop")
@@ -184,7 +192,10 @@ class Team:
         elif state == "failed":
             require(world.status.failed_commit == branch, f"the branch is at {branch}")
             require(self.tip.flaw or self.has_aborted, "that commit is good")
-            require(all(f"shop_{name}" in note.partition("a mix of versions")[2] for name in others), f"{others} run another version")
+            require(
+                all(f"shop_{name}" in note.partition("a mix of versions")[2] for name in others),
+                f"{others} run another version",
+            )
         if self.replicas and not self.layout.undo_drift:
             has = world.service("shop_worker").spec.replicated.replicas
             world.require(has == self.replicas, "nothing stopped by hand is started", f"the worker is scaled to {has}")
