@@ -49,6 +49,7 @@ class Team:
         self.good_digest = digest("1")
         # What users have done to the stack since the last evening.
         self.replicas, self.drained, self.is_suspended, self.has_aborted = 0, None, False, False
+        self.has_paused = False
 
     async def work(self):
         fields = {"holds_failures": self.layout.holds_failures, "undo_drift": self.layout.undo_drift}
@@ -59,7 +60,7 @@ class Team:
         actions = [
             *(self.good_commit, self.bad_commit) * 3,
             *(self.unrelated_commit, self.revert, self.change_leader) * 2,
-            *(self.new_digest, self.stop, self.scale, self.drain, self.suspend, self.abort),
+            *(self.new_digest, self.stop, self.scale, self.drain, self.suspend, self.abort, self.pause),
         ]
         for _ in range(_DAYS):
             for _ in range(_BURSTS_A_DAY):
@@ -129,6 +130,17 @@ class Team:
         with suppress(FailedPrecondition):
             await self.world.do(release.abort, "shop")
             self.has_aborted = True
+
+    async def pause(self):
+        """Pause the next update of web or the worker, if one begins soon."""
+        name = f"shop_{self.rng.choice(['web', 'worker'])}"
+        for _ in range(30):
+            with suppress(FailedPrecondition):
+                await self.world.do(services.pause_update, name)
+                self.world.note(f"  {name}")
+                self.has_paused = True
+                return
+            await self.world.pass_time(4)
 
     def _next(self, flaw):
         self.codes += 1
@@ -221,9 +233,13 @@ class Team:
             self.good_digest = world.servers.image.digest
         self.has_aborted = False
         await self._settle()
-        if world.state[0] == "held" and self.layout.canary == "pause":
-            world.note("promote")
-            await world.do(release.promote, "shop")
+        # One promotion for a pause by hand, and one for a canary that has had no requests.
+        for _ in range(self.has_paused + (self.layout.canary == "pause")):
+            if world.state[0] == "held":
+                world.note("promote")
+                await world.do(release.promote, "shop")
+                await self._settle()
+        self.has_paused = False
         await world.pass_time(2 * 3600)
         self._check_state()
         is_deployed = world.status.commit == world.servers.branch and not self._other_versions(self.tip)
