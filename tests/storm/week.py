@@ -25,7 +25,7 @@ from tests.unit.images.making import MadeImage, tar
 _HEARTBEAT_TIMEOUT = 4.0
 _APPLICATION = ("web", "worker", "report")
 _NOTE = 'read -r time _ </proc/uptime; echo "$time $ROLE $VERSION {}" >>/storm/notes\n'
-_HEARTBEAT = 'while :; do echo "$ROLE $VERSION" >>"/storm/alive/$(hostname)"; sleep 1; done &\n'
+_HEARTBEAT = 'while :; do echo "$ROLE $VERSION" >>"/storm/heartbeats/$(hostname)"; sleep 1; done &\n'
 _START = _NOTE.format("start") + '[ "$FLAW" != "$ROLE" ] || exit 1\n'
 _SCRIPTS = {
     "db": f"""{_START}[ "$(cat /data/format || echo 0)" -le "$VERSION" ] || exit 1
@@ -74,9 +74,9 @@ class WeekStorm(Storm):
         self.repository, host = Repository(self.folder / "served/shop"), self.lab.plan.host_address
         self.registry, address = Registry(self.folder / "registry", host=host), free_address(host)
         self.commits, self.tip, self._codes = {}, Commit(), 1
-        (self.folder / "alive").mkdir()
+        (self.folder / "heartbeats").mkdir()
         (self.folder / "notes").touch()
-        for path in (self.folder, self.folder / "alive", self.folder / "notes"):
+        for path in (self.folder, self.folder / "heartbeats", self.folder / "notes"):
             path.chmod(0o777)
         for name, script in _SCRIPTS.items():
             (self.folder / f"{name}.sh").write_text(script)
@@ -149,7 +149,7 @@ class WeekStorm(Storm):
     def running(self):
         """The role and version of each container with a recent heartbeat."""
         recent = (
-            one for one in (self.folder / "alive").iterdir() if time.time() - one.stat().st_mtime < _HEARTBEAT_TIMEOUT
+            one for one in (self.folder / "heartbeats").iterdir() if time.time() - one.stat().st_mtime < _HEARTBEAT_TIMEOUT
         )
         heads = (one.read_text().split()[:2] for one in recent)
         return sorted((role, int(version)) for role, version in filter(None, heads))
