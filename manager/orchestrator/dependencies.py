@@ -34,6 +34,15 @@ def waits_for(service: Service, tables: ReadTables) -> str:
     return ""
 
 
+def stopped_dependency(service: Service, tables: ReadTables) -> str:
+    """The name of a stopped service that the first tasks of `service` wait for; empty if there is none."""
+    others = filter(None, (tables.services.by_name(one.service) for one in service.spec.depends_on))
+    stopped = next((other.spec.annotations.name for other in others if other.spec.stopped), "")
+    has_no_replicas = service.spec.HasField("replicated") and not replicas_of(service)
+    is_idle = service.spec.stopped or is_scheduled(service) or has_no_replicas
+    return stopped if stopped and not is_idle and not has_begun(service, tables) else ""
+
+
 def has_begun(service: Service, tables: ReadTables) -> bool:
     """Whether the service has tasks (a job: in its present run)."""
     tasks = tables.tasks.by("service", service.id)

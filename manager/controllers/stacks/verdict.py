@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from flota.manager.controllers.stacks.members import is_reverted
+from flota.manager.orchestrator.dependencies import stopped_dependency
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.update import update_status
 from flota.manager.store import ReadTables
@@ -111,6 +112,9 @@ class Judge:
         if service.spec.stopped and service.id in self._wait.gates and not self._has_passed(service.id):
             reason = f"service {name} is stopped, so its release command has not run"
             return Observation(Event.HOLD, reason, (f"To run it: flota service start {name}",))
+        if service.id in self._wait.judged and (stopped := stopped_dependency(service, self._tables)):
+            reason = f"service {name} waits for service {stopped}, which is stopped"
+            return Observation(Event.HOLD, reason, (f"To continue: flota service start {stopped}",))
         if service.id in self._wait.judged and update_status.awaits_user(service) and not service.spec.stopped:
             status = service.update_status
             reason = f"service {name}: update paused: {status.message if status.paused_by_user else status.failure}"

@@ -56,9 +56,9 @@ async def test_an_unrelated_commit_does_not_repeat_a_failed_one():
 async def test_the_running_commits_revision_outlasts_many_failed_ones():
     async with followed() as world:
         await world.follow(shop(1))
+        await world.edit("replicated { replicas: 3 }", "shop_web")
         for number in range(11):
             await world.push(shop("bad", f"user: '{number}'"))
-        await world.edit("replicated { replicas: 3 }", "shop_web")
         await world.push(shop(2))
         assert (world.container().env, world.container().user, len(world.task_ids("web"))) == (["V=2"], "", 3)
 
@@ -161,3 +161,16 @@ async def test_nothing_new_is_stored_while_a_manager_of_the_last_release_may_lea
         assert [field.name for field, _ in world.status.ListFields() if field.number >= 30] == []
         with pytest.raises(FailedPrecondition, match="feature level 5"):
             await world.do(git_sync.suspend, "shop", True)
+
+
+@on_virtual_time
+async def test_a_commit_that_needs_a_stopped_service_is_held_until_that_is_started():
+    async with followed() as world:
+        await world.follow(shop(1))
+        await world.edit("stopped: true", "shop_db")
+        await world.push(shop(1).replace("db: {", 'api: {image: "app:1", depends_on: [db]}, db: {'))
+        await asyncio.sleep(2000)
+        assert (world.state, "shop_db, which is stopped" in world.status.run.reason) == (("held", "c1"), True)
+        await world.edit("stopped: false", "shop_db")
+        await asyncio.sleep(200)
+        assert (world.state, len(world.task_ids("api"))) == (("synced", "c2"), 1)
