@@ -147,7 +147,7 @@ class _Reader:
         value = value.strip()
         if comment and not value and rest[:1].strip():
             # The text may be a password, and warnings are stored with the revision.
-            note(place, "the text from # on is read as a comment, so the value is empty: quote it if it is the value")
+            note(place, "# begins a comment, so the value is empty: quote it if it is the value")
         note_quotes(value, place)
         return value
 

@@ -1,13 +1,15 @@
 """The storm's part `releases`: a team's week on a followed stack, with PostgreSQL, nginx, git and a registry.
 
-The invariants are those of tests/simulation/releases. Every container notes its start and keeps a heartbeat file, so
-the checks know what runs without asking flota. The seed chooses the order of the episodes and the drained node.
+The invariants are those of tests/simulation/releases. Every container writes its start and a heartbeat to a named
+pipe, so the checks know what runs without asking flota. The pipe is in a read-only mount, because flota does not roll
+back a service that can write to storage. The seed chooses the order of the episodes and the drained node.
 """
 
 import json
+import os
 import subprocess
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -17,7 +19,7 @@ from tests.cluster.following.repository import Repository
 from tests.cluster.images.registry import Registry
 from tests.storm import checks
 from tests.storm.record import Record, now
-from tests.storm.storm import Storm
+from tests.storm.storm import Storm, repeated
 from tests.storm.workloads import PSQL, WORKLOADS
 from tests.unit.images.making import MadeImage, tar
 
@@ -25,7 +27,7 @@ from tests.unit.images.making import MadeImage, tar
 _HEARTBEAT_TIMEOUT = 4.0
 _APPLICATION = ("web", "worker", "report")
 _NOTE = 'read -r time _ </proc/uptime; echo "$time $ROLE $VERSION {}" >>/storm/notes\n'
-_HEARTBEAT = 'while :; do echo "$ROLE $VERSION" >>"/storm/heartbeats/$(hostname)"; sleep 1; done &\n'
+_HEARTBEAT = f"while :; do {_NOTE.format('alive')}sleep 1; done &\n"
 _START = _NOTE.format("start") + '[ "$FLAW" != "$ROLE" ] || exit 1\n'
 _SCRIPTS = {
     "db": f"""{_START}[ "$(cat /data/format || echo 0)" -le "$VERSION" ] || exit 1
@@ -42,7 +44,7 @@ until {PSQL} -c "create table if not exists orders_$VERSION (id text)"; do sleep
 
 
 class Note(NamedTuple):
-    """A container has started, or a migration is done."""
+    """`what` is start, alive, or done for a migration."""
 
     at: float
     role: str
@@ -74,13 +76,16 @@ class WeekStorm(Storm):
         self.repository, host = Repository(self.folder / "served/shop"), self.lab.plan.host_address
         self.registry, address = Registry(self.folder / "registry", host=host), free_address(host)
         self.commits, self.tip, self._codes = {}, Commit(), 1
-        (self.folder / "heartbeats").mkdir()
-        (self.folder / "notes").touch()
-        for path in (self.folder, self.folder / "heartbeats", self.folder / "notes"):
-            path.chmod(0o777)
+        self._received = b""
+        os.mkfifo(self.folder / "notes")
+        (self.folder / "notes").chmod(0o666)
+        self.folder.chmod(0o755)
         for name, script in _SCRIPTS.items():
             (self.folder / f"{name}.sh").write_text(script)
         with ExitStack() as stack:
+            pipe = os.open(self.folder / "notes", os.O_RDWR | os.O_NONBLOCK)
+            stack.callback(os.close, pipe)
+            stack.enter_context(repeated(lambda: self._receive(pipe), 0.1))
             serve = ["git", "daemon", "--export-all", f"--base-path={self.folder / 'served'}", "--reuseaddr"]
             server = stack.enter_context(
                 subprocess.Popen([*serve, f"--listen={host}", f"--port={address.split(':')[1]}"])
@@ -99,7 +104,7 @@ class WeekStorm(Storm):
                 self.settle(self.push(self.next_commit()), "synced")
                 report = ("report", self.tip.code)
                 self.wait(lambda: report in {one[1:3] for one in self.notes()}, "the scheduled job has the last code")
-            self.record.notes = self.notes()
+            self.record.notes = [one for one in self.notes() if one.what != "alive"]
             self.flota("stack", "rm", "shop")
         self._read_logs()
 
@@ -126,7 +131,7 @@ class WeekStorm(Storm):
                 "init": True,
                 "command": ["sh", f"/storm/{role}.sh"],
                 "environment": {"ROLE": role, "VERSION": str(version), "FLAW": flaw},
-                "volumes": [f"{self.folder}:/storm"],
+                "volumes": [f"{self.folder}:/storm:ro"],
             } | more
 
         # Only PostgreSQL's image has psql, so the migration is the worker's release command.
@@ -139,20 +144,23 @@ class WeekStorm(Storm):
         }
         services["db"]["volumes"].append("data:/data")
         services["db"]["deploy"] = {"placement": {"constraints": ["node.hostname==w1"]}}
+        # A migration that is lost with its node fails the commit, and the leader is to lose power during one.
+        services["worker"]["deploy"] = {"placement": {"constraints": ["node.role==worker"]}}
         services["cache"]["x-flota"] = {"follow_image_every": "2s"}
         return json.dumps({"services": services, "volumes": {"data": {}}}, indent=1)
 
+    def _receive(self, pipe):
+        with suppress(BlockingIOError):
+            self._received += os.read(pipe, 1 << 16)
+
     def notes(self):
-        lines = (line.split() for line in (self.folder / "notes").read_text().split("\n")[:-1])
+        lines = (line.split() for line in self._received.decode().split("\n")[:-1])
         return [Note(float(at), role, int(version), what) for at, role, version, what in lines]
 
     def running(self):
         """The role and version of each container with a recent heartbeat."""
-        recent = (
-            one for one in (self.folder / "heartbeats").iterdir() if time.time() - one.stat().st_mtime < _HEARTBEAT_TIMEOUT
-        )
-        heads = (one.read_text().split()[:2] for one in recent)
-        return sorted((role, int(version)) for role, version in filter(None, heads))
+        recent = (one for one in self.notes() if one.what == "alive" and now() - one.at < _HEARTBEAT_TIMEOUT)
+        return {(one.role, one.version) for one in recent}
 
     def shown(self):
         listed = ["flota", "stack", "ls", "--format", "{{.State}}|{{.Commit}}|{{.Note}}"]
@@ -180,7 +188,9 @@ class WeekStorm(Storm):
             return f"the state is {state} ({note}), not {expected}"
         commit, running = self.commits[id], {one for one in self.running() if one[0] != "cache"}
         wanted = {("web", commit.code), ("worker", commit.code), ("db", commit.database)}
-        unnamed = sorted(one for one in running ^ wanted if f"shop_{one[0]}" not in note)
+        # A failure also names the services that it has rolled back.
+        excuse = note.partition("a mix of versions")[2] if state == "failed" else note
+        unnamed = sorted(one for one in running ^ wanted if f"shop_{one[0]}" not in excuse)
         return f"{state} at {commit} ({note}), but {sorted(running)} run" if unnamed else ""
 
 

@@ -76,7 +76,7 @@ def test_raw_files_mean_nothing_but_what_they_say() -> None:
 @pytest.mark.parametrize(
     ("text", "value", "noted"),
     [
-        ("K= #ff0000", "", "the text from # on is read as a comment, so the value is empty: quote it if it is the value"),
+        ("K= #ff0000", "", "# begins a comment, so the value is empty: quote it if it is the value"),
         ("K= # a comment", "", ""), ("K=red #ff0000", "red", ""), ("K='“x”'", "“x”", ""), ("K=“x” y", "“x” y", ""),
         ("K=“x y”", "“x y”", "the quotation marks “ and ” belong to the value: type \" or ' to quote it"),
     ],
