@@ -304,6 +304,9 @@ class DataPathProber:
         for balancer, positions in zip(balancers, of_balancers, strict=True):
             answered = accepted.get(balancer.version, set(positions)) if balancer.port else echoed
             self._record_balancer(balancer, Burst(len(positions), len(set(positions) - answered)))
+        # A restart often repairs a balancer, whose condition was then carried over from the previous worker.
+        for balancer in balancers if not self._balancers else ():
+            conditions.clear(Code.BALANCER_LOSS, self._balancer_name(balancer))
 
     def _new_flow(self, address: str) -> Echo:
         """A request that conntrack treats as a new connection. Only those pass the rules for NAT and return routes."""

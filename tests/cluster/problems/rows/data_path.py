@@ -1,11 +1,18 @@
 """Rows for ports without a listener, and for a reverse proxy that hangs."""
 
 import json
+import sys
 
 from tests.cluster.problems.frame import row
 from tests.cluster.waiting import wait_until
 
 SERVER = "exec httpd -f -h /etc -p {}"
+REQUEST = """
+import http.client, sys
+connection = http.client.HTTPConnection(sys.argv[1], timeout=5)
+connection.request("GET", "/hosts", headers={"Host": "front.test"})
+print(connection.getresponse().status)
+"""
 
 
 @row("port-no-backend", "services", "local", "port 8091 refuses connections.*service local", shows="listens at port 80")
@@ -40,9 +47,16 @@ def wrong_port_on_a_node_without_the_proxy(scene):
 def proxy_hangs(scene):
     w2 = scene.nodes["w2"]
     scene.service("front", "--route", "front.test", "--constraint", "node.hostname==w2", script=SERVER.format(80))
-    request = ["busybox", "wget", "-qO-", "-T", "2", "--header", "Host: front.test", f"http://{w2.address}/hostname"]
-    wait_until(lambda: w2.exec(request, check=False).returncode == 0, "the route answers", step=0.5)
-    running = wait_until(lambda: w2.exec(["cat", "/run/flota/door/running"]).stdout, "HAProxy's state is saved")
-    w2.exec(["sh", "-c", f"kill -STOP {json.loads(running)['pid']}"])
+
+    def answers():
+        done = w2.exec([sys.executable, "-c", REQUEST, w2.address], check=False)
+        return done.stdout.strip() == "200"
+
+    def process_id():
+        running = w2.exec(["cat", "/run/flota/door/running"], check=False).stdout
+        return "front.test" in running and json.loads(running)["pid"]
+
+    wait_until(answers, "the route answers", step=0.5)
+    w2.exec(["sh", "-c", f"kill -STOP {wait_until(process_id, 'the process with the route is recorded')}"])
     scene.run_fix((yield))
-    wait_until(lambda: w2.exec(request, check=False).returncode == 0, "the route answers again", step=0.5)
+    wait_until(answers, "the route answers again", step=0.5)
