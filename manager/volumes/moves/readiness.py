@@ -77,7 +77,7 @@ def _of_slot(
     timeout = plan.deadline if math.isfinite(plan.deadline) else UPDATE_DEADLINE_SECONDS
     if not task.node_id and not failed:
         timeout = min(timeout, PLACEMENT_TIMEOUT)
-    if now < (deadline := seconds(move.since) + timeout):
+    if now < (deadline := max(seconds(move.since), tables.waits_restart_at) + timeout):
         return Readiness(task, wait_until=deadline)
     return _failure((failed or wanted)[-1], f"was not ready within {timeout:g} s", move, tables)
 
