@@ -43,6 +43,7 @@ from flota.manager.volumes.backups.in_place import InPlaceRestores
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
 from flota.manager.volumes.backups.restore_tests import RestoreTests
+from flota.manager.volumes.backups.search import BackupSearches
 from flota.manager.volumes.home_tracker import Homes
 
 
@@ -132,6 +133,7 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         external(_alone(lambda: BackupLoop(parts.backups))),
         external(_alone(lambda: RestoreTestLoop(parts.backups, parts.restore_tests))),
         _alone(lambda: InPlaceRestores(parts.backups, rng)),
+        _alone(lambda: BackupSearches(store, clock, node_calls)),
         _alone(lambda: RootRotator(store)),
         external(_alone(lambda: Notifications(store, clock, parts.problems))),
         external(_alone(lambda: Deliveries(store, clock))),

@@ -44,7 +44,7 @@ from flota.worker.saved_conditions import SavedConditions
 from flota.worker.saved_networks import SavedNetworks
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.tasks.tasks import Tasks
-from flota.worker.volumes.calls import described, without_credentials
+from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.leases import LeaseLink, Leases
 
 # proc(5); names after two lines of headings, each with a colon.
@@ -204,7 +204,7 @@ class Enrolment:
         description = describe(
             self._config,
             self.identity,
-            [without_credentials(described(volume)) for volume in self._runtime.volumes.all()],
+            all_described(self._runtime.volumes),
             encryption.public_keys,
             encryption.implementation,
             self._gauge.pressures,
@@ -219,6 +219,7 @@ class Enrolment:
             reach=self._reach(),
             bridge_subnets=self._bridges.held(),
             closed_published_ports=self._network.listeners.closed_published,
+            removed_volumes=self._runtime.volumes.identities.removed,
         )
         self._saved_conditions.save(description)
         return description

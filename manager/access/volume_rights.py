@@ -152,6 +152,8 @@ def admit_volume(tx: Transaction, caller: Caller, request: CreateVolumeRequest) 
         return
     if request.driver.options:
         raise needs_role(caller, "a volume with driver options")
+    if request.accept:
+        raise needs_role(caller, "accepting other data for a volume")
     check_labels_kept(caller, request.labels, {})
     if caller.stacks:
         stack = request.labels.get(STACK) or own_stack_for(caller, "volume", request.name)

@@ -168,6 +168,7 @@ def _shorten(description: NodeDescription) -> None:
         description.engine.labels.clear()
     for key in sorted(description.door_faults)[_MAX_DOOR_FAULTS:]:
         del description.door_faults[key]
+    del description.removed_volumes[:]
     volumes = list(description.volumes)
     del description.volumes[:]
     if description.ByteSize() > room // 2:

@@ -335,7 +335,7 @@ class Scheduler(WatchLoop):
                     continue
                 tx.require(node)
                 assigned = copy.deepcopy(stored)
-                assigned.existing_volumes[:] = homes.existing_volumes(stored, node, tx)
+                homes.expect_volumes(assigned, node, tx)
                 _assign(assigned, placed, now)
                 tx.update(assigned)
             return dropped
@@ -410,9 +410,9 @@ def _may_change_bindings(event: Event) -> bool:
     match event.object:
         case Task() as task:
             old = event.old
-            return (
-                bool(task.spec.container.mounts) and isinstance(old, Task) and old.desired_state != task.desired_state
-            )
+            if not task.spec.container.mounts or not isinstance(old, Task):
+                return False
+            return old.desired_state != task.desired_state or old.backup_searches != task.backup_searches
         case Service() as service:
             return bool(service.spec.task.container.mounts)
         case Node():

@@ -3,6 +3,7 @@
 import copy
 
 from flota.manager.store import ReadTables, Transaction
+from flota.manager.volumes import lineages
 from flota.specs.volumes.copies import is_copied
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import Mount
@@ -10,7 +11,7 @@ from flota.v1.types_pb2 import Mount
 
 def holders(name: str, mount: Mount, tables: ReadTables) -> list[Node]:
     """The nodes with a copy of the mounted volume, if nothing else is left of it."""
-    if tables.volume_homes.by("name", name) or tables.nodes.by("volume", name):
+    if tables.volume_homes.by("name", name) or lineages.data_holders(name, tables):
         return []
     return [
         node

@@ -12,12 +12,13 @@ import structlog
 
 from flota.manager.clock import Clock
 from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
-from flota.manager.volumes import forgotten_copies, homes
+from flota.manager.volumes import forgotten_copies, homes, lineages
 from flota.manager.volumes.users import services_naming
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.services.replicas import max_replicas
 from flota.specs.volumes.writers import is_only_writer, written_alone
+from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
@@ -56,21 +57,29 @@ def _is_live(task: Task) -> bool:
 
 
 def tend(tx: Transaction, home_id: str) -> None:
-    """Record that a home has data, delete one that has no volume, or give it to its node under that one's new id."""
+    """Record a home's data, delete a home that has no volume, or give it to its node under that one's new id."""
     home = tx.volume_homes.get(home_id)
     if home is None:
         return
-    if tx.nodes.get(home.node_id) is not None:
-        if (epoch := _used_in_epoch(home, tx)) != home.used_in_epoch:
-            home = copy.deepcopy(home)
-            home.used_in_epoch = epoch
-            (tx.remove if homes.is_void(home, tx) else tx.update)(home)
-        elif homes.is_void(home, tx):
-            # Not in the branch above: a volume that was missing while a service named it is lost, not removed.
+    changed = copy.deepcopy(home)
+    if (node := tx.nodes.get(home.node_id)) is not None:
+        changed.used_in_epoch = _used_in_epoch(home, tx)
+        if not lineages.is_stored(tx) or not features.supports(node, features.VOLUME_LINEAGE):
+            # Such a node does not report removals.
+            changed.ClearField("lineage")
+        else:
+            lineages.follow(changed, node)
+        is_removed = lineages.was_removed(changed, node) and lineages.reported(node, home.name) is None
+        # A volume that was missing while a service named it is lost, not removed.
+        if is_removed or (changed == home and homes.is_void(home, tx)):
             forgotten_copies.mark_obsolete(tx, home.name)
             tx.remove(home)
+        elif changed != home:
+            (tx.remove if homes.is_void(changed, tx) else tx.update)(changed)
     elif (node := _joined_again(home, tx)) is not None:
-        homes.write(tx, home, node)
+        homes.place(changed, node)
+        changed.lineage_node_id = node.id if home.HasField("lineage") else ""
+        tx.update(changed)
     elif not services_naming({home.name}, tx.services, None):
         tx.remove(home)
 
@@ -97,6 +106,14 @@ def _may_drop_volumes(old: Service, service: Service) -> bool:
     """The previous spec's volumes are in use until its update is over."""
     mounts = [one.task.container.mounts for one in (old.spec, service.previous_spec) if one.task.container.mounts]
     return any(one != service.spec.task.container.mounts for one in mounts)
+
+
+def _is_unconfirmed(home: VolumeHome) -> bool:
+    return home.used_in_epoch != home.epoch or home.lineage_node_id != home.node_id
+
+
+def _volumes_of(node: Node) -> tuple[object, object]:
+    return node.description.volumes, node.description.removed_volumes
 
 
 class Homes(WatchLoop):
@@ -142,9 +159,10 @@ class Homes(WatchLoop):
                 if isinstance(old, Service) and _may_drop_volumes(old, thing):
                     name = thing.spec.annotations.name
                     self._homes |= {home.id: None for home in self._store.volume_homes if name in home.writers}
-            elif isinstance(thing, VolumeHome) and not removed and thing.used_in_epoch != thing.epoch:
+            elif isinstance(thing, VolumeHome) and not removed and _is_unconfirmed(thing):
                 self._homes[thing.id] = None
             elif isinstance(thing, Cluster) and isinstance(old, Cluster) and old.feature_level != thing.feature_level:
+                self._homes |= {home.id: None for home in self._store.volume_homes}
                 for service in self._store.services:
                     self._touch_service(service)
 
@@ -162,7 +180,7 @@ class Homes(WatchLoop):
                 self._tasks |= {one.id: None for one in self._store.tasks.by("slot", (task.service_id, task.slot))}
 
     def _note_node(self, node: Node, old: object, removed: bool) -> None:
-        is_same = isinstance(old, Node) and old.description.volumes == node.description.volumes
+        is_same = isinstance(old, Node) and _volumes_of(old) == _volumes_of(node)
         if removed or not is_same or (isinstance(old, Node) and old.status.state != node.status.state):
             self._touch_homes("node", node.id)
             for volume in node.description.volumes:

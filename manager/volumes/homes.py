@@ -15,15 +15,16 @@ from dataclasses import replace
 from flota.manager.availability import availability
 from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes import external_volumes, forgotten_copies
+from flota.manager.volumes import external_volumes, forgotten_copies, lineages, lost_volumes
 from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
 from flota.specs.order import slot_order
 from flota.specs.services.task_templates import expand
+from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_only_writer, lasting_volumes, on_loss, written_alone
 from flota.v1 import features
-from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
+from flota.v1.objects_pb2 import BackupSearch, Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
 from flota.v1.volume_moves import is_moving
@@ -66,8 +67,11 @@ def is_void(home: VolumeHome, tables: ReadTables) -> bool:
 
 
 def _has_data(home: VolumeHome) -> bool:
-    """Whether its node has had data that a service still counts on: `volume rm` cannot be why it is missing."""
-    return home.used_in_epoch == home.epoch > 0
+    """Whether the volume has had data, and `volume rm` cannot be why it is missing.
+
+    A node that reports lineages also reports removals. Any other refuses to remove a volume that a service names.
+    """
+    return home.HasField("lineage") or home.used_in_epoch == home.epoch > 0
 
 
 def _is_insured(home: VolumeHome, tables: ReadTables) -> bool:
@@ -77,9 +81,9 @@ def _is_insured(home: VolumeHome, tables: ReadTables) -> bool:
 
 
 def is_missing(home: VolumeHome, tables: ReadTables) -> bool:
-    """Whether its node answers without the volume, and no report of it is on its way."""
+    """Whether its node answers without the volume's data, and no report of it is on its way."""
     node = tables.nodes.get(home.node_id)
-    if node is None or node.status.state != NodeState.NODE_STATE_READY or _reports(node, home.name):
+    if node is None or node.status.state != NodeState.NODE_STATE_READY or lineages.has_volume(home, node):
         return False
     if home.move.phase == VolumeMove.PHASE_ARRIVED:
         # The node's report of it is on its way.
@@ -87,10 +91,6 @@ def is_missing(home: VolumeHome, tables: ReadTables) -> bool:
     if _has_data(home) or _is_insured(home, tables):
         return True
     return all(is_terminal(one) and not has_run(one) for one in mounting(home.name, tables.tasks.by("node", node.id)))
-
-
-def _reports(node: Node, name: str) -> bool:
-    return any(volume.name == name for volume in node.description.volumes)
 
 
 def own_home(name: str, service_name: str, tables: ReadTables) -> VolumeHome | None:
@@ -223,7 +223,7 @@ def _places(name: str, service: Service, writers: list[str], tables: ReadTables)
                 return _hostnames(filter(None, [tables.nodes.get(task.node_id)]))
     if home is not None and (not is_missing(home, tables) or _is_insured(home, tables)):
         return {home.node_id: home.hostname}
-    if holders := tables.nodes.by("volume", name):
+    if holders := lineages.data_holders(name, tables) or tables.nodes.by("volume", name):
         return _hostnames(holders)
     # Tasks of other services that are about to create it.
     others = (task for other in tables.services.by("volume", name) for task in tables.tasks.by("service", other.id))
@@ -262,16 +262,55 @@ def awaited_copies(task: Task, tables: ReadTables) -> Iterator[tuple[str, Mount,
             yield name, mount, nodes
 
 
+def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, BackupSearch | None]]:
+    """Volume, target and result of the searches for backups that hold the task back; None if one is yet to be made."""
+    if not len(tables.backup_targets) or not lineages.is_stored(tables):
+        return
+    if task.node_id or tables.tasks.get(task.id) is None:
+        # Nothing is searched for a task that has a node, or that only stands for a planned one.
+        return
+    results = {(one.volume, one.target): one for one in task.backup_searches}
+    for service, name, mount, writers in _followed(task, tables):
+        if _rule(name, mount, service, writers, tables) == OnLoss.ON_LOSS_EMPTY or lineages.data_holders(name, tables):
+            continue
+        if any(_has_data(home) or _is_insured(home, tables) for home in tables.volume_homes.by("name", name)):
+            continue
+        for target in _backup_targets(name, task, service, tables):
+            if (search := results.get((name, target))) is None or search.error or search.HasField("time"):
+                yield name, target, search
+
+
+def _backup_targets(name: str, task: Task, service: Service, tables: ReadTables) -> list[str]:
+    """The targets of the plans for this volume, of the task's service and of the others that mount it."""
+    targets = set()
+    for one in (service, *tables.services.by("volume", name)):
+        first = Task(service_id=one.id, service_annotations=one.spec.annotations, slot=1)
+        for plan in one.spec.backups:
+            mount = mount_of(plan, one.spec)
+            if mount is not None and expand(mount.source, task if one is service else first, None) == name:
+                targets.add(plan.to)
+    return sorted(targets)
+
+
+def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
+    """The task's volumes whose data is lost, or exists only as a copy or a backup. No node may run the task."""
+    copied = {name: nodes for name, _, nodes in awaited_copies(task, tables)}
+    yield from (lost_volumes.of_copies(name, nodes) for name, nodes in copied.items())
+    for service, name, mount, writers in _followed(task, tables):
+        home, rule = _home_for(name, service, tables), _rule(name, mount, service, writers, tables)
+        if home is None or rule == OnLoss.ON_LOSS_EMPTY:
+            continue
+        is_removed = tables.nodes.get(home.node_id) is None and rule != OnLoss.ON_LOSS_UNSPECIFIED
+        if (is_removed and home.node_id in _places(name, service, writers, tables)) or _is_gone(home, rule, tables):
+            yield lost_volumes.of_home(home, _backup_targets(name, task, service, tables), tables)
+    # A copy is probably newer than a backup.
+    yield from (lost_volumes.of_search(*one) for one in backup_searches(task, tables) if one[0] not in copied)
+
+
 def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
     """For each volume that binds the task, the nodes to which it may go."""
     found = list(external_bindings(task, tables))
-    for name, _, nodes in awaited_copies(task, tables):
-        hostnames = tuple(sorted(map(node_name, nodes)))
-        obstacle = (
-            f"only a copy is left; go on from it with `flota volume promote {name}`, "
-            f"or start empty with `flota volume create --node NODE {name}`"
-        )
-        found.append(Binding(name, (), hostnames, obstacle=obstacle))
+    found += [Binding(wait.volume, (), wait.places, obstacle=wait.obstacle) for wait in waits(task, tables)]
     for service, name, mount, writers in _followed(task, tables):
         places = _places(name, service, writers, tables)
         rule = _rule(name, mount, service, writers, tables)
@@ -279,9 +318,7 @@ def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
         if home is not None and home.restore.active:
             found.append(Binding(name, (), (home.hostname,), obstacle="it is being restored from a backup"))
             continue
-        if home is not None and _is_irreplaceable(home, rule, tables) and is_missing(home, tables):
-            if rule != OnLoss.ON_LOSS_EMPTY:
-                found.append(Binding(name, (), (home.hostname,), obstacle=_lost_in_words(home, tables)))
+        if home is not None and _is_gone(home, rule, tables):
             continue
         if rule == OnLoss.ON_LOSS_EMPTY:
             places = {id: places[id] for id in places if _may_take(task, tables.nodes.get(id))}
@@ -298,17 +335,8 @@ def _is_irreplaceable(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTa
     return _is_insured(home, tables) or (_has_data(home) and rule in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY))
 
 
-def _lost_in_words(home: VolumeHome, tables: ReadTables) -> str:
-    others = " or ".join(sorted(_hostnames(tables.nodes.by("volume", home.name)).values()))
-    if home.copies:
-        newer = f", but after a restore of the swarm the volume of {others} may be newer" if others else ""
-        return f"that node has lost it; `flota volume promote {home.name}` goes on from a copy{newer}"
-    if others:
-        return f"that node has lost it; on-loss=empty takes that of {others}, which may be older"
-    return (
-        "that node has lost it; mount its disk, restore a backup, "
-        f"or start empty with `flota volume create --node {home.hostname} {home.name}`"
-    )
+def _is_gone(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTables) -> bool:
+    return _is_irreplaceable(home, rule, tables) and is_missing(home, tables)
 
 
 def _with_move(binding: Binding, home: VolumeHome | None, tables: ReadTables) -> Binding:
@@ -363,15 +391,19 @@ def claim(tx: Transaction, task: Task, node: Node) -> bool:
     return True
 
 
-def existing_volumes(task: Task, node: Node, tables: ReadTables) -> list[str]:
-    """For Task.existing_volumes: a node may lose its disk between the assignment and the start."""
-    return [*_kept_from_global(task, tables)] + [
-        name
-        for service, name, mount, writers in _followed(task, tables)
-        if (home := _home_for(name, service, tables)) is not None
-        and (is_copied(mount) or _is_irreplaceable(home, _rule(name, mount, service, writers, tables), tables))
-        and (_reports(node, name) or (home.node_id == node.id and home.move.phase == VolumeMove.PHASE_ARRIVED))
-    ]
+def expect_volumes(task: Task, node: Node, tables: ReadTables) -> None:
+    """Set the volumes that the node must have for the task: it may lose a disk between assignment and start."""
+    names = list(_kept_from_global(task, tables))
+    for service, name, mount, writers in _followed(task, tables):
+        home, rule = _home_for(name, service, tables), _rule(name, mount, service, writers, tables)
+        if home is None or not (is_copied(mount) or _is_irreplaceable(home, rule, tables)):
+            continue
+        has_arrived = home.node_id == node.id and home.move.phase == VolumeMove.PHASE_ARRIVED
+        if lineages.reported(node, name) is not None or has_arrived:
+            names.append(name)
+            if home.HasField("lineage") and home.node_id == node.id and rule != OnLoss.ON_LOSS_EMPTY:
+                task.expected_volumes[name].CopyFrom(lineages.expected(home))
+    task.existing_volumes[:] = names
 
 
 def _binds_elsewhere(home: VolumeHome, service: Service, node: Node, tables: ReadTables) -> bool:
@@ -410,7 +442,8 @@ def _new_home(name: str, tables: ReadTables, salt: str) -> VolumeHome:
 def first_home(name: str, node: Node, tables: ReadTables) -> VolumeHome:
     """For a volume that no task has claimed; not stored yet."""
     home = _new_home(name, tables, "")
-    home.node_id, home.hostname, home.epoch = node.id, node_name(node), home.epoch + 1
+    place(home, node)
+    lineages.take(home, tables)
     return home
 
 
@@ -424,10 +457,13 @@ def lost_home(name: str, writer: str, state: VolumeCopy, tables: ReadTables) -> 
 
 
 def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] = ()) -> None:
-    """Store `home` with this node and these further writers."""
+    """Store `home` with this node and these further writers. Whatever the node has under its name is the data now."""
     changed = copy.deepcopy(home)
-    changed.epoch += home.node_id != node.id
-    changed.node_id, changed.hostname = node.id, node_name(node)
+    if home.HasField("lineage") and (home.node_id != node.id or is_missing(home, tx)):
+        lineages.start_anew(changed)
+    place(changed, node)
+    if lineages.is_stored(tx):
+        lineages.follow(changed, node)
     changed.writers.extend(writer for writer in writers if writer not in home.writers)
     if tx.volume_homes.get(home.id) is None:
         tx.create(changed)
@@ -435,3 +471,11 @@ def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] 
         tx.update(changed)
     else:
         tx.require(home)
+
+
+def place(home: VolumeHome, node: Node) -> None:
+    """Change the node of `home` in place. The epoch rises above that of the node's volume, which another swarm set."""
+    if home.node_id != node.id:
+        volume = lineages.reported(node, home.name)
+        home.epoch = max(home.epoch, volume.epoch if volume is not None else 0) + 1
+    home.node_id, home.hostname = node.id, node_name(node)

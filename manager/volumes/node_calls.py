@@ -6,6 +6,7 @@ from flota.manager.access.permissions import check_stack, known_stacks
 from flota.manager.access.volume_rights import admit_volume, stack_of_volume
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
+from flota.manager.volumes import acceptance
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.ownership import STACK
@@ -38,9 +39,15 @@ class VolumeCalls(volumes_pb2_grpc.NodeVolumesServicer):
     async def CreateVolume(self, request: CreateNodeVolumeRequest, context: Any) -> CreateVolumeResponse:
         """A volume on that node."""
         admit_volume(self._store.trial(), current_caller(), request.request)
-        return await self._nodes.ask(
-            _node(request.node_id), f"{_SERVICE}CreateVolume", request.request, CreateVolumeResponse
-        )
+        node_id, asked = _node(request.node_id), request.request
+        if asked.accept:
+            await self._store.catch_up()
+            # Accepting data that is not in doubt would only cost its copies.
+            asked.accept = acceptance.is_needed(asked.name, node_id, self._store)
+        answer = await self._nodes.ask(node_id, f"{_SERVICE}CreateVolume", asked, CreateVolumeResponse)
+        if asked.accept:
+            await acceptance.complete(self._store, node_id, answer.volume)
+        return answer
 
     async def ListVolumes(self, request: ListNodeVolumesRequest, context: Any) -> ListVolumesResponse:
         """The volumes of that node, and what uses them."""

@@ -16,7 +16,7 @@ from flota.rpc.auth.identity import Identity
 from flota.v1.images_pb2 import HeldImages
 from flota.v1.objects_pb2 import EngineDescription, NodeDescription, NodeReach, NodeUsage, TlsInfo
 from flota.v1.process_pb2 import WorkerConfig
-from flota.v1.types_pb2 import GenericResource, NodePressure, Platform, Resources, TunnelKey, Volume
+from flota.v1.types_pb2 import GenericResource, NodePressure, Platform, RemovedVolume, Resources, TunnelKey, Volume
 from flota.worker.agent.node_pressure import Gauge
 
 _VERSION = release()
@@ -105,6 +105,7 @@ def describe(
     reach: NodeReach | None = None,
     bridge_subnets: Iterable[str] = (),
     closed_published_ports: Mapping[str, int] | None = None,
+    removed_volumes: Iterable[RemovedVolume] = (),
 ) -> NodeDescription:
     """The machine as it is now. Raises ValueError for a generic resource that cannot be read.
 
@@ -129,6 +130,7 @@ def describe(
         moved_at=config.moved_at,
         confirmed_at=config.confirmed_at,
         volumes=volumes,
+        removed_volumes=removed_volumes,
         tunnel_keys=tunnel_keys,
         wireguard=wireguard,
         pressures=pressures,

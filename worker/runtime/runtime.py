@@ -138,6 +138,7 @@ class Runtime:
         ):
             private_directories.directory(directory)
         await asyncio.to_thread(self.volumes.restrict_access)
+        await self.volumes.mark_unmarked()
         if self._users is None:
             await asyncio.to_thread(user_namespace.forget, self._run)
         else:
@@ -252,7 +253,7 @@ class Runtime:
         """
         if not _ID.fullmatch(container.id):
             raise BadContainer(f"invalid container id {container.id!r}: letters, digits, _ . and -")
-        self.volumes.check_existing(container.task.existing_volumes)
+        self.volumes.check_existing(container.task)
         async with self._containers.locked(container.id):
             if container.id in self._containers or (
                 not container.again and self._directories.paths(container.id).state.exists()

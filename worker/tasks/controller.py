@@ -394,6 +394,7 @@ class Controller:
             )
             if state == STARTING and self.prepared is not None and self.prepared.healthcheck.start_period.seconds:
                 status.container.health_start_period.CopyFrom(self.prepared.healthcheck.start_period)
+            status.container.hidden_volumes.extend(self.prepared.hidden_volumes if self.prepared is not None else ())
             self._restarts.describe(status)
             self._keep_start_times(known, status)
         if self.prepared is not None and self.prepared.ports and not is_over(state):

@@ -14,6 +14,7 @@ from flota.worker.tasks.dependencies import Image, TaskDependencies
 from flota.worker.tasks.health import Check, merged
 from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.template import expanded, render_payload
+from flota.worker.volumes.hidden import hidden_volumes
 
 
 async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int, Path] | None = None) -> PreparedTask:
@@ -47,6 +48,7 @@ async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int,
     mounted = {one.source: await provide(one.source) for one in container.mounts if one.type == Mount.TYPE_IMAGE}
     prepared = decide(task, image.id, image.config)
     prepared.image_warning = "; ".join(filter(None, warnings))
+    prepared.hidden_volumes.extend(hidden_volumes(container.mounts, image.config.volumes))
     prepared.mounted_image_ids.extend(one.id for one in mounted.values())
     parts.images.hold(task.id, image.id, *prepared.mounted_image_ids)
     files = _files(wanted, parts)

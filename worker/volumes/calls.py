@@ -36,7 +36,8 @@ class VolumeCalls(EventSource):
         """Raises InvalidArgument, Internal."""
         before = {volume.name for volume in self.volumes.all()}
         try:
-            volume = await self.volumes.create(request.name, request.driver, request.labels)
+            create = self.volumes.accept if request.accept else self.volumes.create
+            volume = await create(request.name, request.driver, request.labels)
         except BadContainer as error:
             raise InvalidArgument(str(error)) from None
         except OSError as error:
@@ -128,6 +129,13 @@ def described(volume: Volume) -> types.Volume:
     else:
         shown.created_at.FromJsonString(volume.created)
     return shown
+
+
+def all_described(volumes: Volumes) -> list[types.Volume]:
+    """All volumes, for the node's description."""
+    pairs = [(volume, without_credentials(described(volume))) for volume in volumes.all()]
+    volumes.identities.describe(pairs)
+    return [shown for _, shown in pairs]
 
 
 def without_credentials(volume: types.Volume) -> types.Volume:

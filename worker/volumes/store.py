@@ -2,6 +2,7 @@
 
     STATE/volumes/NAME/volume.json   labels, driver options, when it was made
                       /_data         what containers see; with driver options, what those mount
+                      /storage.json  identifies the storage at _data (marks.py)
                       /users/ID      an empty file for each container that uses it
                       /filling       the token of a copy of an image's content that is not finished (copy_up.py)
                       /sent          the epoch in which a move has sent it (volume_copies.py)
@@ -15,9 +16,9 @@ import os
 import re
 import secrets
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -27,20 +28,26 @@ from flota.base.durable_files import write_durably
 from flota.base.stored import Unreadable, json_text, read_json, to_dataclass
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.rules.mounts import fault_of_options
-from flota.v1.types_pb2 import Driver, Mount
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Driver, Mount, OnLoss
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories
 from flota.worker.runtime import mounts, processes, shares
 from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.runtime.user_namespace import UserNamespace
-from flota.worker.volumes import driver_mounts
+from flota.worker.volumes import driver_mounts, marks
 from flota.worker.volumes.copy_up import has_data
+from flota.worker.volumes.identities import Identities, is_marked, refusal
+from flota.worker.volumes.record import BrokenVolume as BrokenVolume
+from flota.worker.volumes.record import Volume as Volume
 from flota.worker.volumes.users import ServiceUsers, no_services
 
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _DRIVERS = ("", "local")
 _COPY_UP = "flota.worker.volumes.copy_up"
 _COPY_LIMIT = 3600.0
+# Seconds by which marking the volumes of an earlier release may delay the worker's start.
+_MARKING_TIMEOUT = 5.0
 _FIRST_FIELDS = ("name", "created", "labels", "options")
 
 
@@ -52,28 +59,6 @@ class VolumeNotFound(NotFound):
     """There is no such volume on this node. The message is for users."""
 
 
-@dataclass(frozen=True)
-class Volume:
-    """A volume's metadata. `options` are the driver's: type, device and o, as in mount(8)."""
-
-    name: str
-    created: str
-    labels: dict[str, str] = field(default_factory=dict)
-    options: dict[str, str] = field(default_factory=dict)
-    # Of a copy (volume_copies.py): the id of the home whose data it has.
-    copy_of: str = ""
-    # The state that it got from another node; serial 0 = no whole one.
-    epoch: int = 0
-    serial: int = 0
-
-
-@dataclass(frozen=True)
-class BrokenVolume(Volume):
-    """A volume whose volume.json cannot be read: it may not be used, as the place of its data is unknown."""
-
-    trouble: str = ""
-
-
 class Volumes:
     """The volumes in `directory`. `changed` is called when one was created or removed."""
 
@@ -83,6 +68,7 @@ class Volumes:
         # Copies that a transfer writes to.
         self.receiving: set[str] = set()
         self.directory = directory
+        self.identities = Identities(directory)
         self._stamp: tuple[int, int, int] | None = None
         # A lock exists as long as a task holds it or waits for it.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -113,10 +99,67 @@ class Volumes:
         if volume.options:
             # Not under the lock: a server that is gone for good must not keep the volume from getting new options.
             await shares.until_it_answers(data, tuple(sorted(volume.options.items())))
+        await self.check_storage(mount)
         if not mount.volume_nocopy:
             async with self.lock(name):
                 await copy_up(content, data, users)
         return data
+
+    async def check_storage(self, mount: Mount) -> None:
+        """Check that a held volume has the storage that it had before, and mark that for a writer.
+
+        Raises BadContainer, OSError.
+        """
+        name, directory = mount.source, self.directory / mount.source
+        async with self.lock(name):
+            volume = self.get(name)
+            # A directory that is only read, such as a web site, may be replaced as a whole.
+            if volume is None or not is_marked(volume) or (volume.options and mount.read_only):
+                return
+            fault = await shares.call(directory / "_data", partial(marks.fault, directory))
+            if fault and mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY and not mount.read_only:
+                await asyncio.to_thread(self._renew, volume)
+                fault = ""
+            self.identities.note_use(name, fault)
+            if not fault and not mount.read_only:
+                await shares.call(directory / "_data", partial(marks.advance, directory, bool(volume.options)))
+        self.changed()
+        if fault:
+            raise BadContainer(refusal(name, fault))
+
+    async def mark_unmarked(self) -> None:
+        """Mark the volumes that an earlier release has filled. The others get their mark at their next use."""
+
+        def mark(volume: Volume) -> None:
+            directory, data = self.directory / volume.name, self.mountpoint(volume.name)
+            with suppress(OSError):
+                if (not volume.options or mounts.is_mounted(data)) and has_data(data):
+                    marks.advance(directory, bool(volume.options))
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_MARKING_TIMEOUT):
+                for volume in await asyncio.to_thread(self.all):
+                    is_unmarked = marks.recorded(self.directory / volume.name) == marks.Mark()
+                    if is_marked(volume) and is_unmarked and not volume.copy_of:
+                        await shares.call(self.mountpoint(volume.name), partial(mark, volume))
+
+    async def accept(self, name: str, driver: Driver, labels: Mapping[str, str]) -> Volume:
+        """Make the present storage the volume's, under a new identity. Creates the volume if there is none.
+
+        The new identity keeps the copies and backups of the former data from being replaced. Raises as `create` does.
+        """
+        check_name(name)
+        self._check_not_received(name)
+        async with self.lock(name):
+            volume = await self._get_or_create(name, driver if driver.options else None, labels)
+            volume = await asyncio.to_thread(self._renew, volume)
+        self.changed()
+        return volume
+
+    def _renew(self, volume: Volume) -> Volume:
+        self.mountpoint(volume.name).mkdir(0o755, exist_ok=True)
+        self.write(renewed := replace(volume, created=datetime.now(UTC).isoformat(), epoch=0, serial=0))
+        return renewed
 
     async def hold(self, user: str, mount: Mount) -> Volume:
         """Create the volume of `mount` if needed; `user` uses it until `release`. Raises BadContainer, OSError."""
@@ -137,11 +180,17 @@ class Volumes:
                 self._add_user(name, user)
             return volume
 
-    def check_existing(self, names: Iterable[str]) -> None:
-        """Raises BadContainer unless these volumes are here."""
-        for name in names:
-            if self.get(name) is None:
+    def check_existing(self, task: Task) -> None:
+        """Raises BadContainer unless this node has the volumes that the managers expect for the task."""
+        for name in task.existing_volumes:
+            expected, volume = task.expected_volumes.get(name), self.get(name)
+            if expected is not None and self.identities.was_removed(name, expected):
+                continue
+            if volume is None:
                 raise BadContainer(f"this node has lost volume {name}, and no empty one is made in its place")
+            if expected is not None and is_marked(volume) and (fault := self.identities.check(volume, expected)):
+                self.changed()
+                raise BadContainer(refusal(name, fault))
 
     async def release(self, user: str) -> None:
         """`user` uses its volumes no longer; those without users are unmounted. Raises OSError."""
@@ -165,9 +214,12 @@ class Volumes:
         check_name(name)
         self._check_not_received(name)
         async with self.lock(name):
-            volume = await self._get_or_create(name, driver, labels)
+            volume, data = await self._get_or_create(name, driver, labels), self.mountpoint(name)
             if user:
                 self._add_user(name, user)
+            elif not volume.options and not await shares.call(data, partial(has_data, data)):
+                self.identities.note_requested(volume)
+                self.changed()
             return volume
 
     async def adopt(self, data: Path) -> Volume:
@@ -187,12 +239,12 @@ class Volumes:
         return [volume for name in names if (volume := self.get(name))]
 
     def directory_changed(self) -> bool:
-        """Whether volumes may have come or gone since the last call, also by an operator's mount(8) or mv(1)."""
+        """Whether volumes may have changed since the last call, also by an operator's mount(8) or mv(1)."""
         before, self._stamp = self._stamp, None
         with suppress(OSError):
             status = self.directory.stat()
             self._stamp = status.st_dev, status.st_ino, status.st_ctime_ns
-        return self._stamp != before
+        return self._stamp != before or self.identities.have_changed()
 
     def users(self, name: str) -> set[str]:
         """The containers that use a volume."""
@@ -248,8 +300,12 @@ class Volumes:
         self._check_unused(name)
         async with self.lock(name):
             self._check_unused(name)
+            volume = self.get(name)
+            lineage = self.identities.lineage(volume) if volume and is_marked(volume) and not volume.copy_of else None
             await shares.call(("unmount", name), partial(mounts.unmount_below, self.directory / name))
             await asyncio.to_thread(mounts.delete, self.directory / name)
+            if lineage is not None:
+                await asyncio.to_thread(self.identities.note_removed, name, lineage)
         self.changed()
 
     async def _take_over_options(self, mount: Mount) -> None:
@@ -270,6 +326,7 @@ class Volumes:
                 await driver_mounts.mount(name, wanted, trial)
                 # Not in a thread: a container that is being created must not find the directory between the two.
                 _replace_mount(trial, self.mountpoint(name))
+                await asyncio.to_thread(marks.forget, self.directory / name)
                 await asyncio.to_thread(self.write, replace(known, options=wanted))
             finally:
                 mounts.unmount(trial)
@@ -315,10 +372,20 @@ class Volumes:
         private_directories.directory(self.directory)
         (directory / "_data").mkdir(parents=True, exist_ok=True)
         (directory / "_data").chmod(0o755)
-        self.write(volume)
+        self._write_record(volume)
 
     def write(self, volume: Volume) -> None:
-        """Replace a volume's record. Blocks. Raises OSError."""
+        """Replace a volume's record. A new `created` is a new identity that a user has asked for, as by a restore.
+
+        Blocks. Raises OSError.
+        """
+        if (known := self.get(volume.name)) is None or known.created != volume.created:
+            marks.forget(self.directory / volume.name)
+            if not volume.copy_of:
+                self.identities.note_requested(volume)
+        self._write_record(volume)
+
+    def _write_record(self, volume: Volume) -> None:
         # The first release does not read a record with further fields; only volumes that were transferred need them.
         record = {key: value for key, value in asdict(volume).items() if value or key in _FIRST_FIELDS}
         write_durably(self.directory / volume.name / "volume.json", json_text(record))

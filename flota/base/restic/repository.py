@@ -5,6 +5,7 @@ import copy
 import json
 import os
 import re
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -111,6 +112,7 @@ class Repository:
         A snapshot that lacks files is removed again, unless the directory is `live`, where files come and go.
         """
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
+        tags += [f"epoch={snapshot.epoch}", f"generation={snapshot.generation}"] if snapshot.generation else []
         tags += [f"plan={scheduled_by}"] if scheduled_by else []
         tags += [f"set={snapshot.set_id}", f"with={'+'.join(snapshot.other_volumes)}"] if snapshot.set_id else []
         tags += [f"image={image.snapshot_id}:{image.reference}" for image in snapshot.images]
@@ -140,7 +142,7 @@ class Repository:
 
         Records the outcome in `made`. Retention applies only to backups of the same swarm, service and origin.
         """
-        keep = [f"--keep-{period}={count}" for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))]
+        counts = {period: count for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))}
         among = ["--host", made.snapshot.cluster_id, "--tag", f"plan={scheduled_by},origin={made.snapshot.origin}"]
         failure = CHECK_FAILED
         try:
@@ -149,7 +151,10 @@ class Repository:
                 await self._run(["check", "--quiet", amount], _LONG_TIMEOUT)
                 made.fully_checked = full_check
             failure = "the removal of old ones failed"
-            if keep and scheduled_by:
+            if counts and scheduled_by:
+                # After a clock was set back, restic would keep the later dates and remove the new backup.
+                later = await self._count_later(made.snapshot.id, among)
+                keep = [f"--keep-{period}={count + later}" for period, count in counts.items()]
                 await self._run(["forget", "--quiet", "--prune", "--group-by", "host", *among, *keep], _LONG_TIMEOUT)
         except ResticError as error:
             made.error = "; ".join(filter(None, [f"the backup is written, but {failure}: {error}", made.error]))
@@ -163,13 +168,20 @@ class Repository:
             return f"{CHECK_FAILED}: {error}" if await self.id() else ""
         return ""
 
+    async def _count_later(self, id: str, among: Sequence[str]) -> int:
+        """The number of selected snapshots that are dated later than this one."""
+        listed = await self._run(["--no-lock", "snapshots", "--json", *among], _STALL_TIMEOUT)
+        times = {one["id"]: datetime.fromisoformat(one["time"]) for one in _parsed(listed) or ()}
+        own = next((time for other, time in times.items() if other.startswith(id)), None)
+        return sum(own is None or time > own for time in times.values())
+
     async def snapshots(self) -> list[BackupSnapshot]:
         """The oldest first."""
         if not await self.id():
             return []
         listed = await self._run(["--no-lock", "snapshots", "--json"], _STALL_TIMEOUT)
         found = await asyncio.to_thread(lambda: [_snapshot(one) for one in _parsed(listed) or ()])
-        return sorted(found, key=lambda one: one.time.ToNanoseconds())
+        return _in_order(found)
 
     async def forget(self, ids: Iterable[str]) -> None:
         """Remove snapshots, and the data that only they need."""
@@ -222,6 +234,16 @@ def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
     return found[0]
 
 
+def _in_order(snapshots: Iterable[BackupSnapshot]) -> list[BackupSnapshot]:
+    """By time, except that the backups of one origin are in the order of the volume's states."""
+    by_time = sorted(snapshots, key=lambda one: one.time.ToNanoseconds())
+    by_state: defaultdict[str, deque[BackupSnapshot]] = defaultdict(deque)
+    for snapshot in sorted(by_time, key=lambda one: (one.epoch, one.generation)):
+        if snapshot.generation:
+            by_state[snapshot.origin].append(snapshot)
+    return [by_state[one.origin].popleft() if one.generation else one for one in by_time]
+
+
 def _unexpected(finding: str) -> ResticError:
     return ResticError(f"{finding}: mount its storage, or start over with --new-repository")
 
@@ -240,6 +262,10 @@ def _volume_tags(snapshot: BackupSnapshot) -> list[str]:
     return [tag for tag in tags if len(tag) <= _MAX_TAG]
 
 
+def _number(text: str) -> int:
+    return int(text) if text.isdecimal() else 0
+
+
 def _snapshot(listed: Any) -> BackupSnapshot:
     tags = dict(tag.partition("=")[::2] for tag in listed.get("tags") or ())
     snapshot = BackupSnapshot(
@@ -247,7 +273,9 @@ def _snapshot(listed: Any) -> BackupSnapshot:
         cluster_id=listed.get("hostname", ""),
         node=tags.get("node", ""),
         origin=tags.get("origin", ""),
-        size_bytes=int(tags["size"]) if tags.get("size", "").isdecimal() else 0,
+        size_bytes=_number(tags.get("size", "")),
+        epoch=_number(tags.get("epoch", "")),
+        generation=_number(tags.get("generation", "")),
         scheduled="plan" in tags,
         set_id=tags.get("set", ""),
         other_volumes=filter(None, tags.get("with", "").split("+")),

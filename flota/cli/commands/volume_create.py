@@ -24,12 +24,13 @@ from flota.cli.volumes.options import node_option
 )
 @click.option("-d", "--driver", default="local", metavar="DRIVER", help="Volume driver; only local is available.")
 @click.option("-o", "--opt", "options", multiple=True, metavar="KEY=VALUE", help="type, device, o, as for mount(8).")
+@click.option("--accept", is_flag=True, help="Use what the node has under NAME in place of lost or swapped storage.")
 @label_option
 @node_option
 @click.argument("name", required=False, default="", metavar="[NAME]")
 @talks
 async def create(
-    session: Session, name: str, driver: str, options: tuple[str, ...], labels: tuple[str, ...], node: str
+    session: Session, name: str, driver: str, options: tuple[str, ...], accept: bool, labels: tuple[str, ...], node: str
 ) -> None:
     """Create a volume on this node (or --node) and print its name, which is generated if you give none.
 
@@ -40,7 +41,9 @@ async def create(
     from flota.specs.syntax.pairs import key_value
     from flota.v1.local_pb2 import CreateVolumeRequest
 
-    request = CreateVolumeRequest(name=name)
+    if accept and not name:
+        raise BadFlag("--accept needs the name of a volume")
+    request = CreateVolumeRequest(name=name, accept=accept)
     request.driver.name = driver
     try:
         request.driver.options.update(map(strict_key_value, options))

@@ -14,7 +14,7 @@ from flota.manager.access.permissions import check_stack, is_admin, needs_role, 
 from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import find_target, remove_target, repository_of, set_target
 from flota.manager.store import ReadTables, Transaction, WatchClosed
-from flota.manager.volumes import homes
+from flota.manager.volumes import homes, lineages
 from flota.manager.volumes.backups import in_place
 from flota.manager.volumes.backups.finder import Finder, not_found, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
@@ -339,4 +339,5 @@ def _take_home(tx: Transaction, name: str, node: Node) -> None:
         # Also on the same node: copies of the former data must be older.
         changed.epoch += 1
         changed.node_id, changed.hostname = node.id, node_name(node)
+        lineages.take(changed, tx)
         tx.update(changed)

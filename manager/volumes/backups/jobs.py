@@ -20,6 +20,7 @@ from flota.manager.clock import Clock, timestamp
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.backup_targets import find_target, repository_of
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
+from flota.manager.volumes import lineages
 from flota.manager.volumes.backups import statuses
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.series import Series, planned, running_task, same_set
@@ -129,6 +130,7 @@ class BackupJobs:
 
     def _request(self, series: Series, scheduled: bool, new_repository: bool) -> SaveVolumeRequest:
         assert self.store.cluster is not None
+        lineages.check_storage(series.volume, series.node_id, self.store)
         target, now = find_target(self.store, series.plan.to), self.clock.now()
         status = statuses.current(self.store.backup_statuses.get(series.id), series, now)
         task, full_check = running_task(series, self.store), statuses.needs_full_check(status, scheduled, now)

@@ -40,6 +40,7 @@ def current(stored: BackupStatus | None, series: Series, now: float) -> BackupSt
     elif status.HasField("due_at") and seconds(status.due_at) > (_next(status, now + MAX_SKEW) or math.inf):
         # It was planned by a clock that was ahead.
         _plan_next(status, now)
+    _follow_clock(status, now)
     if CHECK_FAILED in status.error and not status.damage:
         # Release 0.2.0 recorded a failed check only as an error.
         status.damage = status.error
@@ -107,6 +108,13 @@ def _plan_next(status: BackupStatus, now: float) -> None:
     period = (_next(status, due) or due + _MAX_GRACE) - due
     status.due_at.CopyFrom(timestamp(due))
     status.overdue_at.CopyFrom(timestamp(due + min(max(period, _MIN_GRACE), _MAX_GRACE)))
+
+
+def _follow_clock(status: BackupStatus, now: float) -> None:
+    """Times that were recorded before the clock was set back must not delay retries or checks."""
+    for stamp in (status.failed_at, status.checked_at, status.damaged_at):
+        if seconds(stamp) > now + MAX_SKEW:
+            stamp.CopyFrom(timestamp(now))
 
 
 def _is_owed(status: BackupStatus, now: float) -> bool:

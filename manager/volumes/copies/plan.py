@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from flota.manager.clock import seconds, timestamp
 from flota.manager.store import ReadTables, Transaction
+from flota.manager.volumes import lineages
 from flota.manager.volumes.homes import own_home
 from flota.specs.constraints import node_fits
 from flota.specs.services.task_templates import expand
@@ -142,6 +143,9 @@ def why_no_round(group: Group, tables: ReadTables) -> str:
         return f"the volumes of its task are on different nodes: {', '.join(home.name for home in group.homes)}"
     if node is None or not is_ready(node):
         return f"its home {first.hostname} " + ("was removed" if node is None else "does not answer")
+    for home in group.homes:
+        if fault := lineages.fault(home, node):
+            return f"the storage of volume {home.name} on {home.hostname} {fault}"
     missing = [home.name for home in group.homes if not reports(node, home.name)]
     return f"its home {first.hostname} has no volume {missing[0]}" if missing else ""
 

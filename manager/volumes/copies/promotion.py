@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from flota.manager.clock import seconds
 from flota.manager.store import ReadTables, Transaction
+from flota.manager.volumes import lineages
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.homes import mounting
 from flota.manager.volumes.leases import rules as leases
@@ -41,7 +42,7 @@ def is_lost(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
     node = tables.nodes.get(homes[0].node_id)
     if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
         return True
-    return plan.is_ready(node) and not all(plan.reports(node, home.name) for home in homes)
+    return plan.is_ready(node) and not all(lineages.has_volume(home, node) for home in homes)
 
 
 def _writers(homes: Sequence[VolumeHome], tables: ReadTables) -> tuple[Task, ...]:

@@ -4,6 +4,7 @@ from typing import Any
 
 from flota.manager.clock import Clock, timestamp
 from flota.manager.store import Store, Transaction
+from flota.manager.volumes import lineages
 from flota.manager.volumes.copies import promotion
 from flota.manager.volumes.copies.loop import Copies
 from flota.rpc.errors import FailedPrecondition, NotFound
@@ -73,6 +74,6 @@ def _rounds(home: VolumeHome) -> list[tuple[str, int, int]]:
 
 def _create_homes(tx: Transaction, lost: list[VolumeHome]) -> None:
     for home in lost:
-        if tx.volume_homes.by("name", home.name) or tx.nodes.by("volume", home.name):
+        if tx.volume_homes.by("name", home.name) or lineages.data_holders(home.name, tx):
             raise FailedPrecondition(f"volume {home.name} has appeared meanwhile: see `flota volume ls`")
         tx.create(home)

@@ -7,6 +7,7 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
+from flota.manager.volumes import lineages
 from flota.manager.volumes.homes import external_bindings
 from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.readers import is_global_reader
@@ -125,6 +126,8 @@ def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> s
         if user := stranger(group, source.volumes[name].users, tables):
             return f"volume {name} is used by {user}, which cannot move with it"
     for home in group.homes:
+        if fault := lineages.fault(home, tables.nodes.get(home.node_id) or Node()):
+            return f"the storage of volume {home.name} {fault}"
         if (source.volumes[home.name].epoch, source.volumes[home.name].serial) < newest_state(home):
             return f"volume {home.name} is older there than its copy, which it would replace"
     return ""

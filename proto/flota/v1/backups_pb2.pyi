@@ -249,6 +249,8 @@ class BackupSnapshot(_message.Message):
     IMAGES_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """restic's."""
     cluster_id: _builtins.str
@@ -262,6 +264,9 @@ class BackupSnapshot(_message.Message):
     """Only these are subject to retention."""
     set_id: _builtins.str
     """Backups of several volumes that were taken under one freeze share a set id. Each names the other volumes."""
+    epoch: _builtins.int
+    """The volume's state (VolumeLineage). It orders the backups of one origin, as a clock may have been wrong. 0 = unknown."""
+    generation: _builtins.int
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -291,10 +296,12 @@ class BackupSnapshot(_message.Message):
         images: _abc.Iterable[_recovery_pb2.BackupImage] | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        epoch: _builtins.int = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "generation", b"generation", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1825,8 +1825,11 @@ class CreateVolumeRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     DRIVER_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    ACCEPT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Empty = a made-up one."""
+    accept: _builtins.bool
+    """Use whatever the node has under this name as the volume's data, in place of data that is lost."""
     @_builtins.property
     def driver(self) -> _types_pb2.Driver:
         """Name "" or "local"; options as mount(8) has them: type, device, o."""
@@ -1839,10 +1842,11 @@ class CreateVolumeRequest(_message.Message):
         name: _builtins.str = ...,
         driver: _types_pb2.Driver | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        accept: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "labels", b"labels", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "driver", b"driver", "labels", b"labels", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

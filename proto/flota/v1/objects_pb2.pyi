@@ -174,6 +174,7 @@ class NodeDescription(_message.Message):
     TLS_INFO_FIELD_NUMBER: _builtins.int
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
+    REMOVED_VOLUMES_FIELD_NUMBER: _builtins.int
     TUNNEL_KEYS_FIELD_NUMBER: _builtins.int
     WIREGUARD_FIELD_NUMBER: _builtins.int
     PRESSURES_FIELD_NUMBER: _builtins.int
@@ -229,6 +230,10 @@ class NodeDescription(_message.Message):
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Volume]:
         """Its named volumes, in the order of their names."""
+
+    @_builtins.property
+    def removed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.RemovedVolume]:
+        """The volumes that users have removed last. Feature level 5."""
 
     @_builtins.property
     def tunnel_keys(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.TunnelKey]:
@@ -288,6 +293,7 @@ class NodeDescription(_message.Message):
         tls_info: Global___TlsInfo | None = ...,
         data_path_address: _builtins.str = ...,
         volumes: _abc.Iterable[_types_pb2.Volume] | None = ...,
+        removed_volumes: _abc.Iterable[_types_pb2.RemovedVolume] | None = ...,
         tunnel_keys: _abc.Iterable[_types_pb2.TunnelKey] | None = ...,
         wireguard: _builtins.str = ...,
         pressures: _abc.Iterable[_types_pb2.NodePressure.ValueType] | None = ...,
@@ -312,7 +318,7 @@ class NodeDescription(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1240,6 +1246,27 @@ class Task(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ExpectedVolumesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _types_pb2.VolumeLineage: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _types_pb2.VolumeLineage | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -1278,6 +1305,8 @@ class Task(_message.Message):
     RESUMED_INDEX_FIELD_NUMBER: _builtins.int
     HOLDS_LEASE_FIELD_NUMBER: _builtins.int
     EXISTING_VOLUMES_FIELD_NUMBER: _builtins.int
+    EXPECTED_VOLUMES_FIELD_NUMBER: _builtins.int
+    BACKUP_SEARCHES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service_id: _builtins.str
     slot: _builtins.int
@@ -1376,6 +1405,14 @@ class Task(_message.Message):
     def existing_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Volumes with copies that its node had at the assignment. If one is gone, the node must not create an empty one."""
 
+    @_builtins.property
+    def expected_volumes(self) -> _containers.MessageMap[_builtins.str, _types_pb2.VolumeLineage]:
+        """By name: the data that those volumes must hold. Feature level 5."""
+
+    @_builtins.property
+    def backup_searches(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupSearch]:
+        """What the leader has found at the backup targets of volumes that no node has. Feature level 5."""
+
     def __init__(
         self,
         *,
@@ -1417,14 +1454,58 @@ class Task(_message.Message):
         resumed_index: _builtins.int = ...,
         holds_lease: _builtins.bool = ...,
         existing_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        expected_volumes: _abc.Mapping[_builtins.str, _types_pb2.VolumeLineage] | None = ...,
+        backup_searches: _abc.Iterable[Global___BackupSearch] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "holds_lease", b"holds_lease", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "backup_searches", b"backup_searches", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "holds_lease", b"holds_lease", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class BackupSearch(_message.Message):
+    """BackupSearch is the result of looking for a volume's backups at one target."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    IS_OF_SET_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    target: _builtins.str
+    error: _builtins.str
+    """Why the target could not be searched."""
+    is_of_set: _builtins.bool
+    """That backup was taken together with those of other volumes."""
+    hostname: _builtins.str
+    """If the target is a directory: the node that found the backup."""
+    @_builtins.property
+    def time(self) -> _timestamp_pb2.Timestamp:
+        """Of the newest backup; unset if there is none."""
+
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        target: _builtins.str = ...,
+        error: _builtins.str = ...,
+        time: _timestamp_pb2.Timestamp | None = ...,
+        is_of_set: _builtins.bool = ...,
+        hostname: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "hostname", b"hostname", "is_of_set", b"is_of_set", "target", b"target", "time", b"time", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupSearch: _TypeAlias = BackupSearch  # noqa: Y015
 
 @_typing.final
 class Network(_message.Message):
@@ -2199,6 +2280,8 @@ class VolumeHome(_message.Message):
     COPY_TROUBLE_FIELD_NUMBER: _builtins.int
     FORMER_HOMES_FIELD_NUMBER: _builtins.int
     PROMOTED_FIELD_NUMBER: _builtins.int
+    LINEAGE_FIELD_NUMBER: _builtins.int
+    LINEAGE_NODE_ID_FIELD_NUMBER: _builtins.int
     COPY_TEST_FIELD_NUMBER: _builtins.int
     RESTORE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -2213,6 +2296,7 @@ class VolumeHome(_message.Message):
     """The epoch in which a task has run with the volume and its node has reported it; 0 once no writer mounts it."""
     copy_trouble: _builtins.str
     """Why there are too few copies, or too old ones; empty while they are as the writer's mount asks."""
+    lineage_node_id: _builtins.str
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -2234,6 +2318,10 @@ class VolumeHome(_message.Message):
     @_builtins.property
     def promoted(self) -> Global___VolumeCopy:
         """The copy that was promoted last."""
+
+    @_builtins.property
+    def lineage(self) -> _types_pb2.VolumeLineage:
+        """The newest state of the data that a node has reported, and that node. Unset until a task has used it. Feature level 5."""
 
     @_builtins.property
     def copy_test(self) -> Global___RestoreTest:
@@ -2259,12 +2347,14 @@ class VolumeHome(_message.Message):
         copy_trouble: _builtins.str = ...,
         former_homes: _abc.Iterable[Global___VolumeCopy] | None = ...,
         promoted: Global___VolumeCopy | None = ...,
+        lineage: _types_pb2.VolumeLineage | None = ...,
+        lineage_node_id: _builtins.str = ...,
         copy_test: Global___RestoreTest | None = ...,
         restore: Global___VolumeRestore | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "lineage", b"lineage", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "restore", b"restore", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "restore", b"restore", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

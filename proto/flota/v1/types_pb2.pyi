@@ -1207,6 +1207,12 @@ class Volume(_message.Message):
     SERVICES_FIELD_NUMBER: _builtins.int
     SERVICES_UNKNOWN_FIELD_NUMBER: _builtins.int
     IS_COPY_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    IS_EMPTY_FIELD_NUMBER: _builtins.int
+    IS_REQUESTED_FIELD_NUMBER: _builtins.int
+    STORAGE_FAULT_FIELD_NUMBER: _builtins.int
+    LAST_REFUSAL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     """"local" """
@@ -1220,6 +1226,17 @@ class Volume(_message.Message):
     """No manager has said which services name it, so it may be in use. Only in answers of the node itself."""
     is_copy: _builtins.bool
     """It is the copy of another node's volume. Workers before 0.3.0 do not say."""
+    epoch: _builtins.int
+    """The remaining fields are only in a node's description, and only from 0.3.0 on. These two: see VolumeLineage."""
+    generation: _builtins.int
+    is_empty: _builtins.bool
+    """It is known to have no files."""
+    is_requested: _builtins.bool
+    """A user has created, restored or accepted it since its worker started."""
+    storage_fault: _builtins.str
+    """How its storage differs from the one that was used before, such as "is not mounted, or was replaced"."""
+    last_refusal: _builtins.str
+    """The same as of its last use, for storage that may hang and is therefore not polled."""
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """As mount(8) has them: type, device, o."""
@@ -1251,10 +1268,16 @@ class Volume(_message.Message):
         services: _abc.Iterable[_builtins.str] | None = ...,
         services_unknown: _builtins.bool = ...,
         is_copy: _builtins.bool = ...,
+        epoch: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        is_empty: _builtins.bool = ...,
+        is_requested: _builtins.bool = ...,
+        storage_fault: _builtins.str = ...,
+        last_refusal: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "is_copy", b"is_copy", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "epoch", b"epoch", "generation", b"generation", "is_copy", b"is_copy", "is_empty", b"is_empty", "is_requested", b"is_requested", "labels", b"labels", "last_refusal", b"last_refusal", "mountpoint", b"mountpoint", "name", b"name", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "storage_fault", b"storage_fault", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1853,6 +1876,100 @@ class IpamConfig(_message.Message):
 Global___IpamConfig: _TypeAlias = IpamConfig  # noqa: Y015
 
 @_typing.final
+class VolumeLineage(_message.Message):
+    """VolumeLineage identifies a volume's data, and orders its states. Feature level 5."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    COPIED_EPOCH_FIELD_NUMBER: _builtins.int
+    COPIED_SERIAL_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    """The home's epoch when the volume was last copied or moved, and how often it was given to a writer or a backup.
+    Of two states, that with the higher pair is the newer.
+    """
+    generation: _builtins.int
+    copied_epoch: _builtins.int
+    """Only in Task.expected_volumes: the state of the newest copy (VolumeCopy)."""
+    copied_serial: _builtins.int
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp:
+        """The volume's identity. Copies and moves keep it."""
+
+    def __init__(
+        self,
+        *,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        epoch: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        copied_epoch: _builtins.int = ...,
+        copied_serial: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied_epoch", b"copied_epoch", "copied_serial", b"copied_serial", "created_at", b"created_at", "epoch", b"epoch", "generation", b"generation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeLineage: _TypeAlias = VolumeLineage  # noqa: Y015
+
+@_typing.final
+class RemovedVolume(_message.Message):
+    """RemovedVolume tells a volume that a user has removed from one whose disk is missing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LINEAGE_FIELD_NUMBER: _builtins.int
+    REMOVED_AT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def lineage(self) -> Global___VolumeLineage: ...
+    @_builtins.property
+    def removed_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        lineage: Global___VolumeLineage | None = ...,
+        removed_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lineage", b"lineage", "removed_at", b"removed_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lineage", b"lineage", "name", b"name", "removed_at", b"removed_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemovedVolume: _TypeAlias = RemovedVolume  # noqa: Y015
+
+@_typing.final
+class HiddenVolume(_message.Message):
+    """HiddenVolume is a mount in which the image's VOLUME puts an anonymous volume."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    IMAGE_PATH_FIELD_NUMBER: _builtins.int
+    target: _builtins.str
+    """The mount's, and the path of the VOLUME below it."""
+    image_path: _builtins.str
+    def __init__(
+        self,
+        *,
+        target: _builtins.str = ...,
+        image_path: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_path", b"image_path", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HiddenVolume: _TypeAlias = HiddenVolume  # noqa: Y015
+
+@_typing.final
 class ContainerStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1867,6 +1984,7 @@ class ContainerStatus(_message.Message):
     FIRST_ENDED_AT_FIELD_NUMBER: _builtins.int
     RUNNING_AT_FIELD_NUMBER: _builtins.int
     HEALTH_START_PERIOD_FIELD_NUMBER: _builtins.int
+    HIDDEN_VOLUMES_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
@@ -1894,6 +2012,10 @@ class ContainerStatus(_message.Message):
     def health_start_period(self) -> _duration_pb2.Duration:
         """While the task waits for its first successful health check: the check's start period, which may be the image's."""
 
+    @_builtins.property
+    def hidden_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___HiddenVolume]:
+        """Workers before 0.3.0 report none."""
+
     def __init__(
         self,
         *,
@@ -1908,10 +2030,11 @@ class ContainerStatus(_message.Message):
         first_ended_at: _timestamp_pb2.Timestamp | None = ...,
         running_at: _timestamp_pb2.Timestamp | None = ...,
         health_start_period: _duration_pb2.Duration | None = ...,
+        hidden_volumes: _abc.Iterable[Global___HiddenVolume] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "local_restarts", b"local_restarts", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "local_restarts", b"local_restarts", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

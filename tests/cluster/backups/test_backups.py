@@ -142,6 +142,8 @@ services:
 volumes: {data: {}}
 """
     )
+    # Without its volume the task would wait until the target can be searched.
+    m1.flota("volume", "create", "--node", "w1", "shop_data")
     m1.flota("stack", "deploy", "-c", f"{tmp_path}/compose.yml", "shop")
     # As with a share that is not mounted.
     wait_until(lambda: status(m1, "shop_data").get("State") == "failed", "a failed backup", step=0.3)

@@ -41,8 +41,9 @@ def test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it(make_lab) 
 
 
 def test_a_stalled_node_loses_its_writers_and_they_go_on_from_their_copies(make_lab) -> None:
-    # The lab's nodes see /var/tmp.
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, Swarm(make_lab(1, 1)) as swarm:
+    # The lab's nodes see /var/tmp. The tasks still write to the directory while it is removed.
+    directory = tempfile.TemporaryDirectory(dir="/var/tmp", ignore_cleanup_errors=True)
+    with directory as folder, Swarm(make_lab(1, 1)) as swarm:
         lab, m1, share = swarm.lab, swarm.lab.nodes["m1"], Path(folder)
         volumes = lab.nodes["w1"].disk / "flota/volumes"
 

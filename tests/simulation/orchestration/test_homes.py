@@ -267,7 +267,7 @@ async def test_another_nodes_directory_replaces_a_lost_volume_only_on_request(wo
     await asyncio.sleep(1)
     await lose(world, home)
     await update(world, db)
-    assert "on-loss=empty takes that of" in errors(world, db)
+    assert "which may be older or newer, with `flota volume create --accept" in errors(world, db)
     await update(world, db, lambda spec: setattr(spec.task.container.mounts[0], "volume_on_loss", EMPTY))
     assert machines(world, db) == [other]
 

@@ -229,7 +229,6 @@ async def test_a_global_service_that_reads_the_volume_holds_up_neither_move_nor_
 
 @with_volume("copies=2,every=5s", nodes=2)
 async def test_a_service_is_pointed_at_a_volume_that_has_moved_since_the_swarms_backup(world, service_id):
-    """The steps of docs/reference/backups.md."""
     [source], saved = machines(world, service_id), copy.deepcopy(home(world))
     [target] = (one for one in world.machines if one is not source)
     assert not await begin_move(world, "data", target.id)
@@ -240,7 +239,7 @@ async def test_a_service_is_pointed_at_a_volume_that_has_moved_since_the_swarms_
     await world.store.update(lambda tx: tx.update(saved))
     await world.update(service_id, lambda spec: setattr(spec.replicated, "replicas", 1))
     await asyncio.sleep(20)
-    assert "after a restore of the swarm the volume of" in errors(world, service_id)
+    assert "which may be older or newer, with `flota volume create --accept" in errors(world, service_id)
 
     def point(spec):
         spec.task.placement.constraints.append(f"node.id=={target.id}")

@@ -63,7 +63,7 @@ async def test_a_home_with_a_new_disk_waits_for_a_promotion(world, service_id):
     await machine.lose_disk()
     machine.boot()
     await asyncio.sleep(30)
-    assert "that node has lost it; `flota volume promote data`" in errors(world, service_id)
+    assert "mount its disk, or go on from a copy with `flota volume promote data`" in errors(world, service_id)
     holder = home(world).copies[0].node_id
     assert writers_of_copies({"data.copy", "other.copy"}, holder, world.store) == {"data.copy": ["db"]}
     assert not writers_of_copies({"data.copy"}, machine.id, world.store)

@@ -82,7 +82,7 @@ def is_well(world, service_ids):
 
 async def storm(seed, seconds=120):
     async with World(seed).alive(4) as world:
-        await set_swarm(world)
+        await set_swarm(world, level=5)
         world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.03
         weather = Storm(world)
         weather.services = [await deploy(world, name, mounts) for name, mounts in SERVICES.items()]

@@ -9,13 +9,13 @@ import math
 import os
 import shutil
 import tempfile
-from contextlib import ExitStack, aclosing, asynccontextmanager
+from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
-from google.protobuf import message_factory
+from google.protobuf import descriptor_pool, message_factory
 
 from flota.base.background import cancel
 from flota.base.pipe import Pipe
@@ -29,10 +29,10 @@ from flota.manager.volumes.moves import nodes as move_nodes
 from flota.manager.volumes.moves.loop import Moves
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.volumes.room import Size
-from flota.v1 import volume_rounds_pb2, volume_transfers_pb2
-from flota.v1.types_pb2 import Volume
+from flota.worker.runtime import shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes import copy_store, space
+from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.copies import calls as round_calls
 from flota.worker.volumes.leases import Leases
 from flota.worker.volumes.store import Volumes
@@ -48,7 +48,8 @@ from tests.simulation.volumes.transfers import Sessions, Snapshots
 _LATE = 1.8
 # Seconds until a call over a dead link fails.
 _BROKEN_AFTER = 5.0
-_SERVICES = {**volume_rounds_pb2.DESCRIPTOR.services_by_name, **volume_transfers_pb2.DESCRIPTOR.services_by_name}
+# Seconds between a worker's checks of its description.
+_POLL_INTERVAL = 5.0
 
 
 class Kernel(machines.Kernel):
@@ -62,11 +63,12 @@ class Kernel(machines.Kernel):
         return replace(super().parts(), leases=self._machine.leases)
 
     async def create(self, container):
-        self._machine.volumes.check_existing(container.task.existing_volumes)
+        self._machine.volumes.check_existing(container.task)
         await super().create(container)
         for mount in container.task.spec.container.mounts:
             if not mount.volume_driver.options:
                 await self._machine.volumes.hold(container.id, mount)
+                await self._machine.volumes.check_storage(mount)
 
     async def launch(self, container_id):
         if self.exits[container_id].done():
@@ -119,6 +121,7 @@ class Machine(machines.Machine):
         self.servicers = {
             "VolumeTransfers": transfer_calls.TransferCalls(copies, self.kernel, lambda: (self, "")),
             "VolumeRounds": round_calls.RoundCalls(copies, Snapshots(self), lambda: self),
+            **self.more_servicers(),
         }
         parts = [self.world.spawn(self.leases.run(self._ask)), self.world.spawn(self._keep_described())]
         try:
@@ -126,6 +129,9 @@ class Machine(machines.Machine):
         finally:
             self.servicers = {}
             await cancel(*parts, *self._calls)
+
+    def more_servicers(self):
+        return {}
 
     def _only_reads(self, container_id, name):
         task = self.world.store.tasks.get(container_id)
@@ -137,12 +143,15 @@ class Machine(machines.Machine):
             await asyncio.sleep(self.world.rng.uniform(0.05, 1.0))
             await self._send()
             await self._describe()
-            await self._news.wait()
+            while not self._news.is_set() and not self.volumes.identities.have_changed():
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._news.wait(), _POLL_INTERVAL)
 
     async def _describe(self):
         def change(node):
-            del node.description.volumes[:]
-            node.description.volumes.extend(Volume(name=one.name) for one in self.volumes.all())
+            del node.description.volumes[:], node.description.removed_volumes[:]
+            node.description.volumes.extend(all_described(self.volumes))
+            node.description.removed_volumes.extend(self.volumes.identities.removed)
 
         await self.world.change_node(self.id, change)
 
@@ -172,7 +181,10 @@ class Machine(machines.Machine):
 
     async def _serve(self, path, requests, answers):
         service, name = path.removeprefix("/flota.v1.").split("/")
-        method, handler = _SERVICES[service].methods_by_name[name], getattr(self.servicers[service], name)
+        method, handler = (
+            descriptor_pool.Default().FindServiceByName(f"flota.v1.{service}").methods_by_name[name],
+            getattr(self.servicers[service], name),
+        )
         asked = self._received(requests, message_factory.GetMessageClass(method.input_type))
         try:
             answer = handler(asked if method.client_streaming else await anext(asked), None)
@@ -249,6 +261,7 @@ class World(Weather):
             for where, name, other in (
                 *((module, "sessions", sessions) for module in (copy_store, round_calls, transfer_calls)),
                 (asyncio, "to_thread", _at_once),
+                (shares, "call", lambda key, function: _at_once(function)),
                 (os, "fsync", lambda descriptor: None),
                 (system, "sync_file_system", lambda descriptor: None),
                 (space, "room", lambda place: Size(1 << 40, 1 << 40)),
@@ -271,8 +284,12 @@ class World(Weather):
         context = copy_context()
         context.run(BY_LEADER.set, True)
         self._loops += [
-            self._group.create_task(one.run(), context=context) for one in (self.leases, copies, self.moves)
+            self._group.create_task(one.run(), context=context)
+            for one in (self.leases, copies, self.moves, *self.more_loops(calls))
         ]
+
+    def more_loops(self, calls):
+        return []
 
     async def on_the_leader(self, work):
         """A user's call, which ends with the leadership. Gives its answer or its error."""

@@ -160,7 +160,12 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             await self._take_state({job.volume: job.source for job in frozen}, max(job.pause for job in frozen))
         now = datetime.now(UTC)
         for job in jobs:
+            # The new generation tells the data from any duplicate that is older than this backup.
+            await self._volumes.check_storage(Mount(source=job.volume))
             made = job.made
+            if (volume := self._volumes.get(job.volume)) is not None:
+                lineage = self._volumes.identities.lineage(volume)
+                made.snapshot.epoch, made.snapshot.generation = lineage.epoch, lineage.generation
             made.snapshot.time.FromDatetime(now)
             if job.request.plan.live:
                 made.warning = await job.repository.save(job.source, made.snapshot, job.request.scheduled_by, live=True)

@@ -34,6 +34,8 @@ def no_node_for_a_copy(scene):
 @row("backup-failed", "services", "unsaved", "the backup of volume unsaved to gone failed", first="remove the cause")
 def missing_share(scene):
     (share := new_target(scene, "gone")).rmdir()
+    # Without its volume the task would wait until the target can be searched.
+    scene.flota("volume", "create", "unsaved")
     scene.service("unsaved", "--mount", "source=unsaved,target=/data", "--backup", "to=gone,schedule=@yearly")
     scene.flota("volume", "backup", "create", "unsaved", check=False)
     yield

@@ -1,0 +1,24 @@
+"""Compares the lineages of volumes, for managers and workers alike. Pure."""
+
+from collections.abc import Iterable
+
+from flota.v1.types_pb2 import RemovedVolume, Volume, VolumeLineage
+
+
+def lineage_of(volume: Volume) -> VolumeLineage:
+    """The lineage in a node's report of a volume."""
+    return VolumeLineage(created_at=volume.created_at, epoch=volume.epoch, generation=volume.generation)
+
+
+def difference(found: VolumeLineage, known: VolumeLineage) -> str:
+    """Why `found` does not descend from `known`, as a predicate of its storage; empty if it does."""
+    if found.created_at != known.created_at:
+        return "holds another volume of that name"
+    return (
+        "is an earlier state of its data" if (found.epoch, found.generation) < (known.epoch, known.generation) else ""
+    )
+
+
+def is_removed(name: str, known: VolumeLineage, removed: Iterable[RemovedVolume]) -> bool:
+    """Whether the known volume is among the removed ones. An outdated duplicate of it does not count."""
+    return any(one.name == name and not difference(one.lineage, known) for one in removed)

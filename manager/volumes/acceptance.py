@@ -1,0 +1,75 @@
+"""`flota volume create --accept`: makes what a node has under a name the volume, in place of data that is lost."""
+
+import asyncio
+import copy
+from contextlib import suppress
+
+from flota.manager.store import ReadTables, Store, Transaction, WatchClosed
+from flota.manager.volumes import homes, lineages
+from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
+from flota.specs.node_names import node_name
+from flota.v1 import features
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import Volume
+
+# Seconds until a node has reported an accepted volume.
+_REPORT_TIMEOUT = 30.0
+
+
+def is_needed(name: str, node_id: str, tables: ReadTables) -> bool:
+    """False if the node is the volume's home and has its data.
+
+    Raises NotFound, FailedPrecondition (another node may still have the data, or a release is too old).
+    """
+    node = _node(node_id, tables)
+    if not lineages.is_stored(tables):
+        raise FailedPrecondition(
+            features.refusal(next(iter(tables.clusters), None), features.VOLUME_LINEAGE, "--accept")
+        )
+    if not features.supports(node, features.VOLUME_LINEAGE):
+        raise FailedPrecondition(f"--accept needs a later release on {node_name(node)}: upgrade flota there")
+    stored = tables.volume_homes.by("name", name)
+    if own := next((home for home in stored if home.node_id == node_id), None):
+        volume = lineages.reported(node, name)
+        return volume is None or bool(volume.last_refusal or lineages.fault(own, node))
+    for home in stored:
+        if tables.nodes.get(home.node_id) is not None and not homes.is_missing(home, tables):
+            raise FailedPrecondition(
+                f"volume {name} is on {home.hostname}: use `flota volume move`, or first remove it or that node"
+            )
+    return True
+
+
+async def complete(store: Store, node_id: str, volume: Volume) -> None:
+    """Make the node the home of the volume that it has accepted. Raises FlotaError, StoreError."""
+
+    def is_reported() -> bool:
+        found = lineages.reported(_node(node_id, store), volume.name)
+        return found is not None and found.created_at == volume.created_at
+
+    try:
+        async with asyncio.timeout(_REPORT_TIMEOUT):
+            while not is_reported():
+                with suppress(WatchClosed), store.watch("node") as changes:
+                    await changes.next()
+    except TimeoutError:
+        raise Unavailable(f"the node has not reported volume {volume.name}: run the command again") from None
+    if not volume.options:
+        await store.update(lambda tx: _take_home(tx, volume.name, node_id))
+
+
+def _take_home(tx: Transaction, name: str, node_id: str) -> None:
+    # Raises if the former home has returned meanwhile.
+    is_needed(name, node_id, tx)
+    node, stored = _node(node_id, tx), tx.volume_homes.by("name", name)
+    for home in [one for one in stored if one.node_id == node_id] or stored or [homes.first_home(name, node, tx)]:
+        changed = copy.deepcopy(home)
+        homes.place(changed, node)
+        lineages.take(changed, tx)
+        (tx.update if stored else tx.create)(changed)
+
+
+def _node(node_id: str, tables: ReadTables) -> Node:
+    if (node := tables.nodes.get(node_id)) is None:
+        raise NotFound(f"node {node_id} not found")
+    return node

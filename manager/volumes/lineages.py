@@ -1,0 +1,129 @@
+"""Tells from the nodes' reports whether a directory is a volume's data, and keeps each home's lineage. Pure."""
+
+from flota.manager.store import ReadTables
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.volumes.lineage import difference, is_removed, lineage_of
+from flota.v1 import features
+from flota.v1.objects_pb2 import Node, VolumeHome
+from flota.v1.types_pb2 import Volume, VolumeLineage
+from flota.v1.volume_moves import is_unfinished, newest_state
+
+
+def is_stored(tables: ReadTables) -> bool:
+    """Whether all managers maintain lineages."""
+    return any(features.supports(cluster, features.VOLUME_LINEAGE) for cluster in tables.clusters)
+
+
+def reported(node: Node, name: str) -> Volume | None:
+    """The node's volume of that name."""
+    return next((volume for volume in node.description.volumes if volume.name == name), None)
+
+
+def fault(home: VolumeHome, node: Node) -> str:
+    """Why the node's volume is not the home's data, as a predicate of its storage. Empty if it is, or has none."""
+    if (volume := reported(node, home.name)) is None:
+        return ""
+    if volume.storage_fault or not _can_compare(home, node, volume) or _is_replacement(home, node, volume):
+        return volume.storage_fault
+    return difference(lineage_of(volume), home.lineage)
+
+
+def has_volume(home: VolumeHome, node: Node) -> bool:
+    """Whether the node reports the home's volume, and no other data under its name."""
+    return reported(node, home.name) is not None and not fault(home, node)
+
+
+def check_storage(name: str, node_id: str, tables: ReadTables) -> None:
+    """Raises FailedPrecondition if the node is the volume's home, and has other data under its name."""
+    for home in tables.volume_homes.by("name", name):
+        if home.node_id == node_id and (node := tables.nodes.get(node_id)) is not None and (why := fault(home, node)):
+            raise FailedPrecondition(f"the storage of volume {name} on {home.hostname} {why}")
+
+
+def was_removed(home: VolumeHome, node: Node) -> bool:
+    """Whether a user has removed the home's volume from the node."""
+    return home.HasField("lineage") and is_removed(home.name, home.lineage, node.description.removed_volumes)
+
+
+def _can_compare(home: VolumeHome, node: Node, volume: Volume) -> bool:
+    """A report that was shortened has only names."""
+    return (
+        home.HasField("lineage") and volume.HasField("created_at") and features.supports(node, features.VOLUME_LINEAGE)
+    )
+
+
+def _is_replacement(home: VolumeHome, node: Node, volume: Volume) -> bool:
+    """Whether a user has put this volume in the place of the home's.
+
+    Right after a move or a promotion, the report may still show a volume that was in the way.
+    """
+    is_other = volume.created_at != home.lineage.created_at
+    return is_other and home.lineage_node_id == node.id and (volume.is_requested or was_removed(home, node))
+
+
+def follow(home: VolumeHome, node: Node) -> None:
+    """Change `home` in place to the lineage that its node reports, unless that is of other data."""
+    if (volume := reported(node, home.name)) is None:
+        return
+    if not home.HasField("lineage"):
+        is_settled = home.epoch in (1, home.used_in_epoch) and not is_unfinished(home.move)
+        if not (is_settled and volume.generation):
+            return
+    elif not _can_compare(home, node, volume):
+        return
+    elif _is_replacement(home, node, volume):
+        start_anew(home)
+    elif difference(lineage_of(volume), home.lineage):
+        return
+    _record(home, node, volume)
+
+
+def take(home: VolumeHome, tables: ReadTables) -> None:
+    """Change `home` in place to the volume that its node reports, which a user has restored or accepted."""
+    node = tables.nodes.get(home.node_id) or Node()
+    if is_stored(tables) and (volume := reported(node, home.name)) is not None and volume.HasField("created_at"):
+        if home.HasField("lineage") and volume.created_at != home.lineage.created_at:
+            start_anew(home)
+        _record(home, node, volume)
+
+
+def _record(home: VolumeHome, node: Node, volume: Volume) -> None:
+    home.lineage.CopyFrom(lineage_of(volume))
+    home.lineage_node_id = node.id
+
+
+def start_anew(home: VolumeHome) -> None:
+    """Change `home` in place to forget its data. The next sync cycle renames the copies of that data."""
+    home.ClearField("lineage")
+    home.lineage_node_id = ""
+    if home.copies:
+        del home.copies[:]
+        # A sync cycle that is under way must not be recorded.
+        home.epoch += 1
+
+
+def expected(home: VolumeHome) -> VolumeLineage:
+    """For Task.expected_volumes."""
+    lineage = VolumeLineage()
+    lineage.CopyFrom(home.lineage)
+    lineage.copied_epoch, lineage.copied_serial = newest_state(home)
+    return lineage
+
+
+def data_holders(name: str, tables: ReadTables) -> list[Node]:
+    """The nodes from which a volume without a home may be taken: those with files, else those where a user created it.
+
+    A directory that a move or a promotion has left behind does not count.
+    """
+    found = [(node, volume) for node in tables.nodes.by("volume", name) if (volume := reported(node, name)) is not None]
+    copies = (reported(node, f"{name}.copy") for node in tables.nodes.by("volume", f"{name}.copy"))
+    known = [*(volume for _, volume in found), *filter(None, copies)]
+    found = [(node, volume) for node, volume in found if not any(_supersedes(other, volume) for other in known)]
+    with_files = [node for node, volume in found if not volume.is_empty]
+    return with_files or [node for node, volume in found if volume.is_requested]
+
+
+def _supersedes(other: Volume, volume: Volume) -> bool:
+    # The epoch is 0 until a volume is first copied, so the copy of a failed move may have a higher one.
+    is_later = other.epoch > volume.epoch and (volume.epoch > 0 or not other.is_copy)
+    return is_later and other.created_at == volume.created_at

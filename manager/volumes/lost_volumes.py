@@ -1,0 +1,98 @@
+"""What a task waits for when its volume is not where it should be, and the commands that end the wait. Pure."""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from flota.manager.store import ReadTables
+from flota.manager.volumes import lineages
+from flota.specs.node_names import node_name
+from flota.v1.objects_pb2 import BackupSearch, Node, VolumeHome
+
+
+class Cause(Enum):
+    """Why a task waits."""
+
+    # The home is removed, or answers without the volume.
+    LOST = auto()
+    # The home has other data under the volume's name.
+    SWAPPED = auto()
+    ONLY_COPY = auto()
+    ONLY_BACKUP = auto()
+    # A backup target has not been searched yet, or cannot be.
+    SEARCHING = auto()
+    SEARCH_FAILED = auto()
+
+
+@dataclass(frozen=True)
+class Wait:
+    """`places` are hostnames or backup targets. `remedies` are pairs of a purpose and its command, if it has one."""
+
+    cause: Cause
+    volume: str
+    places: tuple[str, ...]
+    finding: str
+    remedies: tuple[tuple[str, str], ...] = ()
+
+    @property
+    def obstacle(self) -> str:
+        """For the task's status."""
+        steps = [f"{purpose} with `{command}`" if command else purpose for purpose, command in self.remedies]
+        return f"{self.finding}; {', or '.join(steps)}" if steps else self.finding
+
+    @property
+    def fix(self) -> str:
+        """For a problem."""
+        return "; or ".join(f"{purpose}: {command}" if command else purpose for purpose, command in self.remedies)
+
+
+def of_home(home: VolumeHome, targets: list[str], tables: ReadTables) -> Wait:
+    """For a home that is removed, or lacks its data. `targets` are those of the volume's backup plans."""
+    name, node = home.name, tables.nodes.get(home.node_id)
+    fault = lineages.fault(home, node) if node is not None else ""
+    remedies = [("mount its disk", "")] if node is not None else []
+    others = [other for other in lineages.data_holders(name, tables) if other.id != home.node_id]
+    for other in sorted(map(node_name, others)):
+        remedies.append((f"use the volume on {other}, which may be older or newer,", _accept(other, name)))
+    if home.copies:
+        remedies.append(("go on from a copy", f"flota volume promote {name}"))
+    elif not fault:
+        remedies += [_restore(name, target) for target in targets]
+    if node is None:
+        remedies.append(("start empty", _accept("NODE", name)))
+        return Wait(Cause.LOST, name, (home.hostname,), "that node was removed", tuple(remedies))
+    if fault:
+        remedies.append(("use it as it is", _accept(home.hostname, name)))
+        return Wait(Cause.SWAPPED, name, (home.hostname,), f"its storage {fault}", tuple(remedies))
+    remedies.append(_start_empty(name, home.hostname))
+    return Wait(Cause.LOST, name, (home.hostname,), "that node has lost it", tuple(remedies))
+
+
+def of_copies(name: str, nodes: list[Node]) -> Wait:
+    """For a volume of which only the copies on these nodes are left."""
+    remedies = ("go on from it", f"flota volume promote {name}"), _start_empty(name)
+    return Wait(Cause.ONLY_COPY, name, tuple(sorted(map(node_name, nodes))), "only a copy is left", remedies)
+
+
+def of_search(name: str, target: str, search: BackupSearch | None) -> Wait:
+    """For a volume that no node has, unless the search of the target has found nothing."""
+    place = (f"backup target {target}",)
+    if search is None:
+        return Wait(Cause.SEARCHING, name, place, "checking whether it has a backup")
+    if search.error:
+        finding = f"cannot check whether it has a backup: {search.error}"
+        return Wait(Cause.SEARCH_FAILED, name, place, finding, (("make the target reachable", ""), _start_empty(name)))
+    finding = f"only a backup of {search.time.ToDatetime():%Y-%m-%d %H:%M} UTC is left"
+    options = " --set" * search.is_of_set + (f" --node {search.hostname}" if search.hostname else "")
+    return Wait(Cause.ONLY_BACKUP, name, place, finding, (_restore(name, target, options), _start_empty(name)))
+
+
+def _restore(name: str, target: str, options: str = "") -> tuple[str, str]:
+    return "restore a backup", f"flota volume backup restore --from {target}{options} {name}"
+
+
+def _start_empty(name: str, hostname: str = "NODE") -> tuple[str, str]:
+    return "start empty", f"flota volume create --node {hostname} {name}"
+
+
+def _accept(hostname: str, name: str) -> str:
+    return f"flota volume create --accept --node {hostname} {name}"

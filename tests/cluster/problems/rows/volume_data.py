@@ -1,0 +1,61 @@
+"""Rows for volumes whose data is not where a task expects it."""
+
+import shutil
+
+from tests.cluster.backups.servers import target
+from tests.cluster.problems.frame import row
+
+ON_M1 = ("--constraint", "node.hostname==m1")
+
+
+def directory_of(scene, volume):
+    return scene.nodes["m1"].disk / "flota/volumes" / volume
+
+
+@row("volume-lost", "services", "bereft", "waits for volume bereft on m1: that node has lost it")
+def deleted_directory(scene):
+    scene.service("bereft", *ON_M1, "--mount", "source=bereft,target=/data")
+    directory_of(scene, "bereft").rename(scene.nodes["m1"].disk / "bereft")
+    scene.flota("task", "kill", "bereft.1")
+    yield
+
+
+@row("volume-storage-changed", "services", "m1", "the storage of volume swapped on m1 is not mounted, or was replaced")
+def replaced_data(scene):
+    scene.service("swapped", *ON_M1, "--mount", "source=swapped,target=/data")
+    data = directory_of(scene, "swapped") / "_data"
+    data.rename(data.with_name("former"))
+    data.mkdir()
+    scene.flota("task", "kill", "swapped.1")
+    yield
+
+
+@row("volume-only-backup-left", "services", "heir", "waits for volume heir on backup target attic: only a backup")
+def backup_of_another_swarm(scene):
+    (attic := scene.folder / "attic").mkdir()
+    target(scene.nodes["m1"], "attic", str(attic))
+    scene.service("ancestor", *ON_M1, "--mount", "source=ancestor,target=/data")
+    scene.flota("exec", "ancestor", "sh", "-c", "echo content >/data/file")
+    scene.flota("volume", "backup", "create", "--to", "attic", "--pause", "30s", "ancestor")
+    shutil.copytree(attic / "volumes/ancestor", attic / "volumes/heir")
+    flags = ("--mount", "source=heir,target=/data", "--backup", "to=attic,schedule=@yearly")
+    scene.service("heir", *flags, wait=False)
+    scene.run_fix((yield), choose="restore")
+
+
+@row("volume-backup-unknown", "services", "newborn", "cannot check whether it has a backup")
+def target_that_is_missing_at_the_first_deploy(scene):
+    target(scene.nodes["m1"], "nowhere", str(scene.folder / "nowhere"))
+    flags = ("--mount", "source=newborn,target=/data", "--backup", "to=nowhere,schedule=@yearly")
+    scene.service("newborn", *flags, wait=False)
+    scene.run_fix((yield), NODE="m1")
+
+
+@row("volume-hidden", "services", "covered", "has a VOLUME at /srv/data: what is written there bypasses the mount at")
+def mount_above_the_images_volume(scene):
+    (context := scene.folder / "covered").mkdir()
+    (context / "Dockerfile").write_text("FROM busybox\nVOLUME /srv/data\n")
+    scene.flota("build", "-t", "covered", str(context))
+    flags = ("--name", "covered", *ON_M1, "--stop-grace-period", "0s", "--mount", "source=covered,target=/srv")
+    scene.flota("service", "create", "-d", *flags, "covered", "sleep", "1d")
+    scene.run_fix((yield), VOLUME="uncovered")

@@ -1,0 +1,120 @@
+"""In place of the restic program: repositories in memory, with the commands that flota runs.
+
+`forget` follows "Removing snapshots according to a policy" in restic's manual.
+"""
+
+import asyncio
+import json
+import os
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from flota.base.restic.access import ResticError
+
+_BUCKETS = {"hourly": "%Y%m%d%H", "daily": "%Y%m%d", "weekly": "%G%V", "monthly": "%Y%m", "yearly": "%Y"}
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    id: str
+    time: datetime
+    host: str
+    tags: list[str]
+    files: dict[str, bytes]
+    attributes: dict[str, bytes]
+    # The event loop's time, which no clock step changes.
+    made_at: float
+
+    @property
+    def rows(self):
+        return self.files.get("rows", b"").decode().split()
+
+
+class Restic:
+    def __init__(self, world):
+        self._world = world
+        self.is_reachable = True
+        # By volume, in the order of their creation: the snapshots that exist, and all that were ever made.
+        self.kept: dict[str, list[Snapshot]] = {}
+        self.made: dict[str, list[Snapshot]] = {}
+
+    async def run(self, command, environment, *, cwd=None, stdout=-1, **_):
+        await asyncio.sleep(self._world.rng.uniform(0.05, 0.8))
+        if not self.is_reachable:
+            raise ResticError("the target does not answer")
+        if command[0] != "restic":
+            return b""
+        name = next(word for word in command if hasattr(self, f"_{word}"))
+        volume = _option(command, "--repo").rpartition("/")[2]
+        if volume not in self.kept and name not in ("init", "version"):
+            raise ResticError("unable to open config file: no such file or directory")
+        output = json.dumps(getattr(self, f"_{name}")(volume, command, cwd)).encode()
+        if stdout >= 0:
+            os.write(stdout, output)
+        return output
+
+    def _version(self, *_):
+        return "restic 0.16.0"
+
+    def _init(self, volume, *_):
+        self.kept[volume], self.made[volume] = [], []
+
+    def _cat(self, volume, *_):
+        return {"id": f"repository of {volume}"}
+
+    def _unlock(self, *_):
+        """There are no locks."""
+
+    def _check(self, *_):
+        """Nothing is damaged."""
+
+    def _list(self, *_):
+        raise ResticError("there are no locks")
+
+    def _backup(self, volume, command, cwd):
+        source = cwd / command[-1]
+        snapshot = Snapshot(
+            id=f"{self._world.rng.getrandbits(64):016x}",
+            time=datetime.fromtimestamp(self._world.clock.now(), UTC),
+            host=_option(command, "--host"),
+            tags=_option(command, "--tag").split(","),
+            files={path.name: path.read_bytes() for path in source.iterdir()},
+            attributes={name: os.getxattr(source, name) for name in os.listxattr(source)},
+            made_at=asyncio.get_running_loop().time(),
+        )
+        self.kept[volume].append(snapshot)
+        self.made[volume].append(snapshot)
+        return {"snapshot_id": snapshot.id}
+
+    def _selected(self, volume, command):
+        host, tags = _option(command, "--host"), set(filter(None, _option(command, "--tag").split(",")))
+        return [one for one in self.kept[volume] if host in ("", one.host) and tags <= set(one.tags)]
+
+    def _snapshots(self, volume, command, _):
+        return [
+            {"id": one.id, "time": one.time.isoformat(), "hostname": one.host, "tags": one.tags}
+            for one in self._selected(volume, command)
+        ]
+
+    def _forget(self, volume, command, _):
+        newest_first, keep = sorted(self._selected(volume, command), key=lambda one: one.time, reverse=True), []
+        for option in (word for word in command if word.startswith("--keep-")):
+            period, _, count = option.removeprefix("--keep-").partition("=")
+            buckets = {}
+            for one in newest_first:
+                buckets.setdefault(one.id if period == "last" else one.time.strftime(_BUCKETS[period]), one)
+            keep += list(buckets.values())[: int(count)]
+        self.kept[volume] = [one for one in self.kept[volume] if one in keep or one not in newest_first]
+
+    def _restore(self, volume, command, _):
+        [snapshot] = (one for one in self.kept[volume] if one.id == command[-1])
+        (data := Path(_option(command, "--target")) / "_data").mkdir()
+        for name, content in snapshot.files.items():
+            (data / name).write_bytes(content)
+        for name, value in snapshot.attributes.items():
+            os.setxattr(data, name, value)
+
+
+def _option(command, name):
+    return command[command.index(name) + 1] if name in command else ""

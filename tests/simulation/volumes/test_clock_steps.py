@@ -1,0 +1,61 @@
+"""The wall clocks step forward and back. No backup is skipped, and retention does not remove too much."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+from flota.base.restic import repository
+from flota.manager.volumes.backups import statuses
+from flota.v1.backups_pb2 import BackupLocation
+from tests.simulation.orchestration.seeds import seeds
+from tests.simulation.virtual_time import run
+from tests.simulation.volumes.disasters import World
+
+PERIOD, KEPT = 30, 3
+OFFSETS = [0, 45, -45, 3600, -3600, 400 * 86400, -400 * 86400]
+# A step back may come just before a backup is due, and the leader notices it at its next poll.
+MAX_GAP = 2 * PERIOD + statuses.MAX_SKEW + 15
+
+
+async def storm(seed):
+    async with World(seed).alive(1) as world:
+        await world.deploy_database("db", plan=f"schedule=@every {PERIOD}s,keep-last={KEPT}")
+        await asyncio.sleep(KEPT * PERIOD + 10)
+        restic = world.restic
+        for offset in world.rng.sample(OFFSETS, len(OFFSETS)):
+            world.clock.offset = offset
+            await asyncio.sleep(world.rng.uniform(3, 4) * PERIOD)
+            times = [*(one.made_at for one in restic.made["db"]), asyncio.get_running_loop().time()]
+            assert max(later - earlier for earlier, later in pairwise(times)) < MAX_GAP, "a backup was skipped"
+            newest = restic.made["db"][-1]
+            assert newest in restic.kept["db"], "retention removed too much"
+            assert len(restic.kept["db"]) >= KEPT, "retention removed too much"
+            listed = await world.on_the_leader(world.backups.ListBackups(BackupLocation(volume="db"), None))
+            recent = [one.id for one in restic.made["db"] if one.made_at >= newest.made_at]
+            assert listed.snapshots[-1].id in recent, "a restore would take an older backup"
+        assert len(restic.kept["db"]) < len(restic.made["db"])
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_backups_outlast_steps_of_the_clock(seed):
+    run(storm(seed))
+
+
+async def _none_is_later(*_):
+    return 0
+
+
+BUGS = {
+    "a backup was skipped": (statuses, "MAX_SKEW", 1000 * 86400),
+    "retention removed too much": (repository.Repository, "_count_later", _none_is_later),
+    "an older backup": (repository, "_in_order", lambda found: sorted(found, key=lambda one: one.time.seconds)),
+}
+
+
+@pytest.mark.parametrize("harm", BUGS)
+def test_a_storm_finds_the_bug(harm, monkeypatch):
+    monkeypatch.setattr(*BUGS[harm])
+    with pytest.raises(ExceptionGroup) as caught:
+        run(storm(0))
+    assert harm in str(caught.value.exceptions[0])

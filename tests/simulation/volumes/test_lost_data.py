@@ -1,0 +1,234 @@
+"""What "Lost and swapped data" in docs/reference/volumes.md says about single events."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.simulation.orchestration.homes import errors, machines
+from tests.simulation.scenes import in_scene
+from tests.simulation.volumes.disasters import World
+from tests.simulation.volumes.stories import begin_move
+from tests.unit.problems.support import found
+
+
+def with_database(mount="", **plan):
+    """Pass the test a swarm, and the machine on which the service `db` has run long enough for backups and copies."""
+
+    @asynccontextmanager
+    async def scene():
+        async with World(1).alive(3) as world:
+            await world.deploy_database("db", mount, **plan)
+            await asyncio.sleep(30)
+            yield world, world.home_of("db")
+            await asyncio.sleep(1)
+
+    return in_scene(scene, provided=2)
+
+
+async def state(world, name="db"):
+    """After a while: "runs", or why the service's task does not."""
+    await asyncio.sleep(15)
+    return "runs" if world.runs_now(name) else errors(world, world.service_id(name))
+
+
+async def codes(world):
+    problems = await found(world.store, world.clock.now())
+    return {one.code for one in problems if one.code.startswith("volume-") and one.code != "volume-unprotected"}
+
+
+def rows(machine, name="db"):
+    return (machine.volumes.mountpoint(name) / "rows").read_text().split()
+
+
+def other_than(world, machine):
+    return next(one for one in world.machines if one is not machine)
+
+
+async def lose_everything(world, machine):
+    await world.remove_node(machine)
+    await world.remove_service("db")
+
+
+@pytest.mark.parametrize("path", ["volumes", "volumes/db/_data"])
+@pytest.mark.parametrize("is_older", [False, True])
+@with_database("copies=2,every=5s")
+async def test_nothing_uses_swapped_storage_until_the_right_one_is_back(world, machine, path, is_older):
+    image = machine.image_of(path) if is_older else None
+    await asyncio.sleep(25)
+    right = await machine.swap(path, image)
+    assert "waits for volume db" in await state(world)
+    assert ("volume-lost" if path == "volumes" and not is_older else "volume-storage-changed") in await codes(world)
+    backups, [home] = list(world.restic.kept["db"]), world.store.volume_homes
+    assert await begin_move(world, "db", other_than(world, machine).id)
+    await asyncio.sleep(45)
+    assert world.restic.kept["db"] == backups
+    assert [one.copies for one in world.store.volume_homes] == [home.copies]
+    await machine.swap(path, right)
+    assert await state(world) == "runs"
+
+
+@with_database("copies=2,every=5s", plan="")
+async def test_no_task_starts_on_a_state_that_is_older_than_its_copy(world, machine):
+    image = machine.image_of("volumes")
+    await asyncio.sleep(15)
+    await machine.swap("volumes", image)
+    assert "its storage is older than its copy" in await state(world)
+    await world.run_command("flota volume promote db")
+    assert await state(world) == "runs"
+
+
+@with_database("copies=2,every=5s")
+async def test_accepted_storage_replaces_neither_the_copy_nor_the_backups(world, machine):
+    await machine.swap("volumes/db/_data")
+    await asyncio.sleep(10)
+    backups, holder = list(world.restic.kept["db"]), world.store.nodes.by("volume", "db.copy")[0]
+    copied = rows(world.machine(holder.id), "db.copy")
+    await world.run_command(f"flota volume create --accept --node {machine.hostname} db")
+    assert await state(world) == "runs"
+    await asyncio.sleep(90)
+    assert world.restic.kept["db"][: len(backups)] == backups
+    assert len(world.restic.kept["db"]) > len(backups)
+    assert rows(world.machine(holder.id), "db.diverged-1") == copied
+    assert not await codes(world)
+
+
+@with_database()
+async def test_accept_changes_nothing_while_the_home_has_the_data(world, machine):
+    [home] = world.store.volume_homes
+    await world.run_command(f"flota volume create --accept --node {machine.hostname} db")
+    refusal = await world.run_command(f"flota volume create --accept --node {other_than(world, machine).hostname} db")
+    assert f"volume db is on {machine.hostname}" in str(refusal)
+    await asyncio.sleep(5)
+    assert [one.lineage.created_at for one in world.store.volume_homes] == [home.lineage.created_at]
+
+
+@with_database("copies=2,every=5s", plan="")
+async def test_a_disk_that_is_missing_while_no_service_names_its_volume_is_no_removal(world, machine):
+    await world.remove_service("db")
+    await machine.swap("volumes")
+    await asyncio.sleep(10)
+    await world.deploy_database("db", plan="")
+    assert "that node has lost it" in await state(world)
+
+
+@with_database()
+async def test_a_first_task_waits_for_the_target_and_then_for_a_restore(world, machine):
+    await lose_everything(world, machine)
+    world.restic.is_reachable = False
+    await world.deploy_database("db")
+    assert "cannot check whether it has a backup" in await state(world)
+    assert await codes(world) == {"volume-backup-unknown"}
+    world.restic.is_reachable = True
+    assert "restore a backup with `flota volume backup restore --from nas" in await state(world)
+    assert await codes(world) == {"volume-only-backup-left"}
+    saved, [wait] = world.restic.kept["db"][-1].rows, world.waits("db")
+    await world.run_command(wait.remedies[0][1])
+    assert await state(world) == "runs"
+    assert rows(world.home_of("db"))[: len(saved)] == saved
+
+
+@with_database()
+async def test_a_mount_point_without_the_other_backups_is_not_searched(world, machine):
+    world.restic.kept.clear()
+    await world.deploy_database("new")
+    assert "the earlier backups are missing from /nas" in await state(world, "new")
+
+
+@with_database()
+async def test_an_empty_volume_of_a_reader_does_not_end_the_wait(world, machine):
+    await lose_everything(world, machine)
+    await world.deploy_database("reader", "readonly", plan="", source="db")
+    assert await state(world, "reader") == "runs"
+    await world.deploy_database("db")
+    assert "only a backup of" in await state(world)
+
+
+@pytest.mark.parametrize("consent", ["rm", "create", "on-loss"])
+@with_database()
+async def test_a_user_can_say_that_an_empty_volume_is_meant(world, machine, consent):
+    if consent == "rm":
+        await world.remove_service("db")
+        await machine.volumes.remove("db")
+    else:
+        await lose_everything(world, machine)
+    if consent == "create":
+        await world.run_command("flota volume create --node NODE db", other_than(world, machine))
+    world.promises.permit("db")
+    service_id = await world.deploy_database("db", "on-loss=empty" * (consent == "on-loss"))
+    assert await state(world) == "runs"
+    assert len(world.tasks(service_id)) == 1
+
+
+@with_database("on-loss=empty", plan="")
+async def test_a_cache_starts_on_storage_that_was_replaced(world, machine):
+    world.promises.permit("db")
+    await machine.swap("volumes/db/_data")
+    assert await state(world) == "runs"
+
+
+@with_database(plan="")
+async def test_a_new_swarm_takes_the_directory_that_has_files(world, machine):
+    await world.remove_service("db")
+    for other in (one for one in world.machines if one is not machine):
+        await world.run_command("flota volume create --node NODE db", other)
+    await world.forget_homes("db")
+    await world.deploy(world.spec("load", 3, on=machine))
+    service_id = await world.deploy_database("db", plan="")
+    await asyncio.sleep(10)
+    assert machines(world, service_id) == [machine]
+
+
+@with_database("copies=2,every=5s", plan="")
+async def test_a_volume_that_has_moved_gets_copies_in_a_new_swarm(world, machine):
+    assert not await begin_move(world, "db", other_than(world, machine).id)
+    await asyncio.sleep(30)
+    await world.remove_service("db")
+    await world.forget_homes("db")
+    await world.deploy_database("db", "copies=2,every=5s", plan="")
+    await asyncio.sleep(30)
+    [home] = world.store.volume_homes
+    assert home.copies
+    assert not home.copy_trouble
+
+
+@with_database("copies=2,every=5s", plan="")
+async def test_a_copy_whose_storage_is_gone_is_not_promoted(world, machine):
+    await world.remove_node(machine)
+    [holder] = world.store.nodes.by("volume", "db.copy")
+    await world.machine(holder.id).swap("volumes/db.copy/_data")
+    await asyncio.sleep(10)
+    assert "the storage of the copy of volume db is not mounted" in str(
+        await world.run_command("flota volume promote db")
+    )
+
+
+@with_database()
+async def test_a_restored_volume_that_is_removed_before_its_first_use_leaves_no_home(world, machine):
+    await lose_everything(world, machine)
+    await world.run_command("flota volume backup restore db")
+    await world.home_of("db").volumes.remove("db")
+    await asyncio.sleep(5)
+    assert not list(world.store.volume_homes)
+
+
+@pytest.mark.parametrize("remedy", ["restore", "--accept"])
+@with_database()
+async def test_each_printed_command_ends_the_wait_for_a_removed_node(world, machine, remedy):
+    await world.remove_node(machine)
+    assert "that node was removed" in await state(world)
+    [command] = (command for _, command in world.waits("db")[0].remedies if remedy in command)
+    await world.run_command(command, other_than(world, machine))
+    assert await state(world) == "runs"
+
+
+@pytest.mark.parametrize("is_swapped", [False, True])
+@with_database("copies=2,every=5s")
+async def test_a_restore_in_place_is_not_taken_for_swapped_storage(world, machine, is_swapped):
+    if is_swapped:
+        await machine.swap("volumes/db/_data")
+        await asyncio.sleep(10)
+    assert not isinstance(await world.run_command("flota volume backup restore --in-place db"), Exception)
+    assert await state(world) == "runs"
+    await asyncio.sleep(20)
+    assert not await codes(world)

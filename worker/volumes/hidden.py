@@ -1,0 +1,22 @@
+"""Finds the mounts of a task that the image's own VOLUME partly hides. Pure."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import PurePosixPath
+from posixpath import normpath
+
+from flota.v1.types_pb2 import HiddenVolume, Mount
+
+
+def hidden_volumes(mounts: Sequence[Mount], image_volumes: Iterable[str]) -> Iterator[HiddenVolume]:
+    """The writable named volumes and bind mounts below which a path of `image_volumes` gets an anonymous volume."""
+    by_target = {_path(mount.target): mount for mount in mounts}
+    for path in map(_path, image_volumes):
+        mount = next((by_target[parent] for parent in path.parents if parent in by_target), None)
+        if path in by_target or mount is None:
+            continue
+        if mount.type in (Mount.TYPE_VOLUME, Mount.TYPE_BIND) and mount.source and not mount.read_only:
+            yield HiddenVolume(target=mount.target, image_path=str(path))
+
+
+def _path(text: str) -> PurePosixPath:
+    return PurePosixPath(normpath("/" + text.lstrip("/")))

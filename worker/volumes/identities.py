@@ -1,0 +1,154 @@
+"""Checks that this node's volumes are the data that flota expects, and reports what it finds to the managers.
+
+marks.py compares a volume's storage with its record. This module compares the record with what the managers know,
+and keeps what only a user's command explains: which volumes were created on request, and which were removed.
+"""
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+
+from flota.base.durable_files import write_durably
+from flota.base.stored import Unreadable, parse_message
+from flota.specs.volumes.lineage import difference, is_removed
+from flota.specs.volumes.writers import may_be_local
+from flota.v1 import types_pb2 as types
+from flota.v1.objects_pb2 import NodeDescription
+from flota.v1.types_pb2 import VolumeLineage
+from flota.v1.volume_labels import ANONYMOUS
+from flota.worker.runtime import mounts
+from flota.worker.volumes import marks
+from flota.worker.volumes.copy_up import has_data
+from flota.worker.volumes.record import BrokenVolume, Volume
+
+# The node's description has a size limit.
+_MAX_REMOVED = 200
+_OLDER_THAN_COPY = "is older than its copy"
+
+
+def is_marked(volume: Volume) -> bool:
+    """Whether its storage gets a mark. A share that flota mounts needs none: mount(8) fails if it is not there."""
+    is_named = ANONYMOUS not in volume.labels and not isinstance(volume, BrokenVolume)
+    return is_named and (not volume.options or may_be_local(volume.options))
+
+
+def refusal(name: str, fault: str) -> str:
+    """The error for a use of a volume with this fault."""
+    return (
+        f"the storage of volume {name} {fault}: mount the right one, "
+        f"or run `flota volume create --accept {name}` on its node to use it as it is"
+    )
+
+
+class Identities:
+    """For the volumes in `directory`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        # Beside the directory, which may be a mount point.
+        self._removed_file = directory.with_name(f"{directory.name}.removed")
+        self._removed = NodeDescription()
+        with suppress(OSError, Unreadable):
+            self._removed = parse_message(self._removed_file.read_bytes(), NodeDescription, self._removed_file)
+        # The identity that a user last gave each name. Not stored: a disk from elsewhere must not carry this consent.
+        self._requested: dict[str, str] = {}
+        # By name: why the last use failed, and the records that were found to be older than their copies.
+        self._refusals: dict[str, str] = {}
+        self._outdated: dict[str, Volume] = {}
+        # What the last report depends on. The mounts are None if it had no volume with a mark.
+        self._mounted: list[Path] | None = None
+        self._watched: list[tuple[Callable[[], tuple[str, bool]], tuple[str, bool]]] = []
+
+    @property
+    def removed(self) -> Iterable[types.RemovedVolume]:
+        """The volumes that users have removed last."""
+        return self._removed.removed_volumes
+
+    def lineage(self, volume: Volume) -> VolumeLineage:
+        """Does not access the volume's storage."""
+        lineage = VolumeLineage(epoch=volume.epoch, generation=marks.recorded(self._directory / volume.name).generation)
+        if volume.created:
+            lineage.created_at.FromJsonString(volume.created)
+        return lineage
+
+    def note_requested(self, volume: Volume) -> None:
+        """Record that a user wants this volume under its name, whatever the name stood for before."""
+        self._requested[volume.name] = volume.created
+        self._refusals.pop(volume.name, None)
+
+    def note_removed(self, name: str, lineage: VolumeLineage) -> None:
+        """Record that a user has removed the volume. Blocks."""
+        self._refusals.pop(name, None)
+        # A new message, because the event loop may be reading the present one.
+        removed = NodeDescription(removed_volumes=self._removed.removed_volumes[1 - _MAX_REMOVED :])
+        removed.removed_volumes.add(name=name, lineage=lineage).removed_at.FromDatetime(datetime.now(UTC))
+        self._removed = removed
+        # Without the file, a task at worst waits for a volume that was removed.
+        with suppress(OSError):
+            write_durably(self._removed_file, removed.SerializeToString())
+
+    def note_use(self, name: str, fault: str) -> None:
+        """Record the outcome of a check of the volume's storage."""
+        if fault:
+            self._refusals[name] = fault
+        else:
+            self._refusals.pop(name, None)
+
+    def note_outdated(self, volume: Volume) -> None:
+        """Record that the managers know of a copy with a later state."""
+        self._outdated[volume.name] = volume
+
+    def was_removed(self, name: str, expected: VolumeLineage) -> bool:
+        """Whether a user has removed the expected volume, which the managers may not know yet."""
+        return is_removed(name, expected, self.removed)
+
+    def check(self, volume: Volume, expected: VolumeLineage) -> str:
+        """How the volume differs from the one that the managers expect; empty if it does not."""
+        if fault := difference(self.lineage(volume), expected):
+            return fault
+        if (volume.epoch, volume.serial) < (expected.copied_epoch, expected.copied_serial):
+            self.note_outdated(volume)
+            return _OLDER_THAN_COPY
+        return ""
+
+    def describe(self, volumes: Iterable[tuple[Volume, types.Volume]]) -> None:
+        """Add lineage and faults to the report of each volume. Accesses no storage that could hang."""
+        marked = [(volume, shown) for volume, shown in volumes if is_marked(volume)]
+        self._mounted, self._watched = self._data_mounts() if marked else None, []
+        mounted = {path.parent.name for path in self._mounted or ()}
+        for volume, shown in marked:
+            lineage, data = self.lineage(volume), self._directory / volume.name / "_data"
+            shown.epoch, shown.generation = lineage.epoch, lineage.generation
+            if volume.copy_of:
+                continue
+            shown.is_requested = self._requested.get(volume.name) == volume.created
+            if volume.options or volume.name in mounted or data.is_symlink():
+                shown.last_refusal = self._refusals.get(volume.name, "")
+                continue
+            inspect = partial(_inspect, data.parent)
+            shown.storage_fault, shown.is_empty = found = inspect()
+            if any(found):
+                self._watched.append((inspect, found))
+            if self._outdated.get(volume.name) == volume:
+                shown.storage_fault, shown.is_empty = _OLDER_THAN_COPY, False
+
+    def have_changed(self) -> bool:
+        """Whether, since `describe`, a disk was mounted or unmounted, or an empty or faulty volume has changed."""
+        if self._mounted is None:
+            return False
+        return self._data_mounts() != self._mounted or any(inspect() != found for inspect, found in self._watched)
+
+    def _data_mounts(self) -> list[Path]:
+        return sorted(one for one in mounts.below(self._directory.resolve()) if one.name == "_data")
+
+
+def _inspect(directory: Path) -> tuple[str, bool]:
+    """The fault of a volume's storage, and whether the storage is sound and empty."""
+    try:
+        fault = marks.fault(directory)
+        return fault, not fault and not has_data(directory / "_data")
+    except OSError as error:
+        return f"cannot be read: {os.strerror(error.errno or 0)}", False

@@ -1,0 +1,132 @@
+"""Marks the storage of a volume, so that a disk that is not mounted, or was swapped, is not taken for it.
+
+    NAME/_data          has the mark as an extended attribute, which containers cannot see and transfers copy
+    NAME/storage.json   the mark that `_data` must have
+
+A mark is a random token and a generation. The generation rises each time a writer or a backup gets the volume, which
+tells the data from an earlier duplicate of it. Storage without extended attributes is known by its file system's type.
+
+All functions take the volume's directory, block, and raise OSError.
+"""
+
+import errno
+import os
+import secrets
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from flota.base.durable_files import write_durably
+from flota.base.stored import Unreadable, existing, json_text, to_dataclass
+
+# Only root may use the trusted namespace (xattr(7)).
+ATTRIBUTE = "trusted.flota.mark" if os.geteuid() == 0 else "user.flota.mark"
+_RECORD = "storage.json"
+
+
+@dataclass(frozen=True)
+class Mark:
+    """Empty for storage that has never been marked."""
+
+    token: str = ""
+    generation: int = 0
+    # Set instead of the token if the storage cannot have one.
+    file_system: str = ""
+
+
+def recorded(directory: Path) -> Mark:
+    """The mark that the storage had when it was last used. Does not access the storage."""
+    with suppress(Unreadable):
+        return to_dataclass(Mark, existing(directory / _RECORD), directory)
+    return Mark()
+
+
+def fault(directory: Path) -> str:
+    """How the storage differs from the recorded one, as a predicate for users; empty if it does not."""
+    known, data = recorded(directory), directory / "_data"
+    if not (known.token or known.file_system):
+        return ""
+    if not data.is_dir():
+        return "is missing"
+    if known.file_system:
+        is_same = _file_system(data) == known.file_system
+        return "" if is_same else f"is not mounted: it was on a file system of type {known.file_system}"
+    if _read(directory) is None:
+        # The whole directory was copied by a tool that drops extended attributes, such as rsync without -X.
+        return ""
+    if (found := _read(data)) is None or found.token != known.token:
+        return "is not mounted, or was replaced"
+    return "is an earlier state of its data" if found.generation < known.generation else ""
+
+
+def advance(directory: Path, is_shared: bool) -> None:
+    """Mark the present storage as the volume's. The generation of storage that other nodes may use stays as it is."""
+    data, known = directory / "_data", recorded(directory)
+    mark = found = _read(data)
+    if mark is None:
+        mark = Mark(secrets.token_hex(8))
+    if not is_shared:
+        mark = replace(mark, generation=max(mark.generation, known.generation) + 1)
+    try:
+        if mark != found:
+            _write(data, mark, os.XATTR_CREATE if found is None and is_shared else 0)
+    except FileExistsError:
+        # Another node has marked it meanwhile.
+        mark = _read(data) or Mark()
+    except OSError as error:
+        # Read-only or full storage must not keep a task from starting.
+        if known.token:
+            return
+        mark = Mark("", mark.generation, _file_system(data) if error.errno == errno.ENOTSUP else "")
+    with suppress(OSError):
+        _record(directory, mark)
+
+
+def remember(directory: Path) -> None:
+    """Record the mark that a transfer has brought to a copy."""
+    _record(directory, _read(directory / "_data") or Mark())
+
+
+def forget(directory: Path) -> None:
+    """Accept any storage at the next use. Call it before flota itself replaces `_data`."""
+    _record(directory, Mark(generation=recorded(directory).generation))
+
+
+def _record(directory: Path, mark: Mark) -> None:
+    if mark.token and _read(directory) is None:
+        # See `fault`.
+        with suppress(OSError):
+            _write(directory, Mark(mark.token))
+    if mark != recorded(directory):
+        write_durably(directory / _RECORD, json_text(asdict(mark), before=existing(directory / _RECORD)))
+
+
+def _read(path: Path) -> Mark | None:
+    try:
+        token, _, generation = os.getxattr(path, ATTRIBUTE).decode(errors="replace").partition(" ")
+    except OSError as error:
+        if error.errno in (errno.ENODATA, errno.ENOTSUP, errno.EACCES):
+            return None
+        raise
+    return Mark(token, int(generation) if generation.isdecimal() else 0)
+
+
+def _write(path: Path, mark: Mark, flags: int = 0) -> None:
+    """Durably, because a mark that is older than its record is a fault."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.setxattr(descriptor, ATTRIBUTE, f"{mark.token} {mark.generation}".encode(), flags)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _file_system(path: Path) -> str:
+    """The type of the path's file system, from the columns of proc_pid_mountinfo(5); empty if it is not listed."""
+    device = path.stat().st_dev
+    with open("/proc/self/mountinfo") as lines:
+        for fields in map(str.split, lines):
+            if fields[2] == f"{os.major(device)}:{os.minor(device)}":
+                # A share that is mounted as nfs is listed as nfs4 if the server has that version.
+                return fields[fields.index("-", 6) + 1].removesuffix("4")
+    return ""
