@@ -2,6 +2,7 @@
 
 from tests.cluster.problems.frame import row
 from tests.cluster.problems.rows.services import follow
+from tests.cluster.waiting import wait_until
 
 NIGHTLY = ("service", "create", "--mode", "replicated-job", "--schedule", "0 3 29 2 *")
 
@@ -51,10 +52,18 @@ def heartbeat_to_a_closed_port(scene):
 
 @row("user-certificate-expires", "controllers", "dan", "the certificate of user dan ends", stage=1)
 def certificate_issued_long_ago(scene):
+    def set_clock(offset):
+        def steps():
+            return (scene.nodes["m1"].disk / "log").read_text().count("the clock has stepped")
+
+        before = steps()
+        scene.fault("m1", "clock").write_text(str(offset))
+        wait_until(lambda: steps() > before, "the leader follows its clock", 120, step=0.2)
+
     # The shortest certificate lasts an hour.
-    scene.fault("m1", "clock").write_text(str(-46 * 60))
+    set_clock(-46 * 60)
     scene.flota("user", "create", "dan", str(scene.folder / "dan"), "--role", "viewer", "--expires", "1h")
-    scene.fault("m1", "clock").unlink()
+    set_clock(0)
     problem = yield
     invitation = scene.paste(problem).stdout.strip()
     scene.run_fix(problem, NAME="swarm", INVITATION=invitation)
