@@ -36,7 +36,7 @@ from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rebalance.loop import Rebalancer
 from flota.manager.problems.loop import Problems
 from flota.manager.raft.node import RaftNode
-from flota.manager.recovery.suspension import until_resumed
+from flota.manager.recovery.suspension import is_isolated, is_restoring, wait_while
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import Store
 from flota.manager.volumes.backups.in_place import InPlaceRestores
@@ -103,7 +103,11 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
 
     def external(group: LoopGroup) -> LoopGroup:
         """For a loop that acts on the outside or on a schedule: it waits for a recovery, and never runs in a drill."""
-        return replace(group, until_allowed=partial(until_resumed, store))
+        return replace(group, until_allowed=partial(wait_while, store, is_isolated))
+
+    def after_restore(group: LoopGroup) -> LoopGroup:
+        """For a loop that would take the services that a recovery still holds for failed ones."""
+        return replace(group, until_allowed=partial(wait_while, store, is_restoring))
 
     groups = [
         LoopGroup("scheduling", scheduling, is_essential=True),
@@ -126,7 +130,7 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         *(external(_reused(loop)) for loop in parts.external_servicers),
         _alone(lambda: ImageReplicator(store, dispatcher.image_holders, partial(keep_image, node_calls))),
         _alone(lambda: Prefetcher(store, clock, node_calls, dispatcher.credentials)),
-        _alone(lambda: StackController(operations, parts.control.warnings)),
+        after_restore(_alone(lambda: StackController(operations, parts.control.warnings))),
         external(_alone(lambda: FollowedImages(operations))),
         _alone(lambda: Features(store, lambda: raft.members, parts.level_of, parts.node_id)),
         _alone(lambda: UnjoinedNodeReaper(store, raft, clock, lambda: raft.members)),

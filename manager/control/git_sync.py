@@ -11,8 +11,9 @@ from flota.manager.control.base import ControlBase
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.stacks.planning import check_name
 from flota.manager.operations import git_sync
+from flota.manager.recovery.suspension import is_isolated
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import InvalidArgument, NotFound, Unsupported
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported
 from flota.specs.errors import SpecError
 from flota.specs.rules.git_sync import check_follow
 from flota.v1 import following_pb2 as api
@@ -31,6 +32,7 @@ class GitSync(ControlBase):
             check_follow(spec)
         except SpecError as error:
             raise InvalidArgument(str(error)) from None
+        self._check_not_isolated()
         if self.followed is None:
             raise Unsupported("this manager cannot ask repositories")
         with self._operations.begin(current_caller()) as op:
@@ -52,7 +54,8 @@ class GitSync(ControlBase):
         return api.UnfollowStackResponse()
 
     async def SyncStack(self, request: api.SyncStackRequest, context: Any) -> api.SyncStackResponse:
-        """Raises NotFound, PermissionDenied."""
+        """Raises NotFound, PermissionDenied, FailedPrecondition."""
+        self._check_not_isolated()
         stack = await self._operate(lambda tx, op: git_sync.sync(tx, op, request.name))
         return api.SyncStackResponse(stack=self._shown(stack))
 
@@ -80,6 +83,10 @@ class GitSync(ControlBase):
             raise NotFound("no such webhook, or a wrong signature")
         self.followed.poll_soon(stack)
         return api.StackWebhookResponse()
+
+    def _check_not_isolated(self) -> None:
+        if self._store.cluster is not None and is_isolated(self._store.cluster):
+            raise FailedPrecondition("no repository is followed in a drill, or until `flota recover` has finished")
 
     def _shown(self, stack: api.FollowedStack) -> api.FollowedStack:
         shown = copy.deepcopy(stack)

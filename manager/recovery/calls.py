@@ -71,12 +71,16 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         if volume.per_node:
             holders = [one for one in holders if one.id == node_for(volume, recovery, self._store).id]
         if volume.source == LostVolume.SOURCE_EXISTING:
+            if not holders and volume.volume.options:
+                # The data is on a disk or in a directory that the options name.
+                holders = [node_for(volume, recovery, self._store)]
+                await self._create(name, volume, holders[0])
             if len(holders) != 1:
                 raise FailedPrecondition(f"{len(holders)} nodes have a volume of this name, and exactly one must")
             return holders[0]
         for holder in holders:
             if holder.id != volume.node_id:
-                raise _exists(name, holder)
+                raise _exists(name, f"{node_name(holder)} has a volume of this name that is not from the chosen backup")
         if holders:
             # An earlier call was interrupted after the volume had appeared, which it does only when it is complete.
             return holders[0]
@@ -88,9 +92,9 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
             else:
                 location = BackupLocation(target=volume.target, volume=volume.volume.name, node_id=node.id)
                 await self._backups.restore_on_node(location, volume.snapshot_id, name)
-        except AlreadyExists:
+        except AlreadyExists as error:
             await self._note(index, "")
-            raise _exists(name, node) from None
+            raise _exists(name, str(error)) from None
         return node
 
     async def _create(self, name: str, volume: LostVolume, node: Node) -> None:
@@ -134,8 +138,5 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         return await self._store.update(write)
 
 
-def _exists(name: str, node: Node) -> AlreadyExists:
-    return AlreadyExists(
-        f"{node_name(node)} has a volume of this name that is not from the chosen backup: "
-        f"remove it, or use it with --volume {name}=keep"
-    )
+def _exists(name: str, finding: str) -> AlreadyExists:
+    return AlreadyExists(f"{finding}: remove it, or use it with --volume {name}=keep")

@@ -1,18 +1,24 @@
-"""Suspends the leader's loops that act on the outside or on a schedule."""
+"""Suspends leader loops during a recovery. A swarm is suspended only from its restore on, so no loop has to stop."""
 
+from collections.abc import Callable
 from contextlib import suppress
 
 from flota.manager.store import Store, WatchClosed
 from flota.v1.objects_pb2 import Cluster
 
 
-def is_suspended(cluster: Cluster) -> bool:
-    """Whether the swarm is a drill, or its recovery has not started the services yet."""
-    return cluster.HasField("recovery") and (cluster.recovery.drill or not cluster.recovery.started)
+def is_restoring(cluster: Cluster) -> bool:
+    """Whether a recovery has not started the services yet."""
+    return cluster.HasField("recovery") and not cluster.recovery.started
 
 
-async def until_resumed(store: Store) -> None:
-    """Return when such a loop may run. A swarm is suspended only from its restore on, so a running loop never stops."""
-    while store.cluster is not None and is_suspended(store.cluster):
+def is_isolated(cluster: Cluster) -> bool:
+    """Whether the managers must not act on the outside or on a schedule."""
+    return is_restoring(cluster) or cluster.recovery.drill
+
+
+async def wait_while(store: Store, condition: Callable[[Cluster], bool]) -> None:
+    """Return when the condition no longer holds."""
+    while store.cluster is not None and condition(store.cluster):
         with suppress(WatchClosed), store.watch("cluster") as changes:
             await changes.next()

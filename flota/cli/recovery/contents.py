@@ -12,6 +12,7 @@ from flota.base.restic.listing import volume_names
 from flota.base.restic.repository import Repository
 from flota.client.human import decimal_size
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
+from flota.v1.image_references import ImageReference
 
 _MAX_CONCURRENT = 4
 
@@ -58,7 +59,7 @@ def image_names(backup: BackupSnapshot) -> list[str]:
     tagged = {one.snapshot_id for one in backup.images if not one.reference.startswith("sha256:")}
     tags = {one.reference for one in backup.images if not one.reference.startswith("sha256:")}
     ids = {one.reference[:19] for one in backup.images if one.snapshot_id not in tagged}
-    return sorted(tag.removeprefix("docker.io/").removeprefix("library/") for tag in tags) + sorted(ids)
+    return sorted(ImageReference.parse(tag).familiar for tag in tags) + sorted(ids)
 
 
 def repository(access: BackupRepository, volume: str = "", images: bool = False) -> Repository:

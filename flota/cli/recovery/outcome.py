@@ -1,17 +1,21 @@
 """Waits until each service of a recovered swarm runs, or is known not to."""
 
 import time
-from collections.abc import Iterable
+from collections.abc import Mapping
 
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
 from flota.specs.constraints import node_fits
+from flota.specs.node_names import node_name
 from flota.specs.recovery import DRILL_HOLD
 from flota.specs.services.convergence import Convergence, update_mark
-from flota.specs.services.service_tasks import is_idle, is_scheduled
+from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
 from flota.specs.services.stability import Stability, Stuck
+from flota.specs.volumes.writers import is_only_writer
 from flota.v1.objects_pb2 import Node, Service
+from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.types_pb2 import TaskState
 
 _POLL_INTERVAL = 1.0
 
@@ -19,12 +23,12 @@ _POLL_INTERVAL = 1.0
 class Outcome:
     """The verdict on each service. One that fails does not end the wait for the others."""
 
-    def __init__(self, standstill: float | None) -> None:
+    def __init__(self, recovery: Recovery, standstill: float | None) -> None:
         self.running: set[str] = set()
         # By name: why the service does not run.
         self.failed: dict[str, str] = {}
         self.skipped: dict[str, str] = {}
-        self._standstill = standstill
+        self._recovery, self._standstill = recovery, standstill
         self._waits: dict[str, tuple[Convergence, Stability]] = {}
 
     async def wait(self, session: Session) -> None:
@@ -49,11 +53,11 @@ class Outcome:
         self.running.clear()
         for service in view.services.values():
             if service.spec.annotations.name not in self.failed:
-                self._judge(service, view.nodes.values(), now)
+                self._judge(service, view.nodes, now)
         decided = self.running | self.failed.keys() | self.skipped.keys()
         return all(service.spec.annotations.name in decided for service in view.services.values())
 
-    def _judge(self, service: Service, nodes: Iterable[Node], now: float) -> None:
+    def _judge(self, service: Service, nodes: Mapping[str, Node], now: float) -> None:
         name, hold = service.spec.annotations.name, service.recovery_hold.reason
         constraints = service.spec.task.placement.constraints
         dependencies = [one.service for one in service.spec.depends_on if service.waits_for]
@@ -71,11 +75,32 @@ class Outcome:
             self.failed[name] = f"it waits for {service.waits_for}"
         elif any(self.skipped.get(other) for other in dependencies):
             self.skipped[name] = f"it waits for {service.waits_for}"
-        elif not any(node_fits(constraints, node) for node in nodes):
+        elif not any(node_fits(constraints, node) for node in nodes.values()):
             self.failed[name] = f"no node satisfies {', '.join(constraints)}: add --map LOST=NODE"
         else:
+            convergence, stability = self._waits[service.id]
             try:
-                if self._waits[service.id][1].check(now):
-                    self.running.add(name)
+                is_stable = stability.check(now)
             except Stuck as stuck:
                 self.failed[name] = str(stuck).removeprefix(f"service {name} does not converge: ")
+                return
+            if is_stable and (unused := self._unused_data(convergence, nodes)):
+                self.failed[name] = unused
+            elif is_stable:
+                self.running.add(name)
+
+    def _unused_data(self, convergence: Convergence, nodes: Mapping[str, Node]) -> str:
+        """A volume that several tasks write to binds none of them to its node, so all may have started elsewhere."""
+        service = convergence.service
+        busy = {one.node_id for one in convergence.tasks.values() if one.status.state == TaskState.TASK_STATE_RUNNING}
+        for volume in self._recovery.volumes if busy and not is_job(service) else ():
+            name, node = volume.volume.name, nodes.get(volume.node_id)
+            if service.id not in volume.service_ids or volume.source == LostVolume.SOURCE_EMPTY or node is None:
+                continue
+            is_shared = any(
+                mount.source == name and not is_only_writer(service.spec, mount)
+                for mount in service.spec.task.container.mounts
+            )
+            if is_shared and node.id not in busy and any(one.name == name for one in node.description.volumes):
+                return f"volume {name} is restored on {node_name(node)}, but no task runs there: add a constraint"
+        return ""

@@ -74,7 +74,8 @@ async def recover(session: Session, request: Request) -> None:
     failures += await steps.restore_volumes(session, recovery)
     if not (recovery.drill or recovery.started):
         await _warn_of_new_backups(request.access, contents, cluster_id)
-    await session.recoveries.StartRecoveredServices(StartRecoveredServicesRequest(missing_images=missing_images))
+    start = StartRecoveredServicesRequest(missing_images=missing_images)
+    recovery = await session.recoveries.StartRecoveredServices(start)
     click.echo("Waiting for the services.")
     await _conclude(session, recovery, failures, request.standstill, began)
 
@@ -123,8 +124,8 @@ async def _warn_of_new_backups(access: BackupRepository, before: Contents, clust
     """This swarm's own backups are still suspended, so a new one is from the old swarm."""
     known = {one.id for one in before.snapshots()}
     now = await read_contents(access)
-    new = [one for one in now.snapshots() if one.cluster_id == cluster_id and one.id not in known]
-    if nodes := sorted({one.node for one in new if not before.errors}):
+    known |= {one.id for name in before.errors for one in now.volumes.get(name, ())}
+    if nodes := sorted({one.node for one in now.snapshots() if one.cluster_id == cluster_id and one.id not in known}):
         text = f"the old swarm is still running: {', '.join(nodes)} wrote to the target during this recovery"
         click.echo(f"Warning: {text}. {STOP_OLD_SWARM}", err=True)
 
@@ -132,7 +133,7 @@ async def _warn_of_new_backups(access: BackupRepository, before: Contents, clust
 async def _conclude(
     session: Session, recovery: Recovery, failures: list[str], standstill: float | None, began: float
 ) -> None:
-    outcome = Outcome(standstill)
+    outcome = Outcome(recovery, standstill)
     await outcome.wait(session)
     for name, why in sorted(outcome.skipped.items()):
         if why:

@@ -110,7 +110,7 @@ async def load_images(session: Session, access: BackupRepository, recovery: Reco
             image_id = image_id or await _load(session, access, snapshot_id)
             for tag in tags:
                 await session.agent.TagImage(TagImageRequest(source=image_id, target=tag))
-            click.echo(f"Image {(tags or references)[0]} restored.")
+            click.echo(f"Image {ImageReference.parse(tags[0]).familiar if tags else image_id[:19]} restored.")
         except ResticError as error:
             failures |= dict.fromkeys(references, str(error))
         except grpc.aio.AioRpcError as error:

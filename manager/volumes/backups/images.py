@@ -7,7 +7,7 @@ names its images' snapshots once they are complete. Any other snapshot is unused
 import asyncio
 import copy
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
@@ -16,6 +16,7 @@ from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
 from flota.rpc.errors import FlotaError, Unavailable
+from flota.specs.node_names import node_name
 from flota.specs.services.image_names import local_references
 from flota.v1 import features
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, SaveVolumeRequest
@@ -51,7 +52,7 @@ class ImageBackups:
                 _add_error(made, f"it lacks the images: {error}")
 
     async def _save(self, references: list[str], request: SaveVolumeRequest, made: BackUpResponse) -> None:
-        holders, repository = await self._reported(), _images(request)
+        holders, repository = await self._reported(made), _images(request)
         earlier = [
             one for one in await Repository(request.repository).snapshots() if one.cluster_id == request.cluster_id
         ]
@@ -74,15 +75,20 @@ class ImageBackups:
                 except FlotaError as error:
                     _add_error(made, f"it lacks the image {reference}: {error}")
 
-    async def _reported(self) -> ImageHolders:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_REPORT_TIMEOUT):
-                while True:
-                    up = (node for node in self._store.nodes if node.status.state == NodeState.NODE_STATE_READY)
-                    if (holders := self._holders()) and all(holders.has_reported(node.id) for node in up):
-                        return holders
-                    await asyncio.sleep(_POLL_INTERVAL)
-        raise Unavailable("not all nodes have reported their images")
+    async def _reported(self, made: BackUpResponse) -> ImageHolders:
+        """Wait until the nodes have reported their images to this leader, and warn of those that do not."""
+        deadline = asyncio.get_running_loop().time() + _REPORT_TIMEOUT
+        while True:
+            holders, is_late = self._holders(), asyncio.get_running_loop().time() >= deadline
+            up = (node for node in self._store.nodes if node.status.state == NodeState.NODE_STATE_READY)
+            missing = sorted(node_name(node) for node in up if holders is None or not holders.has_reported(node.id))
+            if holders is not None and (is_late or not missing):
+                if missing:
+                    made.warning = f"it may lack images of {', '.join(missing)}, which has reported none"
+                return holders
+            if is_late:
+                raise Unavailable("this manager does not lead")
+            await asyncio.sleep(_POLL_INTERVAL)
 
     async def _upload(self, repository: Repository, holders: ImageHolders, image_id: str, of: BackupSnapshot) -> str:
         """The id of the new snapshot. Raises FlotaError if no node sends the image, and ResticError."""

@@ -101,6 +101,11 @@ def test_sftp_goes_only_to_the_server_whose_key_is_known(lab: Lab, tmp_path: Pat
         m1.flota("backup", "target", "update", "--server-keys", f"{tmp_path}/host.pub", "sftp")
         m1.flota("volume", "backup", "create", "--to", "sftp", "by-sftp")
         m1.flota("volume", "backup", "restore", "--from", "sftp", "by-sftp", "from-sftp")
+        (tmp_path / "password").write_text(PASSWORD)
+        contents = ("backup", "contents", "--password-file", f"{tmp_path}/password", url)
+        contents += ("--credentials-file", f"{tmp_path}/user", "--server-keys")
+        assert [row["Name"] for row in rows(m1, *contents, f"{tmp_path}/host.pub")] == ["by-sftp"]
+        assert "Host key verification failed" in refusal(m1, *contents, f"{tmp_path}/user.pub")
     assert (tmp_path / "backups/volumes/by-sftp/config").exists()
     assert described(data_of(lab.nodes["w1"], "from-sftp")) == described(data)
     assert status(m1, "by-sftp")["State"] == "ok"
@@ -115,6 +120,11 @@ def test_another_swarm_restores_from_s3(lab: Lab, make_lab: Callable[..., Lab], 
     other = make_lab(1, 0).nodes["m1"]
     # Labs do not reach each other: the same bucket is served there.
     with servers.s3(other, tmp_path) as url:
+        for name, text in (("password", PASSWORD), ("keys", S3_KEYS), ("wrong", S3_KEYS.replace("s3cret", "other"))):
+            (tmp_path / name).write_text(text)
+        contents = ("backup", "contents", "--password-file", f"{tmp_path}/password", url, "--credentials-file")
+        assert [row["Name"] for row in rows(other, *contents, f"{tmp_path}/keys")] == ["by-s3"]
+        assert "403" in refusal(other, *contents, f"{tmp_path}/wrong")
         target(other, "old", url, credentials=S3_KEYS)
         other.flota("volume", "backup", "restore", "by-s3")
     assert described(data_of(other, "by-s3")) == described(data)

@@ -7,7 +7,7 @@ import pytest
 
 from flota.base.restic import program
 from flota.base.restic.access import ResticError, check_access, parse_url, restic_settings
-from flota.base.restic.repository import choose
+from flota.base.restic.repository import Repository, choose
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
 
 
@@ -68,3 +68,10 @@ def test_the_newest_backup_is_the_default_only_if_all_have_one_origin() -> None:
 def test_an_ambiguous_backup_id_is_refused() -> None:
     with pytest.raises(ResticError, match="2 backups begin with 'a'"):
         choose([BackupSnapshot(id="a1"), BackupSnapshot(id="a2")], "a")
+
+
+async def test_a_read_only_repository_runs_no_command_that_writes_or_locks(tmp_path: Path) -> None:
+    repository = Repository(BackupRepository(url=str(tmp_path), password=b"secret", read_only=True))
+    for write in (repository.save(tmp_path, BackupSnapshot(), ""), repository.forget(["1"])):
+        with pytest.raises(ResticError, match="recovery drill"):
+            await write

@@ -3,6 +3,7 @@
 import asyncio
 import copy
 from contextlib import asynccontextmanager
+from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
@@ -11,16 +12,22 @@ from google.protobuf.empty_pb2 import Empty
 from flota.base.background import cancel
 from flota.cli.recovery.choices import Catalog, choose_sources
 from flota.cli.recovery.inventory import State, lost_volumes
+from flota.manager.controllers.acme.loop import CertificateLoop
+from flota.manager.controllers.notifications.loop import Deliveries, Notifications
+from flota.manager.controllers.schedules.loop import Schedules
+from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.leader_loops import leader_loops, loop_groups
 from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import repository_of
 from flota.manager.recovery.calls import RecoveryCalls
 from flota.manager.recovery.state import prepare_state
-from flota.manager.recovery.suspension import until_resumed
+from flota.manager.recovery.suspension import is_isolated, wait_while
 from flota.manager.store import LocalProposer
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.backups.loop import BackupLoop
 from flota.rpc.auth.callers import Caller, set_caller
+from flota.rpc.backups import read_backup
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.simulation.virtual_time import VirtualClock, run
 from flota.specs.syntax.mounts import parse_mount
@@ -34,12 +41,14 @@ from flota.v1.backups_pb2 import (
     StartRecoveredServicesRequest,
 )
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
+from flota.v1.following_pb2 import SyncStackRequest
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import TaskState
 from tests.unit.control.cluster import Cluster
 from tests.unit.problems.support import found
 
+RELEASED = Path(__file__).parents[2] / "released"
 SNAPSHOT = BackupSnapshot(id="abc", size_bytes=1, node="w1")
 
 
@@ -232,7 +241,7 @@ async def test_new_credentials_replace_the_stored_ones_and_external_loops_resume
     stored = repository_of(swarm.store, swarm.store.backup_targets.by_name("nas"), "")
     assert (stored.url, stored.credentials, stored.read_only) == (access["url"], keys, False)
     assert len(swarm.store.secrets) == 2
-    resumed = asyncio.create_task(until_resumed(swarm.store))
+    resumed = asyncio.create_task(wait_while(swarm.store, is_isolated))
     await asyncio.sleep(60)
     assert not resumed.done()
     assert await swarm.is_unfinished()
@@ -247,7 +256,7 @@ async def test_a_drill_does_not_reach_the_outside(swarm):
     driver = {"name": "gelf", "options": {"gelf-address": "udp://192.0.2.1:12201"}}
     await swarm.create("web", replicated={"replicas": 1}, task={"log_driver": driver})
     await swarm.lose(drill=True)
-    resumed = asyncio.create_task(until_resumed(swarm.store))
+    resumed = asyncio.create_task(wait_while(swarm.store, is_isolated))
     async with swarm.leading():
         await swarm.start()
         assert swarm.places("files") == swarm.places("mailing") == []
@@ -260,8 +269,28 @@ async def test_a_drill_does_not_reach_the_outside(swarm):
 
 
 @in_virtual_time
-async def test_the_loops_that_act_on_the_outside_are_suspended(swarm):
-    followed = MagicMock()
-    followed.name = "followed stacks"
-    groups = loop_groups(swarm.operations, MagicMock(servicers=[], external_servicers=[followed]))
-    assert {one.name for one in groups if one.until_allowed} >= {"schedules", "backups", "acme", "followed stacks"}
+async def test_a_drill_runs_no_loop_that_acts_on_the_outside(swarm):
+    await swarm.lose(drill=True)
+    await swarm.start()
+    groups = loop_groups(swarm.operations, MagicMock(servicers=[], external_servicers=[]))
+    waits = {one.name: asyncio.create_task(one.until_allowed()) for one in groups if one.until_allowed}
+    await asyncio.sleep(1)
+    suspended = {name for name, wait in waits.items() if not wait.done()}
+    assert suspended >= {loop.name for loop in (Schedules, BackupLoop, CertificateLoop, Notifications, Deliveries)}
+    assert StackController.name in waits.keys() - suspended
+    with pytest.raises(FailedPrecondition, match="drill"):
+        await swarm.control.SyncStack(SyncStackRequest(name="shop"), None)
+    await cancel(*waits.values())
+
+
+@pytest.mark.parametrize("file", sorted(RELEASED.glob("*/swarm.backup")), ids=lambda file: file.parent.name)
+def test_a_backup_of_an_earlier_release_can_be_recovered(file):
+    with file.open("rb") as content:
+        data = read_backup(content, file.name).snapshot()
+    before = State.parse(data)
+    recovery = Recovery(nodes=before.lost_nodes(), volumes=lost_volumes(before, {}))
+    after = State.parse(prepare_state(data, recovery, 0.0))
+    assert before.nodes
+    assert set(after.cluster.removed_nodes) >= set(before.nodes) - set(after.nodes) == set(before.nodes)
+    assert (after.secrets, after.services.keys()) == (before.secrets, before.services.keys())
+    assert all(one.recovery_hold.reason for one in after.services.values())
