@@ -262,6 +262,8 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         node, services = self._store.nodes.get(current_caller().node_id), list(self._store.services)
         # Stored messages never change, so a thread may read them.
         found = await asyncio.to_thread(services_naming, frozenset(request.names), services, node)
+        for lost in self._store.cluster.recovery.volumes if self._store.cluster is not None else ():
+            found.pop(lost.removing, None)
         found |= writers_of_copies(request.names, current_caller().node_id, self._store)
         return GetVolumeUsersResponse(
             users={name: GetVolumeUsersResponse.Users(services=users) for name, users in found.items()}

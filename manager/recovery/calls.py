@@ -1,18 +1,21 @@
 """The Recoveries service on the leader."""
 
+import asyncio
 import copy
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from flota.base.background import to_the_end
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations import Operations
 from flota.manager.recovery import holds, planning
 from flota.manager.recovery.placement import name_for, node_for
-from flota.manager.store import Transaction
+from flota.manager.store import Transaction, WatchClosed
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import AlreadyExists, FailedPrecondition
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.specs.node_names import node_name
 from flota.v1 import backups_pb2_grpc
 from flota.v1.backups_pb2 import (
@@ -21,10 +24,13 @@ from flota.v1.backups_pb2 import (
     RecoverVolumeRequest,
     StartRecoveredServicesRequest,
 )
-from flota.v1.local_pb2 import CreateVolumeRequest, CreateVolumeResponse
+from flota.v1.local_pb2 import CreateVolumeRequest, CreateVolumeResponse, RemoveVolumeRequest, RemoveVolumeResponse
 from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.types_pb2 import NodeState
+
+# Seconds until a node has reported a removal.
+_REPORT_TIMEOUT = 60.0
 
 
 class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
@@ -60,14 +66,14 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
                 if node.status.state == NodeState.NODE_STATE_READY:
                     await self._create(name, volume, node)
         elif not (volume.per_node and volume.source == LostVolume.SOURCE_EMPTY):
-            node = await self._provide(index, name, volume, recovery)
+            node = await self._provide(request, name, volume, recovery)
             await self._backups.adopt(name, node, with_home=not volume.per_node)
             node_id = node.id
         return await self._note(index, node_id, done=True)
 
-    async def _provide(self, index: int, name: str, volume: LostVolume, recovery: Recovery) -> Node:
+    async def _provide(self, request: RecoverVolumeRequest, name: str, volume: LostVolume, recovery: Recovery) -> Node:
         """Make sure that a node has the volume's data, and return that node."""
-        holders = self._store.nodes.by("volume", name)
+        index, holders = request.index, self._store.nodes.by("volume", name)
         if volume.per_node:
             holders = [one for one in holders if one.id == node_for(volume, recovery, self._store).id]
         if volume.source == LostVolume.SOURCE_EXISTING:
@@ -78,13 +84,15 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
             if len(holders) != 1:
                 raise FailedPrecondition(f"{len(holders)} nodes have a volume of this name, and exactly one must")
             return holders[0]
-        for holder in holders:
-            if holder.id != volume.node_id:
+        # The volume appears only when it is complete, so an earlier call that began on its node has restored it.
+        restored = next((one for one in holders if one.id == volume.node_id), None)
+        node = restored or node_for(volume, recovery, self._store)
+        for holder in (one for one in holders if one is not restored):
+            if not request.replace:
                 raise _exists(name, f"{node_name(holder)} has a volume of this name that is not from the chosen backup")
-        if holders:
-            # An earlier call was interrupted after the volume had appeared, which it does only when it is complete.
-            return holders[0]
-        node = node_for(volume, recovery, self._store)
+            await self._remove(index, name, holder)
+        if restored is not None:
+            return restored
         await self._note(index, node.id)
         try:
             if volume.source == LostVolume.SOURCE_EMPTY:
@@ -96,6 +104,25 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
             await self._note(index, "")
             raise _exists(name, str(error)) from None
         return node
+
+    async def _remove(self, index: int, name: str, node: Node) -> None:
+        def mark(removing: str, tx: Transaction, recovery: Recovery) -> None:
+            recovery.volumes[index].removing = removing
+
+        await self._change(partial(mark, name))
+        try:
+            request = RemoveVolumeRequest(name=name)
+            await self._nodes.ask(node.id, "/flota.v1.Agent/RemoveVolume", request, RemoveVolumeResponse)
+        finally:
+            await to_the_end(self._change(partial(mark, "")))
+        # A stale report would pass for the restored volume.
+        try:
+            async with asyncio.timeout(_REPORT_TIMEOUT):
+                while any(one.id == node.id for one in self._store.nodes.by("volume", name)):
+                    with suppress(WatchClosed), self._store.watch("node") as changes:
+                        await changes.next()
+        except TimeoutError:
+            raise Unavailable(f"{node_name(node)} has not reported the removal of its former volume") from None
 
     async def _create(self, name: str, volume: LostVolume, node: Node) -> None:
         request = CreateVolumeRequest(name=name, labels=volume.volume.labels)
@@ -122,7 +149,8 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
 
     async def _note(self, index: int, node_id: str, done: bool = False) -> Recovery:
         def change(tx: Transaction, recovery: Recovery) -> None:
-            recovery.volumes[index].node_id, recovery.volumes[index].done = node_id, done
+            volume = recovery.volumes[index]
+            volume.node_id, volume.done, volume.removing = node_id, done, ""
 
         return await self._change(change)
 
@@ -139,4 +167,4 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
 
 
 def _exists(name: str, finding: str) -> AlreadyExists:
-    return AlreadyExists(f"{finding}: remove it, or use it with --volume {name}=keep")
+    return AlreadyExists(f"{finding}: decide with --volume {name}=keep or --volume {name}=replace")

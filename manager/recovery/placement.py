@@ -20,7 +20,10 @@ def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> Node
     advice = f"add --map {lost.hostname}=NODE" if lost.id and not lost.replacement_id else "make a node available"
     if volume.per_node:
         if (node := tables.nodes.get(lost.replacement_id)) is None:
-            raise FailedPrecondition(f"it belongs to {lost.hostname}, which no node has replaced: {advice}")
+            raise FailedPrecondition(
+                f"it belongs to {lost.hostname}, which no node has replaced: {advice}, or give it up with "
+                f"--volume {volume.volume.name}@{lost.hostname}=empty"
+            )
         return node
     group = _mounted_together(volume, recovery)
     for other in group:

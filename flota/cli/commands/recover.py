@@ -34,8 +34,8 @@ from flota.cli.session import Session, talks
     "--volume",
     "volumes",
     multiple=True,
-    metavar="NAME=ID|empty|keep",
-    help="Restore a volume from this backup, start it empty, or keep the one that a new node has.",
+    metavar="NAME=CHOICE",
+    help="A backup's ID or empty; keep or replace for a volume that a new node already has.",
 )
 @click.option("--backup", "backup_id", default="", metavar="ID", help="Backup of the swarm (default: the newest).")
 @click.option("--target", default="", metavar="NAME", help="The swarm's name for URL, if that is ambiguous.")
@@ -88,6 +88,6 @@ def _sources(texts: tuple[str, ...]) -> dict[str, list[str]]:
     for text in texts:
         name, _, source = text.partition("=")
         if not name or not source:
-            raise BadFlag(f"invalid --volume {text!r}: NAME=ID, NAME=empty or NAME=keep is needed")
+            raise BadFlag(f"invalid --volume {text!r}: NAME=CHOICE is needed: a backup's id, empty, keep or replace")
         found.setdefault(name, []).append(source)
     return found

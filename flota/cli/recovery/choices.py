@@ -13,6 +13,7 @@ from flota.specs.volumes.backup_status import has_shrunk
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 
+REPLACE = "replace"
 _SOURCES = {"empty": LostVolume.SOURCE_EMPTY, "keep": LostVolume.SOURCE_EXISTING}
 
 
@@ -42,21 +43,28 @@ class Catalog:
         return next((one for one in found if one.id == volume.snapshot_id), None)
 
 
+def full_name(volume: LostVolume, recovery: Recovery) -> str:
+    """NAME, or NAME@NODE if each node had its own."""
+    hostname = next((one.hostname for one in recovery.nodes if one.id == volume.lost_node_id), "")
+    return f"{volume.volume.name}@{hostname}" if volume.per_node and hostname else volume.volume.name
+
+
+def named(name: str, recovery: Recovery) -> list[int]:
+    """The indices of the volumes that a name of `--volume` stands for."""
+    return [index for index, one in enumerate(recovery.volumes) if name in (one.volume.name, full_name(one, recovery))]
+
+
 def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Sequence[str]]) -> None:
     """Set the source or the problem of each volume that has no source, or that `--volume` names. Raises BadFlag."""
-    if unknown := sorted(set(asked) - {one.volume.name for one in recovery.volumes}):
-        raise BadFlag(f"invalid --volume {unknown[0]!r}: the plan has no such volume")
-    candidates = [_candidates(volume, recovery, catalog) for volume in recovery.volumes]
-    pairs = list(zip(recovery.volumes, candidates, strict=True))
+    pairs = [(volume, _candidates(volume, recovery, catalog)) for volume in recovery.volumes]
     is_asked = [False] * len(pairs)
     for name, words in asked.items():
-        same = [index for index, volume in enumerate(recovery.volumes) if volume.volume.name == name]
-        for word in words:
+        if not (same := named(name, recovery)):
+            raise BadFlag(f"invalid --volume {name!r}: the plan has no such volume")
+        for word in (one for one in words if one != REPLACE):
             matches = [index for index in same if _apply(word, *pairs[index], len(same) > 1)]
             if not matches and word not in _SOURCES:
-                raise BadFlag(
-                    f"invalid --volume {name}={word}: allowed are empty, keep and the id of one of its backups"
-                )
+                raise BadFlag(f"invalid --volume {name}={word}: allowed are empty, keep, replace and a backup's id")
             for index in matches:
                 is_asked[index] = True
     asked_sets = {
@@ -86,8 +94,8 @@ def _candidates(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> lis
 def _apply(word: str, volume: LostVolume, found: list[Found], is_one_of_several: bool) -> bool:
     """Whether the word of `--volume` applies to the volume."""
     if word in _SOURCES:
-        # Of the volumes that share a name, those that are already restored stay.
-        if is_one_of_several and volume.done:
+        # Only NAME@NODE gives up the backup of one of several nodes.
+        if is_one_of_several and (volume.done or (found and word == "empty")):
             return False
         volume.source, volume.problem, volume.target, volume.snapshot_id = _SOURCES[word], "", "", ""
         return True

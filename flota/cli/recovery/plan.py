@@ -1,5 +1,6 @@
 """Makes the plan of a recovery from a target, and prints it."""
 
+import copy
 import io
 import os
 import time
@@ -14,16 +15,18 @@ from flota.base.restic.repository import choose
 from flota.cli.commands.backup import read_unlock_key
 from flota.cli.failures import CommandFailed
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.recovery.choices import Catalog, choose_sources
+from flota.cli.recovery.choices import Catalog, choose_sources, full_name
 from flota.cli.recovery.contents import Contents, image_names, is_in_use, read_contents, repository
 from flota.cli.recovery.inventory import State, lost_volumes
 from flota.cli.volumes.backups import described
 from flota.client.human import seconds_of, since
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.backups import read_backup
+from flota.specs.constraints import node_fits
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
+from flota.v1.objects_pb2 import Node, NodeDescription
 from flota.v1.recovery_pb2 import LostVolume, Recovery
-from flota.v1.types_pb2 import Mount
+from flota.v1.types_pb2 import Mount, NodeRole
 
 # Seconds. A backup that is newer than this suggests that its swarm still runs.
 _RECENT = 900.0
@@ -120,10 +123,28 @@ async def signs_of_life(access: BackupRepository, contents: Contents, cluster_id
     return ""
 
 
+def obstacles(plan: Plan, mapping: Mapping[str, str], own: NodeDescription) -> Iterator[str]:
+    """What will keep services from starting if only this machine and the nodes in `mapping` are there."""
+    recovery, nodes = plan.recovery, [Node(description=own, role=NodeRole.NODE_ROLE_MANAGER)]
+    for id, hostname in mapping.items():
+        # Constraints that name the lost node are changed to name its replacement.
+        nodes.append(copy.deepcopy(plan.state.nodes[id]))
+        nodes[-1].role = NodeRole.NODE_ROLE_MANAGER if hostname == own.hostname else NodeRole.NODE_ROLE_WORKER
+    for service in plan.state.services.values():
+        name, constraints = service.spec.annotations.name, service.spec.task.placement.constraints
+        if not any(node_fits(constraints, node) for node in nodes):
+            yield f"no node of the plan satisfies {', '.join(constraints)} of service {name}: add --map LOST=NODE"
+    present = {one.name for one in own.volumes}
+    for volume in recovery.volumes:
+        if volume.per_node and volume.source == LostVolume.SOURCE_BACKUP and volume.lost_node_id not in mapping:
+            yield f"volume {full_name(volume, recovery)} needs a replacement for its node: add --map LOST=NODE"
+        elif volume.volume.name in present and volume.source != LostVolume.SOURCE_EXISTING:
+            yield f"this machine has a volume {volume.volume.name}, which only --volume NAME=replace overwrites"
+
+
 def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:
     """`mapping` has the hostnames of the replacements, by the ids of lost nodes."""
     recovery, state = plan.recovery, plan.state
-    hostnames = {one.id: one.hostname for one in recovery.nodes}
     kind = "drill" if recovery.drill else "recovery"
     click.echo(f"Plan for the {kind} of swarm {state.cluster.id} from backup {described(plan.backup)}:\n")
     rows = [
@@ -133,10 +154,7 @@ def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:
     for volume in recovery.volumes:
         snapshot = plan.catalog.chosen(volume)
         source = f"from backup {described(snapshot)} at {volume.target}" if snapshot else _SOURCES.get(volume.source)
-        name = (
-            f"{volume.volume.name} of {hostnames.get(volume.lost_node_id)}" if volume.per_node else volume.volume.name
-        )
-        rows.append(("volume", name, source or f"NOT RESTORED: {volume.problem}"))
+        rows.append(("volume", full_name(volume, recovery), source or f"NOT RESTORED: {volume.problem}"))
     rows += [("image", name, "from the swarm's backup") for name in image_names(plan.backup)]
     for service in sorted(state.services.values(), key=lambda one: one.spec.annotations.name):
         lacking = [one.volume.name for one in recovery.volumes if service.id in one.service_ids and not one.source]

@@ -14,13 +14,13 @@ from flota.cli.failures import CommandFailed
 from flota.cli.recovery import steps
 from flota.cli.recovery.contents import Contents, read_contents
 from flota.cli.recovery.outcome import Outcome
-from flota.cli.recovery.plan import STOP_OLD_SWARM, make_plan, print_plan, signs_of_life
+from flota.cli.recovery.plan import STOP_OLD_SWARM, make_plan, obstacles, print_plan, signs_of_life
 from flota.client.session import Session
 from flota.v1 import features
 from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, StartRecoveredServicesRequest
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.local_pb2 import InfoResponse, RestoreRequest
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Node, NodeDescription
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.types_pb2 import NodeRole
 
@@ -57,7 +57,7 @@ async def recover(session: Session, request: Request) -> None:
     stored = None if is_new or request.dry_run else await _stored(session, info, request)
     began, contents = time.monotonic(), await read_contents(request.access)
     if stored is None:
-        if not await _begin(session, request, contents, info.description.hostname):
+        if not await _begin(session, request, contents, info.description):
             return
     elif not any(one.cluster_id == info.cluster_id for one in contents.swarm):
         raise CommandFailed(f"{request.access.url} has no backup of swarm {info.cluster_id}, which is being recovered")
@@ -71,7 +71,7 @@ async def recover(session: Session, request: Request) -> None:
         _fail(failures)
     missing_images = await steps.load_images(session, request.access, recovery)
     failures = [f"image {reference}: {why}" for reference, why in missing_images.items()]
-    failures += await steps.restore_volumes(session, recovery)
+    failures += await steps.restore_volumes(session, recovery, request.volumes)
     if not (recovery.drill or recovery.started):
         await _warn_of_new_backups(request.access, contents, cluster_id)
     start = StartRecoveredServicesRequest(missing_images=missing_images)
@@ -98,16 +98,18 @@ async def _stored(session: Session, info: InfoResponse, request: Request) -> Rec
     return recovery
 
 
-async def _begin(session: Session, request: Request, contents: Contents, hostname: str) -> bool:
+async def _begin(session: Session, request: Request, contents: Contents, own: NodeDescription) -> bool:
     """Show the plan, and restore the swarm's state. False for a dry run."""
-    access = request.access
+    access, hostname = request.access, own.hostname
     plan = await make_plan(
         access, contents, request.backup_id, request.target, request.unlock_key_file, request.volumes
     )
     plan.recovery.drill = request.drill
     if not request.drill and (sign := await signs_of_life(access, contents, plan.state.cluster.id)):
         plan.warnings.append(f"the old swarm may still be running: {sign}. {STOP_OLD_SWARM}")
-    print_plan(plan, steps.node_mapping(plan.recovery, request.nodes, [hostname]))
+    mapping = steps.node_mapping(plan.recovery, request.nodes, [hostname])
+    plan.warnings.extend(obstacles(plan, mapping, own))
+    print_plan(plan, mapping)
     if request.dry_run:
         return False
     warning = _DRILL if request.drill else "This machine becomes the swarm's only manager. No lost node can return."

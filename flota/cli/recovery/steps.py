@@ -11,7 +11,7 @@ import grpc
 from flota.base.restic.access import ResticError
 from flota.base.restic.streams import fetch_stream
 from flota.cli.failures import BadFlag
-from flota.cli.recovery.choices import Catalog, choose_sources
+from flota.cli.recovery.choices import REPLACE, Catalog, choose_sources, full_name, named
 from flota.cli.recovery.contents import repository
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
@@ -140,19 +140,22 @@ async def _load(session: Session, access: BackupRepository, snapshot_id: str) ->
     return (await call).images[0].id
 
 
-async def restore_volumes(session: Session, recovery: Recovery) -> list[str]:
+async def restore_volumes(session: Session, recovery: Recovery, asked: Mapping[str, Sequence[str]]) -> list[str]:
     """Returns the failures. An unused volume without a backup is only warned of."""
     failures = []
     names = {one.id: one.description.hostname for one in (await session.control.ListNodes(ListNodesRequest())).nodes}
+    replaced = {index for name, words in asked.items() if REPLACE in words for index in named(name, recovery)}
     for index, volume in enumerate(recovery.volumes):
-        name = volume.volume.name
+        name = full_name(volume, recovery)
         if volume.done:
             continue
         if not (volume.source or volume.service_ids or volume.HasField("last_backup_at")):
             click.echo(f"Warning: volume {name}, which no service mounts, is not restored: {volume.problem}", err=True)
             continue
         try:
-            answer = await session.recoveries.RecoverVolume(RecoverVolumeRequest(index=index))
+            answer = await session.recoveries.RecoverVolume(
+                RecoverVolumeRequest(index=index, replace=index in replaced)
+            )
         except grpc.aio.AioRpcError as error:
             failures.append(f"volume {name}: {error.details()}")
             continue

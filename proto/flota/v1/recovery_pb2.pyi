@@ -163,6 +163,7 @@ class LostVolume(_message.Message):
     DONE_FIELD_NUMBER: _builtins.int
     TEMPLATE_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
+    REMOVING_FIELD_NUMBER: _builtins.int
     lost_node_id: _builtins.str
     """Empty for a volume that is newer than the swarm's backup."""
     per_node: _builtins.bool
@@ -178,6 +179,8 @@ class LostVolume(_message.Message):
     template: _builtins.str
     """If its name depends on its node: the mount's source and the task's slot, from which the new name is expanded."""
     slot: _builtins.int
+    removing: _builtins.str
+    """While the recovery removes a volume of this name from a new node: its name, which its services do not protect then."""
     @_builtins.property
     def volume(self) -> _types_pb2.Volume:
         """As its node described it."""
@@ -209,10 +212,11 @@ class LostVolume(_message.Message):
         done: _builtins.bool = ...,
         template: _builtins.str = ...,
         slot: _builtins.int = ...,
+        removing: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last_backup_at", b"last_backup_at", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "last_backup_at", b"last_backup_at", "lost_node_id", b"lost_node_id", "node_id", b"node_id", "per_node", b"per_node", "problem", b"problem", "service_ids", b"service_ids", "slot", b"slot", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target", "targets", b"targets", "template", b"template", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "last_backup_at", b"last_backup_at", "lost_node_id", b"lost_node_id", "node_id", b"node_id", "per_node", b"per_node", "problem", b"problem", "removing", b"removing", "service_ids", b"service_ids", "slot", b"slot", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target", "targets", b"targets", "template", b"template", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

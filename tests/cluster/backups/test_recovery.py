@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.backups.servers import PASSWORD, target
 from tests.cluster.waiting import wait_until
 from vagrant.documents import steps
 
@@ -95,3 +96,32 @@ def test_the_guide_works_as_written(make_lab, tmp_path):
     assert data(m1) == ["built", "orders"]
     assert sorted(m1.flota("node", "ls", "--format", "{{.Hostname}}").split()) == ["m1", "w1"]
     assert "written to nas" in m1.flota("volume", "backup", "create", "shop_data")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_recovery_names_what_is_missing_and_continues_after_an_interruption(make_lab, tmp_path):
+    old, new = make_lab(2, 0, swarm=False).nodes.values()
+    (tmp_path / "share").mkdir()
+    (tmp_path / "password").write_text(PASSWORD)
+    old.flota("swarm", "init", "--advertise-addr", old.address, "--dispatcher-heartbeat", "5s")
+    target(old, "nas", f"{tmp_path}/share")
+    for name in ("saved", "unsaved"):
+        mount = ("--mount", f"source={name},target=/data")
+        old.flota("service", "create", "--name", name, *QUICK, *mount, "busybox:latest", "sleep", "1d")
+    old.flota("exec", "saved", "sh", "-c", "echo orders >/data/table")
+    old.flota("volume", "backup", "create", "saved")
+    old.flota("backup", "create", "--to", "nas")
+    new.flota("volume", "create", "saved")
+    recover = ["flota", "recover", "--force", "--password-file", f"{tmp_path}/password", f"{tmp_path}/share"]
+
+    interrupted = new.exec([*recover, "--map", "m1=absent", "--timeout", "1s"], check=False, timeout=400)
+    assert "node absent has not joined" in interrupted.stderr
+    assert new.flota("task", "ls", "-q") == ""
+    incomplete = new.exec(recover, check=False, timeout=400)
+    assert incomplete.returncode == 1
+    assert "volume saved: m2 has a volume of this name that is not from the chosen backup" in incomplete.stderr
+    assert "volume unsaved: it has no backup" in incomplete.stderr
+    assert new.flota("task", "ls", "-q") == ""
+    new.exec([*recover, "--volume", "saved=replace", "--volume", "unsaved=empty"], timeout=400)
+    assert new.flota("exec", "saved", "cat", "/data/table") == "orders\n"

@@ -3,7 +3,9 @@
 import pytest
 
 from flota.cli.failures import BadFlag
+from flota.cli.recovery import run
 from flota.cli.recovery.choices import Catalog, choose_sources
+from flota.cli.recovery.contents import Contents
 from flota.cli.recovery.steps import node_mapping
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.recovery_pb2 import LostVolume, Recovery
@@ -84,6 +86,8 @@ def test_each_node_of_a_global_service_gets_its_own_backup():
     catalog.add("nas", "data", [backup("a", 1, node="w1"), backup("b", 2, node="w2")], "ours")
     choose_sources(recovery, catalog, {})
     assert [one.snapshot_id for one in recovery.volumes] == ["a", "b"]
+    choose_sources(recovery, catalog, {"data": ["empty"], "data@w2": ["empty"]})
+    assert [one.snapshot_id for one in recovery.volumes] == ["a", ""]
 
 
 def test_nodes_are_mapped_by_flag_then_by_hostname():
@@ -93,3 +97,14 @@ def test_nodes_are_mapped_by_flag_then_by_hostname():
     for bad in ("w9", "w1=", "=w1"):
         with pytest.raises(BadFlag, match="one of m1, w1, w2, w3"):
             node_mapping(recovery, [bad], [])
+
+
+async def test_a_backup_that_arrives_during_the_recovery_is_warned_of(monkeypatch, capsys):
+    before = Contents([backup("a", 1, node="m1")])
+
+    async def read_contents(access):
+        return Contents(before.swarm, {"data": [backup("b", 2, node="w1"), backup("c", 2, cluster_id="theirs")]})
+
+    monkeypatch.setattr(run, "read_contents", read_contents)
+    await run._warn_of_new_backups(None, before, "ours")
+    assert "the old swarm is still running: w1 wrote" in capsys.readouterr().err

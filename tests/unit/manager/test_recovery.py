@@ -73,6 +73,11 @@ class Swarm(Cluster):
     async def ask(self, node_id, method, request, kind):
         if method.endswith("ListSnapshots"):
             return ListBackupsResponse(snapshots=[SNAPSHOT])
+        if method.endswith("RemoveVolume"):
+            assert request.name in [one.removing for one in self.store.cluster.recovery.volumes]
+            node = copy.deepcopy(self.store.nodes.get(node_id))
+            node.description.ClearField("volumes")
+            return await self.put(node)
         self.restores += method.endswith("RestoreSnapshot")
         await self.give(self.store.nodes.get(node_id).description.hostname, request.name)
         if self.loses_answer:
@@ -188,6 +193,16 @@ async def test_an_interrupted_restore_is_completed_but_another_volume_is_not_tak
     await swarm.calls.PlanRecovery(PlanRecoveryRequest(choices={1: {"source": LostVolume.SOURCE_EXISTING}}), None)
     await swarm.restore(1)
     assert swarm.store.volume_homes.by("name", "left")[0].hostname == "n1"
+
+
+@in_virtual_time
+async def test_a_volume_on_a_new_node_is_replaced_on_request(swarm):
+    await swarm.give("w1", "data")
+    await swarm.lose(["data"])
+    await swarm.give("n1", "data")
+    for _ in range(2):
+        [volume] = (await swarm.calls.RecoverVolume(RecoverVolumeRequest(replace=True), None)).volumes
+    assert (swarm.restores, volume.done, volume.removing) == (1, True, "")
 
 
 @in_virtual_time
