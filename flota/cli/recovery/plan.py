@@ -76,7 +76,7 @@ async def make_plan(
     recovery = Recovery(backup_id=backup.id, target=state.target_name(access, target), images=backup.images)
     recovery.nodes.extend(state.lost_nodes())
     catalog = await _catalog(state, recovery.target, contents)
-    made = backup.time.ToNanoseconds()
+    made = read.header.created_at.ToNanoseconds()
     newer = {name: found[-1].snapshot.time.ToNanoseconds() > made for name, found in catalog.backups.items()}
     recovery.volumes.extend(lost_volumes(state, dict.fromkeys(catalog.errors, False) | newer))
     choose_sources(recovery, catalog, asked)
