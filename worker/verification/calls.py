@@ -40,7 +40,7 @@ class RestoreTestServicer:
     """One per worker. It runs one test at a time."""
 
     def __init__(self, state: Path, runtime: Runtime, parts: TaskDependencies) -> None:
-        self._directory, self._cache = state / "volumes", state / "backups" / "cache"
+        self._directory = state / "volumes"
         self._runtime, self._parts = runtime, parts
         self._left = list(self._directory.glob(f".{_PREFIX}*"))
         self._lock = asyncio.Lock()
@@ -97,13 +97,13 @@ class RestoreTestServicer:
         space.require(scratch, _WHAT, sum(backup.snapshot.size_bytes for backup in backups))
         data = {}
         for number, backup in enumerate(backups):
-            repository, place = Repository(backup.repository, self._cache), scratch / str(number)
+            # Without restic's cache, which may still have files that the target has lost.
+            repository, place = Repository(backup.repository), scratch / str(number)
             place.mkdir()
             try:
                 data[backup.name] = await restored.download(repository, backup.snapshot, place)
             except ResticError as error:
-                # Without the cache, which may still have what the target has lost.
-                if not (damage := await Repository(backup.repository).damage()):
+                if not (damage := await repository.damage()):
                     raise
                 last.damage[backup.name] = damage
                 raise ContainerError(f"the backup of volume {backup.name} cannot be restored: {error}") from None

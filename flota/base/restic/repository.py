@@ -162,7 +162,9 @@ class Repository:
     async def damage(self) -> str:
         """Read back all data, and return what is wrong with it; empty if nothing is. The caller prevents other jobs."""
         try:
-            await self._run(["--no-lock", "check", "--quiet", "--read-data"], _LONG_TIMEOUT)
+            # The check of the structure finds a missing file at once; reading it is retried for most of a minute.
+            for amount in ([], ["--read-data"]):
+                await self._run(["--no-lock", "check", "--quiet", *amount], _LONG_TIMEOUT)
         except ResticError as error:
             # A target that has stopped answering is not damaged.
             return f"{CHECK_FAILED}: {error}" if await self.id() else ""

@@ -134,9 +134,8 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
             return await in_place.restore(self._jobs, target, request)
         _check_restorable(self._store, name)
         node = await self._restore_node(location, target)
-        found = await self._finder.find(node, target, location.volume, request.snapshot_id, request.whole_set)
-        restores = [(volume, name if volume == location.volume else volume, one) for volume, one in found.items()]
-        async with self._jobs.turns(target.name, found):
+        async with self._finder.holding(node, target, location.volume, request.snapshot_id, request.whole_set) as found:
+            restores = [(volume, name if volume == location.volume else volume, one) for volume, one in found.items()]
             for _, new_name, _ in restores:
                 _check_name(new_name)
                 _check_restorable(self._store, new_name)
@@ -156,9 +155,8 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         """Restore one backup, regardless of the volumes of other nodes. Raises what RestoreVolume raises."""
         target = await self._target(location)
         node, volume = self._node(location, target), location.volume
-        found = await self._finder.find(node, target, volume, snapshot_id, whole_set=False)
-        restore = restore_request(self._store, target, volume, found[volume], name)
-        async with self._jobs.turn(target.name, location.volume):
+        async with self._finder.holding(node, target, volume, snapshot_id, whole_set=False) as found:
+            restore = restore_request(self._store, target, volume, found[volume], name)
             await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
 
     async def adopt(self, name: str, node: Node, with_home: bool) -> None:
@@ -331,8 +329,9 @@ def _take_home(tx: Transaction, name: str, node: Node) -> None:
             "that name, which tasks may use instead: see `flota volume ls`"
         ) from None
     stored = tx.volume_homes.by("name", name)
-    if not stored and homes.is_stored(tx):
-        # Only a volume with a home moves to a node on which its service may run.
+    reported = (tx.nodes.get(node.id) or node).description.volumes
+    if not stored and homes.is_stored(tx) and not any(one.name == name and one.options for one in reported):
+        # Only a volume with a home moves to a node on which its service may run. One with driver options never moves.
         tx.create(homes.first_home(name, node, tx))
     for home in stored:
         changed = copy.deepcopy(home)

@@ -1,7 +1,7 @@
 """Finds backups at a target through a node, and describes how each is restored."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import choose
@@ -27,22 +27,32 @@ class Finder:
         answer = await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ListSnapshots", repository, ListBackupsResponse)
         return answer.snapshots
 
-    async def find(
+    @asynccontextmanager
+    async def holding(
         self, node: Node, target: BackupTarget, volume: str, id: str, whole_set: bool, origin: str = ""
-    ) -> dict[str, BackupSnapshot]:
-        """By volume: the backup with this id, or the newest of `origin`; with `whole_set` also the rest of its set."""
-        async with self._jobs.turn(target.name, volume):
-            listed = await self.list(node, target, volume)
-        with not_found(volume, target):
-            first = choose([one for one in listed if origin in ("", one.origin)], id)
-        found = {volume: first}
-        for other in first.other_volumes if whole_set else ():
-            async with self._jobs.turn(target.name, other):
-                listed = await self.list(node, target, other)
-            if (member := next((one for one in listed if one.set_id == first.set_id), None)) is None:
-                raise NotFound(f"{other} at {target.name}: no backup was taken together with {first.id[:8]}")
-            found[other] = member
-        return found
+    ) -> AsyncIterator[dict[str, BackupSnapshot]]:
+        """By volume: the backup with this id, or the newest of `origin`; with `whole_set` also the rest of its set.
+
+        Their repositories are locked during the block, so that no retention removes them.
+        """
+        locked = {volume}
+        while True:
+            async with self._jobs.turns(target.name, locked):
+                listed = await self.list(node, target, volume)
+                with not_found(volume, target):
+                    first = choose([one for one in listed if origin in ("", one.origin)], id)
+                others = first.other_volumes if whole_set else ()
+                if locked.issuperset(others):
+                    yield {volume: first} | {name: await self._member(node, target, name, first) for name in others}
+                    return
+            # Locks are taken in the order of their names, so start again with all of them.
+            locked.update(others)
+
+    async def _member(self, node: Node, target: BackupTarget, volume: str, first: BackupSnapshot) -> BackupSnapshot:
+        for snapshot in await self.list(node, target, volume):
+            if snapshot.set_id == first.set_id:
+                return snapshot
+        raise NotFound(f"{volume} at {target.name}: no backup was taken together with {first.id[:8]}")
 
 
 @contextmanager

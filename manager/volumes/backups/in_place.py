@@ -8,6 +8,7 @@ store, so the leader's loop finishes it whatever happens to the caller, the lead
 
 import copy
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from random import Random
 
@@ -24,7 +25,7 @@ from flota.manager.volumes.moves.writes import replace_tasks
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from flota.specs.node_names import node_name
 from flota.v1 import features
-from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
+from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeRestore
 from flota.v1.task_states import is_terminal
@@ -41,23 +42,16 @@ async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolume
     for subject in (store.cluster, node):
         if not features.supports(subject, features.RESTORES_IN_PLACE):
             raise FailedPrecondition(f"a restore in place needs flota 0.3.0 on all managers and on {node_name(node)}")
-    found = await Finder(jobs).find(node, target, volume, request.snapshot_id, request.whole_set)
-    if not request.whole_set and (others := ", ".join(found[volume].other_volumes)):
-        raise FailedPrecondition(
-            f"this backup is consistent only with those of {others}: add --set to restore them all"
-        )
-    wanted = VolumeRestore(id=new_id(), active=True, node_id=node.id)
-    stamp = time.strftime("%Y%m%d-%H%M%S", time.gmtime(jobs.clock.now()))
-    for name, snapshot in found.items():
-        kept = f"{name}.replaced-{stamp}-{wanted.id[-4:]}"
-        wanted.swaps.add(name=name, restored=f"{name}.restored-{snapshot.id[:8]}", kept=kept)
     active = next((home.restore for home in store.volume_homes.by("name", volume) if home.restore.active), None)
-    if active is not None and [one.restored for one in active.swaps] == [one.restored for one in wanted.swaps]:
-        # The command was interrupted, and is run again.
-        wanted = active
-    else:
-        _check(wanted, node, store)
-        async with jobs.turns(target.name, found):
+    async with Finder(jobs).holding(node, target, volume, request.snapshot_id, request.whole_set) as found:
+        if not request.whole_set and (others := ", ".join(found[volume].other_volumes)):
+            raise FailedPrecondition(f"this backup is consistent only with those of {others}: add --set to restore all")
+        wanted = _plan(found, node, jobs.clock.now())
+        if active is not None and [one.restored for one in active.swaps] == [one.restored for one in wanted.swaps]:
+            # The command was interrupted, and is run again.
+            wanted = active
+        else:
+            _check(wanted, node, store)
             for swap in wanted.swaps:
                 download = restore_request(store, target, swap.name, found[swap.name], swap.restored)
                 with suppress(AlreadyExists):
@@ -73,9 +67,17 @@ async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolume
     )
 
 
+def _plan(backups: Mapping[str, BackupSnapshot], node: Node, now: float) -> VolumeRestore:
+    restore = VolumeRestore(id=new_id(), active=True, node_id=node.id)
+    suffix = f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now))}-{restore.id[-4:]}"
+    for name, backup in backups.items():
+        restore.swaps.add(name=name, restored=f"{name}.restored-{backup.id[:8]}", kept=f"{name}.replaced-{suffix}")
+    return restore
+
+
 def _node_of(volume: str, node_id: str, tables: ReadTables) -> Node:
     holders = [node for node in tables.nodes.by("volume", volume) if node_id in ("", node.id)]
-    home_ids = {home.node_id for home in tables.volume_homes.by("name", volume)}
+    home_ids = {home.node_id for home in tables.volume_homes.by("name", volume) if home.writers}
     holders = [node for node in holders if node.id in home_ids] if home_ids else holders
     if not holders:
         where = "that node" if node_id else "no node"
@@ -91,7 +93,7 @@ def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
     reported, names = {one.name: one for one in node.description.volumes}, [swap.name for swap in restore.swaps]
     for name in names:
         stored = tables.volume_homes.by("name", name)
-        if stored and all(home.node_id != node.id for home in stored):
+        if any(home.writers for home in stored) and all(home.node_id != node.id for home in stored):
             raise FailedPrecondition(f"volume {name} of the set is on {stored[0].hostname}, not on {node_name(node)}")
         if name not in reported:
             command = f"flota volume create --node {node_name(node)} {name}"
@@ -114,8 +116,11 @@ def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
 def _begin(tx: Transaction, restore: VolumeRestore, node: Node) -> None:
     _check(restore, tx.nodes.get(node.id) or Node(id=node.id), tx)
     for swap in restore.swaps:
-        stored = next((home for home in tx.volume_homes.by("name", swap.name) if home.node_id == node.id), None)
+        # A home without writers may be on another node, if each node has its own volume of this name.
+        stored = min(tx.volume_homes.by("name", swap.name), key=lambda home: home.node_id != node.id, default=None)
         home = copy.deepcopy(stored) if stored is not None else homes.first_home(swap.name, node, tx)
+        home.epoch += home.node_id != node.id
+        home.node_id, home.hostname = node.id, node_name(node)
         home.restore.CopyFrom(restore)
         (tx.create if stored is None else tx.update)(home)
 

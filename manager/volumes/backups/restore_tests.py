@@ -73,12 +73,12 @@ class RestoreTests:
         async def attempt(node: Node) -> RunTestMessage:
             nonlocal found
             where = find_target(self._store, target)
-            found = await Finder(self._jobs).find(node, where, series.volume, "", True, status.last.origin)
-            request = await self._request(service, task, found, command)
-            for name, snapshot in found.items():
-                request.backups.add(repository=repository_of(self._store, where, name), snapshot=snapshot, name=name)
             async with AsyncExitStack() as repositories:
-                await repositories.enter_async_context(self._jobs.turns(target, found))
+                newest = Finder(self._jobs).holding(node, where, series.volume, "", True, status.last.origin)
+                found = await repositories.enter_async_context(newest)
+                request = await self._request(service, task, found, command)
+                for name, one in found.items():
+                    request.backups.add(repository=repository_of(self._store, where, name), snapshot=one, name=name)
                 return await self._run(node, request, repositories.aclose)
 
         # Every node may have another directory at a target's path. Otherwise, spare the live service's node.

@@ -11,7 +11,9 @@ import pytest
 from flota.base.background import cancel
 from flota.base.restic.repository import CHECK_FAILED
 from flota.manager.operations import Operations
+from flota.manager.operations.backup_targets import find_target
 from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.finder import Finder
 from flota.manager.volumes.backups.in_place import InPlaceRestores
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
@@ -443,6 +445,17 @@ async def test_a_passed_restore_test_does_not_clear_the_damage_that_an_earlier_o
     assert await swarm.problems() == ["backup-damaged"]
     await swarm.back_up()
     assert not await swarm.problems()
+
+
+@in_virtual_time
+async def test_no_retention_runs_between_the_choice_of_a_backup_and_its_restore(swarm: Swarm) -> None:
+    Restores(swarm)
+    await swarm.holder("w1", "data")
+    async with Finder(swarm.jobs).holding(swarm.node("w1"), find_target(swarm.store, "nas"), "data", "", True):
+        backup = asyncio.create_task(swarm.back_up())
+        await asyncio.sleep(60)
+        assert not swarm.asked
+    await backup
 
 
 @in_virtual_time
