@@ -131,15 +131,17 @@ def test_postgresql_on_two_volumes(make_lab, tmp_path: Path) -> None:
     assert "with pg, wal from backup" in m1.flota("volume", "backup", "verify", "pg")
     assert status(m1, "wal")["Verified"] != "never"
 
-    count = ("--command", "[ $(psql -U postgres -Atc 'select count(*) from rows') = 1000 ]")
-    wait_until(lambda: "passed on m1" in m1.flota("volume", "verify", *count, "pg", check=False), "a copy", 180, 1)
-    assert "ended with status 3" in refusal(m1, "volume", "verify", "--command", "exit 3", "pg")
-    wait_until(lambda: "volume-copy-test-failed" in problems(m1), "the problem", limit=120, step=1)
-
     sql("delete from rows")
     assert "add --set" in refusal(m1, "volume", "backup", "restore", "--in-place", "pg")
     m1.flota("volume", "backup", "restore", "--in-place", "--set", "pg")
     assert sql("select count(*) from rows") == "1000"
+
+    # The copies follow the restored volumes.
+    sql("insert into rows values (0)")
+    count = ("--command", "[ $(psql -U postgres -Atc 'select count(*) from rows') = 1001 ]")
+    wait_until(lambda: "passed on m1" in m1.flota("volume", "verify", *count, "pg", check=False), "a copy", 180, 1)
+    assert "ended with status 3" in refusal(m1, "volume", "verify", "--command", "exit 3", "pg")
+    wait_until(lambda: "volume-copy-test-failed" in problems(m1), "the problem", limit=120, step=1)
 
     # The image finds no database in this directory, creates one, and is healthy.
     m1.flota("service", "update", "--detach", "--replicas", "0", "--env-add", "DIR=other", "db")
