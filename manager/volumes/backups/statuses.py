@@ -63,7 +63,9 @@ def _in_zone(schedule: str, zone: str) -> str:
 
 
 def _schedule_tests(status: BackupStatus, schedule: str, now: float) -> None:
-    if schedule != status.restore_test.schedule:
+    """Plan the next test if the schedule has changed, or if it was planned by a clock that was ahead."""
+    latest = parse_cron(schedule).next_after(now + MAX_SKEW) if schedule else None
+    if schedule != status.restore_test.schedule or seconds(status.restore_test.due_at) > (latest or math.inf):
         status.restore_test.schedule = schedule
         _plan_next_test(status.restore_test, now)
 

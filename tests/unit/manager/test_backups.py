@@ -12,6 +12,7 @@ from flota.base.background import cancel
 from flota.base.restic.repository import CHECK_FAILED
 from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import find_target
+from flota.manager.volumes.backups import statuses
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.finder import Finder
 from flota.manager.volumes.backups.in_place import InPlaceRestores
@@ -429,6 +430,15 @@ async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_r
         await asyncio.sleep(700)
     assert [hostname for hostname, _ in nodes.tests] == ["w1", "w2"]
     assert swarm.status.restore_test.node == "w2"
+
+
+@in_virtual_time
+async def test_a_restore_test_that_a_fast_clock_has_planned_is_planned_again(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data")
+    await swarm.create(plan="to=nas,verify=@hourly")
+    [series], now = planned(swarm.store).values(), swarm.clock.now()
+    ahead = statuses.current(None, series, now + 1000 * HOUR)
+    assert now < statuses.current(ahead, series, now).restore_test.due_at.seconds <= now + HOUR
 
 
 @in_virtual_time
