@@ -183,7 +183,7 @@ class Repository:
             return []
         listed = await self._run(["--no-lock", "snapshots", "--json"], _STALL_TIMEOUT)
         found = await asyncio.to_thread(lambda: [_snapshot(one) for one in _parsed(listed) or ()])
-        return _in_order(found)
+        return in_order(found)
 
     async def forget(self, ids: Iterable[str]) -> None:
         """Remove snapshots, and the data that only they need."""
@@ -236,7 +236,7 @@ def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
     return found[0]
 
 
-def _in_order(snapshots: Iterable[BackupSnapshot]) -> list[BackupSnapshot]:
+def in_order(snapshots: Iterable[BackupSnapshot]) -> list[BackupSnapshot]:
     """By time, except that the backups of one origin are in the order of the volume's states."""
     by_time = sorted(snapshots, key=lambda one: one.time.ToNanoseconds())
     by_state: defaultdict[str, deque[BackupSnapshot]] = defaultdict(deque)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from flota.base.restic.repository import in_order
 from flota.cli.failures import BadFlag
 from flota.cli.volumes.backups import described
 from flota.specs.volumes.backup_status import has_shrunk
@@ -35,7 +36,8 @@ class Catalog:
         """Backups of other swarms are ignored."""
         own = [Found(target, one) for one in snapshots if one.cluster_id == cluster_id]
         if found := [*self.backups.get(volume, []), *own]:
-            self.backups[volume] = sorted(found, key=lambda one: one.snapshot.time.ToNanoseconds())
+            targets = {one.snapshot.id: one.target for one in found}
+            self.backups[volume] = [Found(targets[one.id], one) for one in in_order(each.snapshot for each in found)]
 
     def chosen(self, volume: LostVolume) -> BackupSnapshot | None:
         """The backup that the volume is restored from."""

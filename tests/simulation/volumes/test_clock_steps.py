@@ -49,7 +49,7 @@ async def _none_is_later(*_):
 BUGS = {
     "a backup was skipped": (statuses, "MAX_SKEW", 1000 * 86400),
     "retention removed too much": (repository.Repository, "_count_later", _none_is_later),
-    "an older backup": (repository, "_in_order", lambda found: sorted(found, key=lambda one: one.time.seconds)),
+    "an older backup": (repository, "in_order", lambda found: sorted(found, key=lambda one: one.time.seconds)),
 }
 
 

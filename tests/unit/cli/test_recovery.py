@@ -39,6 +39,10 @@ def test_the_newest_backup_of_this_swarm_is_chosen():
     assert chosen({"data": [backup("a", 1), backup("b", 2), backup("c", 3, cluster_id="theirs")]}) == ["b"]
 
 
+def test_the_newest_state_is_chosen_after_a_clock_was_set_back():
+    assert chosen({"data": [backup("new", 1, generation=2), backup("old", 2, generation=1)]}) == ["new"]
+
+
 def test_a_set_that_was_written_only_in_part_is_passed_over():
     (d1, w1), (d2, _) = pair(1), pair(2)
     assert chosen({"data": [d1, d2], "wal": [w1]}) == ["d1", "w1"]
