@@ -3,8 +3,8 @@
     NAME/_data          has the mark as an extended attribute, which containers cannot see and transfers copy
     NAME/storage.json   the mark that `_data` must have
 
-A mark is a random token and a generation. The generation rises each time a writer or a backup gets the volume, which
-tells the data from an earlier duplicate of it. Storage without extended attributes is known by its file system's type.
+A mark is a random token and a generation. The generation rises with each writer, backup and sync cycle, which tells
+the data from an earlier duplicate of it. Storage without extended attributes is known by its file system's type.
 
 All functions take the volume's directory, block, and raise OSError.
 """

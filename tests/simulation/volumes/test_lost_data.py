@@ -68,12 +68,13 @@ async def test_nothing_uses_swapped_storage_until_the_right_one_is_back(world, m
     assert await state(world) == "runs"
 
 
+@pytest.mark.parametrize("path", ["volumes", "volumes/db/_data"])
 @with_database("copies=2,every=5s", plan="")
-async def test_no_task_starts_on_a_state_that_is_older_than_its_copy(world, machine):
-    image = machine.image_of("volumes")
+async def test_no_task_starts_on_a_state_that_is_older_than_its_copy(world, machine, path):
+    image = machine.image_of(path)
     await asyncio.sleep(15)
-    await machine.swap("volumes", image)
-    assert "its storage is older than its copy" in await state(world)
+    await machine.swap(path, image)
+    assert "waits for volume db" in await state(world)
     await world.run_command("flota volume promote db")
     assert await state(world) == "runs"
 
