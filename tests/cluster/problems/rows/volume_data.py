@@ -55,7 +55,7 @@ def target_that_is_missing_at_the_first_deploy(scene):
 def mount_above_the_images_volume(scene):
     (context := scene.folder / "covered").mkdir()
     (context / "Dockerfile").write_text("FROM busybox\nVOLUME /srv/data\n")
-    scene.flota("build", "-t", "covered", str(context))
+    scene.flota("image", "build", "--network", "none", "-t", "covered", str(context))
     flags = ("--name", "covered", *ON_M1, "--stop-grace-period", "0s", "--mount", "source=covered,target=/srv")
     scene.flota("service", "create", "-d", *flags, "covered", "sleep", "1d")
     scene.run_fix((yield), VOLUME="uncovered")
