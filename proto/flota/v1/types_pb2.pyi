@@ -1887,7 +1887,7 @@ class VolumeLineage(_message.Message):
     COPIED_EPOCH_FIELD_NUMBER: _builtins.int
     COPIED_SERIAL_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    """The home's epoch when the volume was last copied or moved, and how often it was given to a writer or a backup.
+    """The home's epoch when the volume was last copied or moved, and a count of its writers, backups and sync cycles.
     Of two states, that with the higher pair is the newer.
     """
     generation: _builtins.int
