@@ -7,6 +7,8 @@ notice, with a deduplication key. A heartbeat has no notices, and is due every m
 import copy
 import hashlib
 import math
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from flota.base.backoff import doubled
@@ -52,8 +54,14 @@ def post(notifier: Notifier, notice: Notice, now: float) -> None:
     added.MergeFrom(notice)
     added.text = one_line(notice.text)
     if len(notifier.outbox) > MAX_NOTICES:
-        del notifier.outbox[0]
+        # The oldest notice of the busiest topic goes, so that a flood does not push out the report of its cause.
+        ((busiest, _),) = Counter(map(_topic, notifier.outbox)).most_common(1)
+        _remove(notifier, {next(one.number for one in notifier.outbox if _topic(one) == busiest)})
         notifier.dropped += 1
+
+
+def _topic(notice: Notice) -> str:
+    return notice.key.partition("/")[0]
 
 
 def _remove(notifier: Notifier, numbers: set[int]) -> None:
@@ -132,16 +140,30 @@ def _title(notice: Notice) -> str:
 
 
 def _digest(notifier: Notifier) -> Message:
-    """The whole outbox as one message. If there are too many lines, the oldest are only counted."""
+    """The whole outbox as one message. If there are too many lines, the least important are only counted."""
     notices = notifier.outbox
     resolved, deployed = sum(one.over for one in notices), sum(one.announcement for one in notices)
     counts = {"new": len(notices) - resolved - deployed, "resolved": resolved, "deployed": deployed}
     summary = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
     title = _title(notices[0]) if len(notices) == 1 and not resolved else f"flota: {summary}"
-    lines = [_line(notice) for notice in notices]
-    if left_out := max(0, len(lines) - _MAX_LINES) + notifier.dropped:
-        lines = [*lines[-_MAX_LINES:], f"and {left_out} more; what is still wrong: flota notify alerts"]
+    lines = list(map(_line, notices if len(notices) <= _MAX_LINES else _most_important(notices)))
+    if left_out := len(notices) - len(lines) + notifier.dropped:
+        lines.append(f"and {left_out} more; what is still wrong: flota status")
     return Message(title, "\n".join(lines), "failure" if counts["new"] else "success")
+
+
+def _most_important(notices: Sequence[Notice]) -> list[Notice]:
+    """The latest notices of up to _MAX_LINES alerts. Open alerts come first, and the topics take turns.
+
+    A lost node is therefore named even if hundreds of services fail with it.
+    """
+    latest = {notice.key or notice.number: notice for notice in notices}
+    turns = Counter[str]()
+    ranks: dict[int, tuple[bool, int, bool]] = {}
+    for notice in sorted(latest.values(), key=lambda one: (one.over, one.warning, -one.number)):
+        turns[_topic(notice)] += 1
+        ranks[notice.number] = notice.over or notice.announcement, turns[_topic(notice)], notice.warning
+    return sorted(latest.values(), key=lambda notice: ranks[notice.number])[:_MAX_LINES]
 
 
 def messages_for_test(notifier: Notifier) -> list[Message]:
