@@ -1,11 +1,16 @@
 """How problems are named and ordered. Shared by managers and clients. Pure."""
 
+from collections import Counter
+from collections.abc import Iterable
+
 from flota.v1.problems_pb2 import Problem
 
 NO_LEADER_CODE = "no-leader"
 # The prefix of the codes of protections that an upgraded swarm has not switched on yet.
 PROTECTION = "protection-"
 RESTORE_QUORUM = "start the managers that are down; if most are lost for good: flota swarm init --force-new-cluster"
+# Problems with the same code and stack that are listed before other problems of the same severity.
+_MAX_ALIKE = 3
 
 
 def severity_word(problem: Problem) -> str:
@@ -35,10 +40,19 @@ def may_see(problem: Problem, user: str, is_admin: bool) -> bool:
     return is_admin or not problem.admin_only or (problem.kind == "user" and problem.name == user)
 
 
-def urgency(problem: Problem) -> tuple[bool, bool, int, bool, str, str]:
-    """A sort key that puts the most urgent problem first. A swarm's and a node's problems often cause the others."""
-    is_effect = problem.kind not in ("swarm", "node")
-    return is_advice(problem), not is_alarm(problem), -problem.severity, is_effect, problem.name, problem.id
+def by_urgency(problems: Iterable[Problem]) -> list[Problem]:
+    """The most urgent problems first. Those of the swarm and of nodes come early, because they often cause the others.
+
+    Repetitions come last within their severity, so that a stack with many failing services does not fill a short list.
+    """
+    ordered = sorted(problems, key=lambda one: (one.kind not in ("swarm", "node"), one.name, one.id))
+    alike = Counter[tuple[object, ...]]()
+    ranks = []
+    for index, one in enumerate(ordered):
+        level = is_advice(one), not is_alarm(one), -one.severity
+        alike[level, one.code, one.stack] += 1
+        ranks.append((level, alike[level, one.code, one.stack] > _MAX_ALIKE, index))
+    return [ordered[index] for *_, index in sorted(ranks)]
 
 
 def no_leader() -> Problem:

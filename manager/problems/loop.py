@@ -16,7 +16,7 @@ from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.store.schema import KINDS
 from flota.manager.watch_loop import WatchLoop
 from flota.rpc.errors import FlotaError
-from flota.specs.problems import urgency
+from flota.specs.problems import by_urgency
 from flota.v1 import features
 from flota.v1.problems_pb2 import Problem
 
@@ -57,7 +57,7 @@ class _State:
         self.tracker.advance(findings, view.now)
         listed = [problem async for problem in each(self.tracker.listed(records, view.now))]
         undecided = frozenset(id for id, finding in findings.items() if isinstance(finding, Undecided))
-        if (new := ProblemList(tuple(sorted(listed, key=urgency)), undecided)) != self.list or self.list is None:
+        if (new := ProblemList(tuple(by_urgency(listed)), undecided)) != self.list or self.list is None:
             self.list = new
         self.next_change = self.tracker.next_change(records, view.now)
         self._version, self._listed_at, self.needs_storing = self.evaluator.version, view.now, True
