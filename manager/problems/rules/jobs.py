@@ -1,24 +1,32 @@
 """Problems of jobs and scheduled runs."""
 
+from collections.abc import Sequence
+
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.tasks import has_no_room
 from flota.manager.problems.model import WARNING, Code, Findings, View, each_service
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.services.convergence import reason
 from flota.specs.services.service_tasks import given_up, is_job, is_scheduled
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import TaskState
 
 # Seconds after which a run that causes later ones to be skipped counts as hanging.
 _RUN_TIMEOUT = 3600.0
+# Seconds for which a job may wait for a node, for example because other jobs have reserved the resources.
+_PLACEMENT_TIMEOUT = 600.0
 
 JOB_FAILED = Code(
     "job-failed",
     "run",
     WARNING,
-    meaning="A job has failed. Or a scheduled run has timed out, was missed or refused, has caused later runs to be "
-    "skipped for an hour, or is the third in a row to be cancelled.",
-    remedy="Read `flota logs SERVICE`, and `flota service runs SERVICE` for a schedule. The problem clears when a run "
-    "succeeds; `flota service run SERVICE` starts one now.",
+    meaning="A job has failed, or has found no node for ten minutes. Or a scheduled run has timed out, was missed or "
+    "refused, has caused later runs to be skipped for an hour, or is the third in a row to be cancelled.",
+    remedy="Read `flota logs SERVICE`, and `flota service runs SERVICE` for a schedule. `flota service explain "
+    "SERVICE` shows why a job gets no node. The problem clears when a run succeeds; `flota service run SERVICE` "
+    "starts one now.",
     short_id=True,
 )
 
@@ -27,17 +35,33 @@ JOB_FAILED = Code(
 def failed_jobs(view: View, service: Service) -> Findings:
     if not is_job(service) or service.spec.stopped:
         return
-    name = service.spec.annotations.name
+    name, tasks = service.spec.annotations.name, view.store.tasks.by("service", service.id)
+    if why := _why_unplaced(service, tasks, view.now):
+        yield JOB_FAILED.problem(service, f"job {name} cannot start: {why}", f"flota service explain {name}")
+        return
     if is_scheduled(service):
         text = _failed_run(service, view.now)
     else:
-        failed = given_up(service, view.store.tasks.by("service", service.id))
+        failed = given_up(service, tasks)
         text = f"job {name} failed: {reason(failed[0])}" if failed else ""
     if text:
         again = "run" if is_scheduled(service) else "update --force"
         yield JOB_FAILED.problem(service, text, f"flota logs {name}; to run it again: flota service {again} {name}")
     elif is_scheduled(service) and (last_result(service.schedule_status) or JobRun()).state != JobRun.STATE_SUCCEEDED:
         yield JOB_FAILED.undecided(service)
+
+
+def _why_unplaced(service: Service, tasks: Sequence[Task], now: float) -> str:
+    """Why no task of the job gets a node. A job that works through its tasks a few at a time is not reported."""
+    current = [task for task in tasks if task.job_iteration == service.job_status.iteration]
+    waiting = [
+        task for task in current if task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
+    ]
+    if not waiting or not all(map(has_no_room, waiting)):
+        return ""
+    ends = (seconds(task.status.applied_at) for task in current if is_terminal(task))
+    last_progress = max([*ends, *(seconds(task.meta.created_at) for task in waiting)])
+    return reason(waiting[0]) if now - last_progress >= _PLACEMENT_TIMEOUT else ""
 
 
 def _failed_run(service: Service, now: float) -> str:

@@ -31,7 +31,8 @@ REPLICAS = Code(
     meaning="A service has fewer ready tasks than it should. A task that fails its health check, or whose node is "
     "down, is not ready. It is critical if no task is ready. A rolling update may take away as many tasks as its "
     "parallelism, but not all. A global service that publishes a port needs at least one task. The problem stays "
-    "pending while new tasks are within their health check's start period, unless they replace failed ones.",
+    "pending while new tasks are within their health check's start period, or are less than a minute old and join "
+    "ready ones, unless they replace failed ones.",
     remedy="`flota service ps SERVICE` shows why tasks fail, and `flota service explain SERVICE` why they get no node.",
     delay=60,
     short_id=True,
@@ -84,6 +85,8 @@ def replicas(view: View, service: Service) -> Findings:
     else:
         why = _why_short(view, service, tasks)
         text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
+    # The delay alone does not cover a service that is scaled up in steps, because each step prolongs the same problem.
+    is_expected |= bool(ready) and ready + sum(_is_new(view, task) for task in tasks) >= wanted
     severity = WARNING if ready else CRITICAL
     yield REPLICAS.problem(service, text, f"flota service ps {name}", severity=severity, pending=is_expected)
 
@@ -96,6 +99,13 @@ def _is_in_start_period(view: View, task: Task) -> bool:
     # Workers before 0.3.0 do not report the start period.
     period = status.container.health_start_period.seconds or task.spec.container.healthcheck.start_period.seconds
     return bool(period) and is_wanted(task) and is_replica(task) and view.now < seconds(status.applied_at) + period
+
+
+def _is_new(view: View, task: Task) -> bool:
+    """Whether the task was created a moment ago, replaces no failed task, and is starting without an error."""
+    is_starting = is_wanted(task) and task.status.state < TaskState.TASK_STATE_RUNNING and not task.status.error
+    is_first = is_replica(task) and not task.restarts.attempts
+    return is_starting and is_first and view.now < seconds(task.meta.created_at) + REPLICAS.delay
 
 
 def _taken_by_update(service: Service) -> float:

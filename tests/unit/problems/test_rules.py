@@ -10,10 +10,10 @@ from google.protobuf.text_format import Merge
 
 from flota.manager.clock import timestamp
 from flota.manager.problems import catalogue, reference
-from flota.manager.problems.model import Subject
+from flota.manager.problems.model import CRITICAL, Subject
 from flota.manager.problems.tracker import Tracker
 from flota.specs.notifications import TOPICS
-from flota.specs.problems import is_alarm, severity_word, state_word
+from flota.specs.problems import by_urgency, is_alarm, severity_word, state_word
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
 from flota.v1.problems_pb2 import Acknowledgement
 from flota.v1.stack_pb2 import StackRun
@@ -22,7 +22,7 @@ from tests.unit.control.cluster import Cluster
 from tests.unit.problems.support import found
 
 MANAGER = NodeRole.NODE_ROLE_MANAGER
-FAILED, SHUTDOWN = TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_SHUTDOWN
+RUNNING, FAILED, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_SHUTDOWN
 
 
 class Swarm(Cluster):
@@ -59,6 +59,14 @@ def test_codes_are_unique_and_have_a_topic():
 
 def test_the_reference_page_is_current():
     assert (Path(__file__).parents[3] / "docs/reference/problems.md").read_text() == reference.page(), "make docs"
+
+
+def test_many_problems_of_one_stack_do_not_hide_the_others():
+    replicas, crashing = catalogue.CODES["service-replicas"], catalogue.CODES["service-crashing"]
+    subjects = [Subject("service", f"big_{number}", stack="big") for number in range(5)] + [Subject("service", "db")]
+    down = [replicas.problem(one, "", "", severity=CRITICAL) for one in subjects]
+    listed = by_urgency([crashing.problem(Subject("service", "api"), "", ""), *down])
+    assert [one.name for one in listed] == ["big_0", "big_1", "big_2", "db", "big_3", "big_4", "api"]
 
 
 async def test_a_new_swarm_has_no_problem(swarm):
@@ -249,6 +257,34 @@ async def test_a_new_task_raises_no_alarm_within_its_start_period(swarm, task, a
     for now in (1000, 1000 + after):
         tracker.advance({one.id: one for one in await found(swarm.store, now, "service-replicas")}, now)
     assert list(map(state_word, tracker.listed({}, now))) == [state]
+
+
+@pytest.mark.parametrize(
+    ("running", "task", "after", "is_pending"),
+    [
+        (1, "", 10, True),
+        (1, "", 70, False),
+        (1, "restarts { attempts: 1 }", 10, False),
+        (1, 'status { error: "no suitable node" }', 10, False),
+        (0, "", 10, False),
+    ],
+)
+async def test_each_step_of_scaling_up_has_its_own_minute(swarm, running, task, after, is_pending):
+    await swarm.add(replicas=running + 1, running=running)
+    new = await swarm.add_task("web", 2, state=TaskState.TASK_STATE_PENDING)
+    await swarm.change(swarm.store.tasks.get(new.id), task)
+    (problem,) = await found(swarm.store, swarm.clock.now() + after, "service-replicas")
+    assert problem.pending == is_pending
+
+
+@pytest.mark.parametrize(("other", "after", "count"), [(FAILED, 500, 0), (FAILED, 700, 1), (RUNNING, 700, 0)])
+async def test_a_job_that_finds_no_node(swarm, other, after, count):
+    await swarm.put(Merge('spec { annotations { name: "report" } replicated_job {} }', Service(id="s1")))
+    complete = TaskState.TASK_STATE_COMPLETE
+    await swarm.add_task("report", 1, "m1", other, complete)
+    await swarm.add_task("report", 2, "", TaskState.TASK_STATE_PENDING, complete, error="no suitable node")
+    line = "warning: job report cannot start: no suitable node → flota service explain report"
+    assert await swarm.said("job-failed", after=after) == [line] * count
 
 
 @pytest.mark.parametrize(
