@@ -86,7 +86,7 @@ def replicas(view: View, service: Service) -> Findings:
         why = _why_short(view, service, tasks)
         text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
     # The delay alone does not cover a service that is scaled up in steps, because each step prolongs the same problem.
-    is_expected |= bool(ready) and ready + sum(_is_new(view, task) for task in tasks) >= wanted
+    is_expected |= bool(ready) and ready + _new_replicas(view, service, tasks, wanted) >= wanted
     severity = WARNING if ready else CRITICAL
     yield REPLICAS.problem(service, text, f"flota service ps {name}", severity=severity, pending=is_expected)
 
@@ -99,6 +99,15 @@ def _is_in_start_period(view: View, task: Task) -> bool:
     # Workers before 0.3.0 do not report the start period.
     period = status.container.health_start_period.seconds or task.spec.container.healthcheck.start_period.seconds
     return bool(period) and is_wanted(task) and is_replica(task) and view.now < seconds(status.applied_at) + period
+
+
+def _new_replicas(view: View, service: Service, tasks: Sequence[Task], wanted: int) -> int:
+    """The replicas that were added a moment ago, including those whose task has not been created yet."""
+    places = {
+        place_of(task) for task in tasks if is_replica(task) and task.desired_state != TaskState.TASK_STATE_REMOVE
+    }
+    was_changed = view.now < seconds(service.meta.updated_at) + REPLICAS.delay
+    return sum(_is_new(view, task) for task in tasks) + (max(0, wanted - len(places)) if was_changed else 0)
 
 
 def _is_new(view: View, task: Task) -> bool:

@@ -277,6 +277,13 @@ async def test_each_step_of_scaling_up_has_its_own_minute(swarm, running, task, 
     assert problem.pending == is_pending
 
 
+@pytest.mark.parametrize(("after", "is_pending"), [(10, True), (70, False)])
+async def test_a_new_replica_is_pending_before_its_task_is_created(swarm, after, is_pending):
+    await swarm.add(replicas=2, running=1)
+    (problem,) = await found(swarm.store, swarm.clock.now() + after, "service-replicas")
+    assert problem.pending == is_pending
+
+
 @pytest.mark.parametrize(("other", "after", "count"), [(FAILED, 500, 0), (FAILED, 700, 1), (RUNNING, 700, 0)])
 async def test_a_job_that_finds_no_node(swarm, other, after, count):
     await swarm.put(Merge('spec { annotations { name: "report" } replicated_job {} }', Service(id="s1")))
