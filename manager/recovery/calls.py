@@ -2,7 +2,7 @@
 
 import asyncio
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -10,7 +10,7 @@ from typing import Any
 from flota.base.background import to_the_end
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations import Operations
-from flota.manager.recovery import holds, planning
+from flota.manager.recovery import holds, planning, replacements
 from flota.manager.recovery.placement import name_for, node_for
 from flota.manager.store import Transaction, WatchClosed
 from flota.manager.volumes.backups.calls import BackupCalls
@@ -46,10 +46,21 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         if request.HasField("access"):
             with self._operations.begin(current_caller()) as op:
                 await op.commit(lambda tx: planning.update_access(tx, op, target, request.access))
-        for lost_id, node_id in sorted(request.replacements.items()):
-            with self._operations.begin(current_caller()) as op:
-                await op.commit(partial(planning.replace_node, op=op, lost_id=lost_id, node_id=node_id))
+        if request.replacements:
+            await self._replace_nodes(request.replacements)
         return await self._recovery()
+
+    async def _replace_nodes(self, pairs: Mapping[str, str]) -> None:
+        with self._operations.begin(current_caller()) as op:
+            if renames := await op.commit(lambda tx: replacements.replace_nodes(tx, op, pairs)):
+                await to_the_end(self._repin_revisions(renames))
+
+    async def _repin_revisions(self, renames: replacements.Renames) -> None:
+        """One by one, because together they may exceed the size of a transaction."""
+        for id in [one.id for one in self._store.services]:
+            await self._store.update(partial(replacements.repin_history, service_id=id, renames=renames))
+        for id in [one.id for one in self._store.stack_revisions]:
+            await self._store.update(partial(replacements.repin_stack_revision, id=id, renames=renames))
 
     async def RecoverVolume(self, request: RecoverVolumeRequest, context: Any) -> Recovery:
         """Raises AlreadyExists, FailedPrecondition, and what a restore raises."""

@@ -1,18 +1,15 @@
-"""Applies a user's decisions to a recovery: the target's URL, the replacements of nodes, the sources of volumes."""
+"""Applies a user's decisions to a recovery: the target's URL, and the sources of volumes."""
 
 import copy
-from collections.abc import Mapping, MutableSequence
+from collections.abc import Mapping
 
 from flota.manager.operations import Operation
 from flota.manager.operations.backup_targets import find_target, repository_of, set_target
 from flota.manager.operations.files import SECRET, create_file
-from flota.manager.operations.services import update_service
 from flota.manager.store import Transaction
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.specs.constraints import parse
+from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.backups_pb2 import BackupRepository
-from flota.v1.objects_pb2 import Node
-from flota.v1.recovery_pb2 import LostNode, LostVolume, Recovery
+from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.specs_pb2 import SecretSpec
 
 
@@ -33,37 +30,6 @@ def update_access(tx: Transaction, op: Operation, name: str, access: BackupRepos
         target.credentials_secret = new_secret("credentials", access.credentials) if access.credentials else ""
     if target != find_target(tx, name):
         set_target(tx, op, target)
-
-
-def replace_node(tx: Transaction, op: Operation, lost_id: str, node_id: str) -> None:
-    """Give a node the labels of a lost node, and its place in constraints. Raises NotFound, FailedPrecondition."""
-    cluster = copy.deepcopy(next(iter(tx.clusters)))
-    lost, node = next((one for one in cluster.recovery.nodes if one.id == lost_id), None), tx.nodes.get(node_id)
-    if lost is None or node is None:
-        raise NotFound(f"node {lost_id if lost is None else node_id} not found")
-    if lost.replacement_id == node.id:
-        return
-    if (other := tx.nodes.get(lost.replacement_id)) is not None:
-        raise FailedPrecondition(f"{other.description.hostname} has already replaced the lost node {lost.hostname}")
-    lost.replacement_id = node.id
-    labelled = copy.deepcopy(node)
-    labelled.spec.annotations.labels.update({**lost.labels, **node.spec.annotations.labels})
-    tx.update(labelled)
-    _repin(cluster.spec.front_door_constraints, lost, node)
-    tx.update(cluster)
-    for service in list(tx.services):
-        spec = copy.deepcopy(service.spec)
-        _repin(spec.task.placement.constraints, lost, node)
-        if spec != service.spec:
-            update_service(tx, op, service.id, spec)
-
-
-def _repin(constraints: MutableSequence[str], lost: LostNode, node: Node) -> None:
-    values = {"node.id": (lost.id, node.id), "node.hostname": (lost.hostname, node.description.hostname)}
-    for index, constraint in enumerate(map(parse, list(constraints))):
-        old, new = values.get(constraint.key.lower(), ("", ""))
-        if not constraint.negated and constraint.value.lower() == old.lower() != new.lower():
-            constraints[index] = f"{constraint.key}=={new}"
 
 
 def volume_at(recovery: Recovery, index: int) -> LostVolume:

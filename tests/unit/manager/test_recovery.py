@@ -31,6 +31,7 @@ from flota.rpc.backups import read_backup
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.simulation.virtual_time import VirtualClock, run
 from flota.specs.syntax.mounts import parse_mount
+from flota.stacks.records import pack, unpack
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import (
     BackupSnapshot,
@@ -40,10 +41,12 @@ from flota.v1.backups_pb2 import (
     SetBackupTargetRequest,
     StartRecoveredServicesRequest,
 )
-from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
+from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest, UpdateServiceRequest
 from flota.v1.following_pb2 import SyncStackRequest
 from flota.v1.recovery_pb2 import LostVolume, Recovery
+from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
+from flota.v1.stack_pb2 import StackRevision, StoredRevision
 from flota.v1.types_pb2 import TaskState
 from tests.unit.control.cluster import Cluster
 from tests.unit.problems.support import found
@@ -111,9 +114,10 @@ class Swarm(Cluster):
         for name in ("n1", "n2"):
             await self.add_node(name)
 
-    async def replace(self, lost, new):
-        [id] = [one.id for one in self.store.cluster.recovery.nodes if one.hostname == lost]
-        await self.calls.PlanRecovery(PlanRecoveryRequest(replacements={id: self.node(new).id}), None)
+    async def replace(self, **hostnames):
+        ids = {one.hostname: one.id for one in self.store.cluster.recovery.nodes}
+        replacements = {ids[lost]: self.node(new).id for lost, new in hostnames.items()}
+        await self.calls.PlanRecovery(PlanRecoveryRequest(replacements=replacements), None)
 
     async def restore(self, index):
         await self.calls.RecoverVolume(RecoverVolumeRequest(index=index), None)
@@ -164,7 +168,7 @@ async def test_a_service_starts_only_with_all_its_volumes_on_its_nodes_replaceme
         assert swarm.places("web") == []
         with pytest.raises(FailedPrecondition, match="add --map w1=NODE"):
             await swarm.restore(0)
-        await swarm.replace("w1", "n2")
+        await swarm.replace(w1="n2")
         await swarm.restore(0)
         await swarm.start()
         assert (len(swarm.places("web")), swarm.places("db")) == (1, [])
@@ -228,7 +232,7 @@ async def test_a_global_services_volume_is_named_after_the_replacement(swarm):
     await swarm.lose(["logs-w1"])
     with pytest.raises(FailedPrecondition, match="belongs to w1"):
         await swarm.restore(0)
-    await swarm.replace("w1", "n2")
+    await swarm.replace(w1="n2")
     await swarm.restore(0)
     assert [one.name for one in swarm.node("n2").description.volumes] == ["logs-n2"]
 
@@ -244,6 +248,68 @@ async def test_a_finished_job_is_not_repeated_and_a_service_waits_for_its_image(
         assert swarm.places("web") == []
         await swarm.start()
         assert (len(swarm.places("web")), swarm.places("migrate")) == (1, [])
+
+
+@in_virtual_time
+async def test_a_new_hostname_repeats_no_finished_job_and_no_release_command(swarm):
+    pin = ["node.hostname==w1"]
+    await swarm.create("migrate", constraints=pin, replicated_job={"total_completions": 1})
+    await swarm.add_task("migrate", 1, "w1", TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_COMPLETE)
+    await swarm.create("web", constraints=pin, replicated={"replicas": 1}, release={"command": ["migrate"]})
+    released = copy.deepcopy(swarm.service("web"))
+    released.gate.stage = Gate.STAGE_OPEN
+    await swarm.put(released)
+    await swarm.lose()
+    async with swarm.leading():
+        await swarm.replace(w1="n2")
+        await swarm.start()
+        assert (swarm.places("migrate"), swarm.places("web")) == ([], [(1, "n2")])
+        assert swarm.service("web").gate == released.gate
+
+
+@in_virtual_time
+async def test_a_replacement_may_have_the_hostname_of_another_lost_node(swarm):
+    for name in ("m1", "w1"):
+        await swarm.create(f"on-{name}", constraints=[f"node.hostname=={name}"])
+    await swarm.lose()
+    for name in ("m1", "w1"):
+        await swarm.add_node(name)
+    async with swarm.leading():
+        for _ in range(2):
+            await swarm.replace(m1="w1", w1="m1")
+        await swarm.start()
+        assert (swarm.places("on-m1"), swarm.places("on-w1")) == ([(1, "w1")], [(1, "m1")])
+
+
+@in_virtual_time
+async def test_no_rollback_returns_to_a_lost_node(swarm):
+    await swarm.create("db", constraints=["node.hostname==w1"])
+    first = swarm.service("db")
+    second = copy.deepcopy(first.spec)
+    second.task.container.image = "db:2"
+    await swarm.control.UpdateService(UpdateServiceRequest(service_id=first.id, spec=second), None)
+    content = pack(StackRevision(services=[first.spec]))
+    await swarm.put(StoredRevision(id="r", stack="shop", number=1, content=content))
+    await swarm.lose()
+    await swarm.replace(w1="n2")
+    previous = swarm.service("db").previous_spec
+    assert previous.task.container.image == first.spec.task.container.image
+    specs = [one.spec for one in swarm.store.histories.get(first.id).revisions]
+    specs += [previous, *unpack(swarm.store.stack_revisions.get("r").content).services]
+    assert [one.task.placement.constraints for one in specs] == [["node.hostname==n2"]] * 4
+
+
+@in_virtual_time
+async def test_a_pending_task_starts_when_its_node_is_replaced_later(swarm):
+    await swarm.create("web", constraints=["node.hostname==w1"])
+    await swarm.lose()
+    async with swarm.leading():
+        await swarm.start()
+        assert swarm.places("web") == [(1, "")]
+        await swarm.replace(w1="n2")
+        await asyncio.sleep(5)
+        assert swarm.places("web") == [(1, "n2")]
+        assert swarm.service("web").previous_spec.task.placement.constraints == ["node.hostname==n2"]
 
 
 @in_virtual_time
