@@ -14,8 +14,16 @@ from flota.v1.specs_pb2 import SecretSpec
 
 
 def update_access(tx: Transaction, op: Operation, name: str, access: BackupRepository) -> None:
-    """Point the target at the URL, and give it the secrets, with which the swarm's backup was read."""
+    """Point the target at the URL, and give it the secrets, with which the swarm's backup was read.
+
+    Raises FailedPrecondition for the URL of another target: both would then write to one place.
+    """
     target = copy.deepcopy(find_target(tx, name))
+    owners = [one.name for one in tx.backup_targets if one.url.rstrip("/") == access.url.rstrip("/")]
+    if owners and name not in owners:
+        raise FailedPrecondition(
+            f"{access.url} is the target {owners[0]}, but this recovery is from the target {name}: use {target.url}"
+        )
     stored = repository_of(tx, target, "")
 
     def new_secret(purpose: str, data: bytes) -> str:

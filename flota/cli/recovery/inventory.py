@@ -77,6 +77,8 @@ class State:
         if len(found) != 1:
             names = ", ".join(sorted(one.name for one in self.targets))
             raise CommandFailed(f"which of the swarm's targets is {access.url}? Add --target with one of: {names}")
+        if same_url and found[0] not in same_url:
+            raise CommandFailed(f"{access.url} is the target {same_url[0].name}, not {name}: leave out --target")
         return found[0].name
 
     def lost_nodes(self) -> list[LostNode]:

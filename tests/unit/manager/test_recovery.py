@@ -10,6 +10,7 @@ import pytest
 from google.protobuf.empty_pb2 import Empty
 
 from flota.base.background import cancel
+from flota.cli.failures import CommandFailed
 from flota.cli.recovery.choices import Catalog, choose_sources
 from flota.cli.recovery.inventory import State, lost_volumes
 from flota.manager.controllers.acme.loop import CertificateLoop
@@ -34,6 +35,7 @@ from flota.specs.syntax.mounts import parse_mount
 from flota.stacks.records import pack, unpack
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import (
+    BackupRepository,
     BackupSnapshot,
     ListBackupsResponse,
     PlanRecoveryRequest,
@@ -287,7 +289,8 @@ async def test_no_rollback_returns_to_a_lost_node(swarm):
     first = swarm.service("db")
     second = copy.deepcopy(first.spec)
     second.task.container.image = "db:2"
-    await swarm.control.UpdateService(UpdateServiceRequest(service_id=first.id, spec=second), None)
+    update = UpdateServiceRequest(service_id=first.id, spec=second, version=first.meta.version)
+    await swarm.control.UpdateService(update, None)
     content = pack(StackRevision(services=[first.spec]))
     await swarm.put(StoredRevision(id="r", stack="shop", number=1, content=content))
     await swarm.lose()
@@ -328,6 +331,19 @@ async def test_new_credentials_replace_the_stored_ones_and_external_loops_resume
     assert await swarm.is_unfinished()
     await swarm.start()
     assert resumed.done()
+
+
+@in_virtual_time
+async def test_a_target_does_not_get_the_url_of_another(swarm):
+    target = {"name": "offsite", "url": "/offsite", "password_secret": "password"}
+    await swarm.backups.SetBackupTarget(SetBackupTargetRequest(target=target), None)
+    access = BackupRepository(url="/offsite/", password=b"x")
+    with pytest.raises(CommandFailed, match="is the target offsite, not nas"):
+        State.parse(b"".join(swarm.store.snapshot()())).target_name(access, "nas")
+    await swarm.lose()
+    with pytest.raises(FailedPrecondition, match="this recovery is from the target nas: use /mnt"):
+        await swarm.calls.PlanRecovery(PlanRecoveryRequest(access=access), None)
+    assert swarm.store.backup_targets.by_name("nas").url == "/mnt"
 
 
 @in_virtual_time
