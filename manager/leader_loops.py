@@ -36,7 +36,7 @@ from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rebalance.loop import Rebalancer
 from flota.manager.problems.loop import Problems
 from flota.manager.raft.node import RaftNode
-from flota.manager.recovery.suspension import is_isolated, is_restoring, wait_while
+from flota.manager.recovery.suspension import wait_while
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import Store
 from flota.manager.volumes.backups.in_place import InPlaceRestores
@@ -45,6 +45,7 @@ from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
 from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.backups.search import BackupSearches
 from flota.manager.volumes.home_tracker import Homes
+from flota.specs.recovery import is_isolated, is_restoring
 
 
 class LeaderLoop(Protocol):

@@ -11,10 +11,10 @@ from flota.manager.control.base import ControlBase
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.stacks.planning import check_name
 from flota.manager.operations import git_sync
-from flota.manager.recovery.suspension import is_isolated
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported
 from flota.specs.errors import SpecError
+from flota.specs.recovery import is_isolated
 from flota.specs.rules.git_sync import check_follow
 from flota.v1 import following_pb2 as api
 

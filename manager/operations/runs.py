@@ -12,6 +12,7 @@ from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDeni
 from flota.specs.cron import Cron, parse_cron, parse_zone
 from flota.specs.defaults import mode_of
 from flota.specs.errors import BadValue, SpecError
+from flota.specs.recovery import is_isolated
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.schedules import ENABLE, asks_for_runs, is_enabled_by_labels, run_name, schedule_of
 from flota.specs.services.service_tasks import is_scheduled
@@ -202,6 +203,9 @@ def run_now(tx: Transaction, op: Operation, reference: str) -> Service:
         raise FailedPrecondition(f"service {name} has no schedule; to run its tasks anew: flota service restart {name}")
     if stored.spec.stopped:
         raise FailedPrecondition(f"service {name} is stopped; to start it: flota service start {name}")
+    if any(map(is_isolated, tx.clusters)):
+        # The loop that ends a run is suspended.
+        raise FailedPrecondition("no scheduled job runs in a drill, or until `flota recover` has finished")
     changed = copy.deepcopy(stored)
     status = changed.schedule_status
     if status.HasField("active"):

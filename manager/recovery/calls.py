@@ -113,6 +113,9 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
                 await self._backups.restore_on_node(location, volume.snapshot_id, name)
         except AlreadyExists as error:
             await self._note(index, "")
+            if volume.volume.options:
+                # `replace` removes the volume, but never the files in its storage.
+                raise AlreadyExists(f"{error}; to use them, add --volume {name}=keep") from None
             raise _exists(name, str(error)) from None
         return node
 

@@ -7,16 +7,6 @@ from flota.manager.store import Store, WatchClosed
 from flota.v1.objects_pb2 import Cluster
 
 
-def is_restoring(cluster: Cluster) -> bool:
-    """Whether a recovery has not started the services yet."""
-    return cluster.HasField("recovery") and not cluster.recovery.started
-
-
-def is_isolated(cluster: Cluster) -> bool:
-    """Whether the managers must not act on the outside or on a schedule."""
-    return is_restoring(cluster) or cluster.recovery.drill
-
-
 async def wait_while(store: Store, condition: Callable[[Cluster], bool]) -> None:
     """Return when the condition no longer holds."""
     while store.cluster is not None and condition(store.cluster):

@@ -51,6 +51,13 @@ def full_name(volume: LostVolume, recovery: Recovery) -> str:
     return f"{volume.volume.name}@{hostname}" if volume.per_node and hostname else volume.volume.name
 
 
+def unrestored_storage(volume: LostVolume) -> str:
+    """What a volume with driver options starts with if it is not restored: flota neither reads nor empties a device."""
+    device = volume.volume.options.get("device")
+    is_unrestored = volume.source in (LostVolume.SOURCE_EMPTY, LostVolume.SOURCE_EXISTING)
+    return f"starts with the files at {device}, if there are any" if device and is_unrestored else ""
+
+
 def named(name: str, recovery: Recovery) -> list[int]:
     """The indices of the volumes that a name of `--volume` stands for."""
     return [index for index, one in enumerate(recovery.volumes) if name in (one.volume.name, full_name(one, recovery))]

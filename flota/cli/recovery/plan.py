@@ -15,7 +15,7 @@ from flota.base.restic.repository import choose
 from flota.cli.commands.backup import read_unlock_key
 from flota.cli.failures import CommandFailed
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.recovery.choices import Catalog, choose_sources, full_name
+from flota.cli.recovery.choices import Catalog, choose_sources, full_name, unrestored_storage
 from flota.cli.recovery.contents import Contents, image_names, is_in_use, read_contents, repository
 from flota.cli.recovery.inventory import State, lost_volumes
 from flota.cli.volumes.backups import described
@@ -153,7 +153,8 @@ def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:
     ]
     for volume in recovery.volumes:
         snapshot = plan.catalog.chosen(volume)
-        source = f"from backup {described(snapshot)} at {volume.target}" if snapshot else _SOURCES.get(volume.source)
+        other = unrestored_storage(volume) or _SOURCES.get(volume.source)
+        source = f"from backup {described(snapshot)} at {volume.target}" if snapshot else other
         rows.append(("volume", full_name(volume, recovery), source or f"NOT RESTORED: {volume.problem}"))
     rows += [("image", name, "from the swarm's backup") for name in image_names(plan.backup)]
     for service in sorted(state.services.values(), key=lambda one: one.spec.annotations.name):

@@ -11,7 +11,7 @@ import grpc
 from flota.base.restic.access import ResticError
 from flota.base.restic.streams import fetch_stream
 from flota.cli.failures import BadFlag
-from flota.cli.recovery.choices import REPLACE, Catalog, choose_sources, full_name, named
+from flota.cli.recovery.choices import REPLACE, Catalog, choose_sources, full_name, named, unrestored_storage
 from flota.cli.recovery.contents import repository
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
@@ -162,6 +162,8 @@ async def restore_volumes(session: Session, recovery: Recovery, asked: Mapping[s
         node = names.get(answer.volumes[index].node_id, "a new node")
         if volume.source == LostVolume.SOURCE_BACKUP:
             click.echo(f"Volume {name} restored on {node} from backup {volume.snapshot_id[:8]}.")
+        elif storage := unrestored_storage(volume):
+            click.echo(f"Volume {name} {storage}.")
         elif volume.source == LostVolume.SOURCE_EXISTING:
             click.echo(f"Volume {name} kept as it is on {node}.")
         elif volume.source == LostVolume.SOURCE_EMPTY:

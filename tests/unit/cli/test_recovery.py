@@ -1,13 +1,16 @@
 """Which backup `flota recover` chooses for a volume, and which node replaces which."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from flota.cli.failures import BadFlag
 from flota.cli.recovery import run
 from flota.cli.recovery.choices import Catalog, choose_sources
 from flota.cli.recovery.contents import Contents
-from flota.cli.recovery.steps import node_mapping
+from flota.cli.recovery.steps import node_mapping, restore_volumes
 from flota.v1.backups_pb2 import BackupSnapshot
+from flota.v1.control_pb2 import ListNodesResponse
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 
 GB = 1 << 30
@@ -112,3 +115,13 @@ async def test_a_backup_that_arrives_during_the_recovery_is_warned_of(monkeypatc
     monkeypatch.setattr(run, "read_contents", read_contents)
     await run._warn_of_new_backups(None, before, "ours")
     assert "the old swarm is still running: w1 wrote" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("source", [LostVolume.SOURCE_EMPTY, LostVolume.SOURCE_EXISTING])
+async def test_a_volume_on_a_device_is_called_neither_empty_nor_kept(source, capsys):
+    recovery, session = Recovery(), AsyncMock()
+    recovery.volumes.add(volume={"name": "data", "options": {"o": "bind", "device": "/srv"}}, source=source)
+    session.control.ListNodes.return_value = ListNodesResponse()
+    session.recoveries.RecoverVolume.return_value = recovery
+    assert await restore_volumes(session, recovery, {}) == []
+    assert capsys.readouterr().out == "Volume data starts with the files at /srv, if there are any.\n"

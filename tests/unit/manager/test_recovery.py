@@ -4,7 +4,7 @@ import asyncio
 import copy
 from contextlib import asynccontextmanager
 from pathlib import Path
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 from google.protobuf.empty_pb2 import Empty
@@ -22,7 +22,7 @@ from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import repository_of
 from flota.manager.recovery.calls import RecoveryCalls
 from flota.manager.recovery.state import prepare_state
-from flota.manager.recovery.suspension import is_isolated, wait_while
+from flota.manager.recovery.suspension import wait_while
 from flota.manager.store import LocalProposer
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.jobs import BackupJobs
@@ -31,6 +31,7 @@ from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.backups import read_backup
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.simulation.virtual_time import VirtualClock, run
+from flota.specs.recovery import is_isolated
 from flota.specs.syntax.mounts import parse_mount
 from flota.stacks.records import pack, unpack
 from flota.v1.auth_pb2 import Caller as Kind
@@ -43,7 +44,7 @@ from flota.v1.backups_pb2 import (
     SetBackupTargetRequest,
     StartRecoveredServicesRequest,
 )
-from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest, UpdateServiceRequest
+from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest, RunServiceRequest, UpdateServiceRequest
 from flota.v1.following_pb2 import SyncStackRequest
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.releases_pb2 import Gate
@@ -209,6 +210,17 @@ async def test_a_volume_on_a_new_node_is_replaced_on_request(swarm):
     for _ in range(2):
         [volume] = (await swarm.calls.RecoverVolume(RecoverVolumeRequest(replace=True), None)).volumes
     assert (swarm.restores, volume.done, volume.removing) == (1, True, "")
+
+
+@in_virtual_time
+async def test_files_in_a_volumes_device_can_be_kept_but_not_replaced(swarm):
+    node = copy.deepcopy(swarm.node("w1"))
+    node.description.volumes.add(name="data", options={"o": "bind", "device": "/srv"})
+    await swarm.put(node)
+    await swarm.lose(["data"])
+    swarm.backups.restore_on_node = AsyncMock(side_effect=AlreadyExists("/srv has files"))
+    with pytest.raises(AlreadyExists, match=r"add --volume data=keep$"):
+        await swarm.restore(0)
 
 
 @in_virtual_time
@@ -378,6 +390,15 @@ async def test_a_drill_runs_no_loop_that_acts_on_the_outside(swarm):
     with pytest.raises(FailedPrecondition, match="drill"):
         await swarm.control.SyncStack(SyncStackRequest(name="shop"), None)
     await cancel(*waits.values())
+
+
+@in_virtual_time
+async def test_a_drill_refuses_to_run_a_scheduled_job(swarm):
+    await swarm.create("mailing", replicated_job={"total_completions": 1}, schedule={"cron": "@daily"})
+    await swarm.lose(drill=True)
+    await swarm.start()
+    with pytest.raises(FailedPrecondition, match="no scheduled job runs in a drill"):
+        await swarm.control.RunService(RunServiceRequest(service_id=swarm.service("mailing").id), None)
 
 
 @pytest.mark.parametrize("file", sorted(RELEASED.glob("*/swarm.backup")), ids=lambda file: file.parent.name)

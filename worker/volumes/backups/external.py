@@ -13,7 +13,7 @@ from pathlib import Path
 
 from flota.base.background import to_the_end
 from flota.base.durable_files import sync_directory
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.worker import private_directories
 from flota.worker.runtime import mounts, shares
 from flota.worker.volumes import driver_mounts
@@ -25,7 +25,7 @@ _LOST_AND_FOUND = "lost+found"
 async def fill(name: str, options: Mapping[str, str], root: Path, download: Callable[[Path], Awaitable[Path]]) -> None:
     """Mount the storage at `root`, and restore into it. The caller must `unmount` it.
 
-    Raises FailedPrecondition, ContainerError, OSError, and what `download` raises.
+    Raises AlreadyExists, FailedPrecondition, ContainerError, OSError, and what `download` raises.
     """
     private_directories.directory(root.parent)
     await asyncio.to_thread(root.mkdir)
@@ -34,7 +34,7 @@ async def fill(name: str, options: Mapping[str, str], root: Path, download: Call
     entries = set(await shares.call(root, partial(os.listdir, root)))
     if _COMPLETE not in entries:
         if entries - {_PARTIAL, _LOST_AND_FOUND}:
-            raise FailedPrecondition(
+            raise AlreadyExists(
                 f"volume {name} is stored at {options.get('device')}, which has files, and a restore replaces "
                 "nothing: use them, move them away, or restore under another name"
             )
