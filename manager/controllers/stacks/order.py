@@ -16,6 +16,7 @@ from flota.stacks.changes import CREATE, REMOVE, dependency_wait
 from flota.stacks.plan import Plan
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackChange
 from flota.v1.types_pb2 import Dependency
 
@@ -29,13 +30,14 @@ def in_release_order(
     """Reorder the result of `deploy_changes`. `live` has the stack's services by name."""
     end = [change.action for change in changes].index(_RECORD)
     head, tail = changes[:end], list(changes[end:])
-    order = _Order([change for change in head if change.HasField("service")], plan, live, detach)
     removals = [change for change in head if change.action == REMOVE]
+    order = _Order([change for change in head if change.HasField("service")], plan, live, detach)
     objects = [change for change in head if change.kind != "service" and not change.dependencies]
     gates = order.through_gates(is_alone=not removals)
     # A removed service keeps running during the gates, unless an earlier change needs its port, route or volume.
-    first = [one for one in removals if not gates or any(_is_in_the_way(live[one.name], other) for other in gates)]
-    ordered = [*first, *objects, *gates, *(one for one in removals if one not in first), *order.remaining()]
+    first = [one for one in removals if not gates or any(order.is_in_the_way(one.name, other) for other in gates)]
+    ordered = order.earlier_commands(removed={one.name for one in removals})
+    ordered += [*first, *objects, *gates, *(one for one in removals if one not in first), *order.remaining()]
     if jobs := order.scheduled_jobs():
         ordered += [StackChange(action=_CONVERGE), *jobs]
         tail = [change for change in tail if change.action != _CONVERGE]
@@ -57,6 +59,13 @@ class _Order:
         self._at_barrier: set[str] = set()
         self._done: set[str] = set()
 
+    def earlier_commands(self, removed: set[str]) -> list[StackChange]:
+        """The wait for commands that earlier commits could not run, because their services were stopped."""
+        untouched = (name for name in self._live if name not in self._writes and name not in removed)
+        stopped = [name for name in untouched if self._live[name].spec.stopped]
+        names = [name for name in stopped if self._live[name].gate.stage == Gate.STAGE_RELEASE]
+        return _gate_wait(names if self._rolling else [], Gate.STAGE_RELEASE)
+
     def through_gates(self, is_alone: bool) -> list[StackChange]:
         """The changes up to the end of the last canary. `is_alone` says that the release removes no service."""
         specs = {name: change.service for name, change in self._writes.items() if name in self._rolling}
@@ -69,14 +78,12 @@ class _Order:
             needed = self._prerequisites(gated, {*commands, *canaries})
             for name in self._writes:
                 if name in needed:
-                    changes += self._finish(name)
+                    started = self._dependencies_of([name]) & self._at_barrier & set(gated)
+                    changes += _gate_wait(sorted(started), stage) + self._finish(name)
                 elif name in gated and name not in self._done:
                     changes += self._advance(name, stage)
                     self._at_barrier.add(name)
-            if gated:
-                text = f"Waiting for the {_STAGE_WORDS[stage]} of {', '.join(gated)}"
-                wait = StackChange.ACTION_WAIT_FOR_GATES
-                changes.append(StackChange(action=wait, service_names=gated, barrier=stage, message=text))
+            changes += _gate_wait(gated, stage)
         return changes
 
     def remaining(self) -> list[StackChange]:
@@ -86,24 +93,38 @@ class _Order:
     def scheduled_jobs(self) -> list[StackChange]:
         return [change for name, change in self._writes.items() if name in self._deferred - self._done]
 
+    def is_in_the_way(self, name: str, change: StackChange) -> bool:
+        """Whether `change` takes over a port, route or volume of a service, or reverses a dependency between the two.
+
+        A volume that both services keep is shared, not taken over.
+        """
+        spec = self._live[name].spec
+        is_cycle = change.name in {one.service for one in spec.depends_on} and any(
+            one.service == name for one in change.service.depends_on
+        )
+        kept = exclusive_names(self._writes[name].service) if name in self._writes else set()
+        had = exclusive_names(self._live[change.name].spec) if change.name in self._live else set()
+        return is_cycle or bool((exclusive_names(spec) - kept) & (exclusive_names(change.service) - had))
+
     def _prerequisites(self, names: Sequence[str], gated: set[str]) -> set[str]:
         """The services without whose new version the gates of `names` cannot run."""
-        needed = {name for name in self._dependencies_of(names) if self._precedes_dependents(name, name in gated)}
+        needed = {name for name in self._dependencies_of(names) if self._precedes_dependents(name, gated)}
         return needed | {
             name
             for name in self._changed & self._live.keys() - gated
-            if any(
-                _is_in_the_way(self._live[name], self._writes[other]) for other in (*names, *needed) if other != name
-            )
+            if any(self.is_in_the_way(name, self._writes[other]) for other in (*names, *needed) if other != name)
         }
 
-    def _precedes_dependents(self, name: str, is_gated: bool) -> bool:
+    def _precedes_dependents(self, name: str, gated: set[str]) -> bool:
         """New services, jobs and databases do. Any other service could need the result of a release command."""
         spec = self._writes[name].service
         if name not in self._live:
             return True
         is_job = spec.HasField("replicated_job") or spec.HasField("global_job")
-        return not is_gated and not asks_for_runs(spec) and (is_job or bool(written_storage(spec)))
+        # A service that gets the new image of a gated service is part of the application, even if it has a volume.
+        new_images = {_image_of(self._writes[one].service) for one in gated} - {_image_of(self._live[name].spec)}
+        is_database = bool(written_storage(spec)) and _image_of(spec) not in new_images
+        return name not in gated and not asks_for_runs(spec) and (is_job or is_database)
 
     def _dependencies_of(self, names: Iterable[str]) -> set[str]:
         found: set[str] = set()
@@ -152,9 +173,12 @@ def _is_unfinished(service: Service) -> bool:
     return bool(service.gate.stage) or update_status.is_under_way(service) or update_status.is_paused(service)
 
 
-def _is_in_the_way(service: Service, change: StackChange) -> bool:
-    """Whether `change` needs something that the service has now, or reverses a dependency between the two."""
-    is_cycle = change.name in {one.service for one in service.spec.depends_on} and any(
-        one.service == service.spec.annotations.name for one in change.service.depends_on
-    )
-    return is_cycle or bool(exclusive_names(service.spec) & exclusive_names(change.service))
+def _gate_wait(names: Sequence[str], stage: "Gate.Stage.ValueType") -> list[StackChange]:
+    text = f"Waiting for the {_STAGE_WORDS[stage]} of {', '.join(names)}"
+    wait = StackChange(action=StackChange.ACTION_WAIT_FOR_GATES, service_names=names, barrier=stage, message=text)
+    return [wait] if names else []
+
+
+def _image_of(spec: ServiceSpec) -> str:
+    """The image's digest, or its name if it has none."""
+    return spec.task.container.image.rpartition("@")[2]

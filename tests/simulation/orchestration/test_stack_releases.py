@@ -134,6 +134,40 @@ async def test_a_failed_release_command_gives_no_service_the_new_version(options
         assert (world.outcome, set(world.specs().values()), world.ran("2")) == ("completed", {"3"}, set())
 
 
+@on_virtual_time
+async def test_services_that_share_a_volume_wait_for_the_release_command():
+    async with shop() as world:
+        await world.deploy(file(web=db(1, flota={"release_command": "true"}), worker=db(1), old=db(1)))
+        await world.deploy(file(web=db(2, flota={"release_command": "false"}), worker=db(2)), prune=True)
+        assert (world.outcome, world.specs()) == ("held", {"web": "2", "worker": "1", "old": "1"})
+
+
+@on_virtual_time
+async def test_a_dependency_with_a_volume_waits_for_the_command_if_it_gets_the_same_image():
+    def text(version, command):
+        web = app(version, {"release_command": command}, image=f"app:{version}", depends_on=["db", "worker"])
+        return file(db=db(version, image=f"db:{version}"), worker=db(version, image=f"app:{version}"), web=web)
+
+    async with shop() as world:
+        await world.deploy(text(1, "true"))
+        await world.deploy(text(2, "false"))
+        assert (world.outcome, world.ran("2")) == ("held", {"db"})
+
+
+@on_virtual_time
+async def test_a_prerequisite_of_one_command_waits_for_the_command_that_it_depends_on():
+    def text(version, command):
+        admin = app(version, {"release_command": "true"}, depends_on=["store"])
+        return file(web=app(version, {"release_command": command}), store=db(version, depends_on=["web"]), admin=admin)
+
+    async with shop() as world:
+        await world.deploy(text(1, "true"))
+        await world.deploy(text(2, "false"))
+        assert (world.outcome, world.specs()["store"]) == ("held", "1")
+        await world.deploy(text(3, "true"))
+        assert (world.outcome, world.ran("3")) == ("completed", {"web", "store", "admin"})
+
+
 @pytest.mark.parametrize("seed", seeds(2))
 @on_virtual_time
 async def test_new_leaders_continue_a_release_and_its_rollback(seed):
@@ -177,6 +211,19 @@ async def test_a_stopped_service_holds_the_release_until_its_command_has_run():
         await world.edit("", "shop_web", clear="stopped")
         await asyncio.sleep(200)
         assert (world.state, world.ran("2")) == (("synced", "c2"), {"web", "worker"})
+
+
+@on_virtual_time
+async def test_a_later_commit_waits_for_the_command_of_a_stopped_service():
+    async with shop() as world:
+        await world.follow(file(web=app(1, {"release_command": "true"}), worker=app(1)))
+        await world.edit("stopped: true", "shop_web")
+        await world.push(file(web=app(2, {"release_command": "true"}), worker=app(1)))
+        await world.push(file(web=app(2, {"release_command": "true"}), worker=app(2)))
+        assert (world.state[0], world.ran("2")) == ("held", set())
+        await world.edit("", "shop_web", clear="stopped")
+        await asyncio.sleep(200)
+        assert (world.state, world.ran("2")) == (("synced", "c3"), {"web", "worker"})
 
 
 @on_virtual_time
