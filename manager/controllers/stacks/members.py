@@ -6,12 +6,13 @@ from collections.abc import Iterable
 from flota.manager.orchestrator.rollout.gate_status import is_new_version
 from flota.manager.orchestrator.update import update_status
 from flota.manager.store import ReadTables
+from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.stack_releases import is_active
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.difference import differing_fields, is_set_by_hand
 from flota.stacks.records import without_credentials
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import Release
 from flota.v1.task_states import is_replica
@@ -56,11 +57,19 @@ def as_of_now(tables: ReadTables, release: Release) -> Release:
     current = copy.deepcopy(release)
     for member in current.members:
         service = tables.services.by_name(member.name)
-        if member.left and service is not None and member.version != service.spec_version.index:
-            written = spec_at(tables, service, member.version)
-            if written is None or is_new_version(written, service.spec):
-                member.left = ""
+        if member.left and service is not None and has_another_version(tables, service, member.version):
+            member.left = ""
     return current
+
+
+def has_another_version(tables: ReadTables, service: Service, version: int) -> bool:
+    """Whether the service runs other tasks than at a spec version. Scaling may have pushed that out of its history."""
+    if (spec := spec_at(tables, service, version)) is not None:
+        return is_new_version(spec, service.spec)
+    # The history always keeps the newest revision with other tasks.
+    later = [spec for at, spec in _kept_specs(tables, service) if at > version]
+    is_older = service.spec_version.index < version
+    return not version or is_older or any(is_new_version(spec, service.spec) for spec in later)
 
 
 def add_written(tables: ReadTables, release: Release, old: Service | None, new: Service) -> None:
@@ -86,7 +95,7 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
         if is_unfinished and old.HasField("previous_spec"):
             member.before = old.previous_spec_version.index
             member.fields[:] = [one for one in differing_fields(old.previous_spec, old.spec) if not is_set_by_hand(one)]
-    if member.before and has_written_data(old, tables.tasks.by("service", old.id)):
+    if member.before and has_written_data(tables, old):
         # No rollback may go further back than the version that has worked on the data.
         member.before, member.fields[:] = old.spec_version.index, []
     member.fields[:] = sorted({*member.fields, *fields})
@@ -108,7 +117,7 @@ def add_removed(release: Release, service: Service) -> None:
         member.removed.CopyFrom(spec)
 
 
-def has_written_data(service: Service, tasks: Iterable[Task]) -> bool:
+def has_written_data(tables: ReadTables, service: Service) -> bool:
     """Whether the service's present version may have converted the data in a volume.
 
     A version whose own update has failed does not count, unless one of its tasks has proven itself.
@@ -117,6 +126,11 @@ def has_written_data(service: Service, tasks: Iterable[Task]) -> bool:
         return False
     if service.update_status.state == UpdateStatus.STATE_COMPLETED:
         return True
+    if not _asks_for_tasks(service.spec) and not service.gate.stage:
+        # The tasks that could tell may have been removed.
+        same_tasks = (spec for _, spec in _kept_specs(tables, service) if not is_new_version(spec, service.spec))
+        return any(map(_asks_for_tasks, same_tasks))
+    tasks = tables.tasks.by("service", service.id)
     current = [task for task in tasks if is_replica(task) and not is_outdated(service, task, None)]
     if update_status.has_failed(service):
         return any(task.proven for task in current)
@@ -124,6 +138,10 @@ def has_written_data(service: Service, tasks: Iterable[Task]) -> bool:
     return any(task.desired_state == TaskState.TASK_STATE_RUNNING and task.node_id for task in current) or any(
         task.HasField("running_since") for task in current
     )
+
+
+def _asks_for_tasks(spec: ServiceSpec) -> bool:
+    return not spec.stopped and max_replicas(spec) > 0
 
 
 def is_reverted(member: Release.Member, service: Service) -> bool:
@@ -134,7 +152,11 @@ def is_reverted(member: Release.Member, service: Service) -> bool:
 
 def spec_at(tables: ReadTables, service: Service, version: int) -> ServiceSpec | None:
     """The spec that the service had at a version; None if that is no longer kept."""
+    return next((spec for at, spec in _kept_specs(tables, service) if at == version), None)
+
+
+def _kept_specs(tables: ReadTables, service: Service) -> list[tuple[int, ServiceSpec]]:
     history = tables.histories.get(service.id)
     kept = [(service.spec_version, service.spec), (service.previous_spec_version, service.previous_spec)]
     kept += [(one.spec_version, one.spec) for one in history.revisions] if history is not None else []
-    return next((spec for at, spec in kept if version and at.index == version), None)
+    return [(at.index, spec) for at, spec in kept if at.index]

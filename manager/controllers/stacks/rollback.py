@@ -68,18 +68,18 @@ def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Se
     if before is None:
         raise _Left("its earlier spec is no longer kept")
     fields = set(member.fields)
-    if written is not None and not members.is_reverted(member, service):
-        if gate_status.is_new_version(written, service.spec):
+    if not members.is_reverted(member, service):
+        if members.has_another_version(tx, service, member.version):
             raise _Left("it has been given another version since")
-        fields -= differing_fields(written, service.spec)
+        if written is not None:
+            fields -= differing_fields(written, service.spec)
     target = merged(service.spec, before, fields)
     is_unfinished = service.gate.stage or service.update_status.state == UpdateStatus.STATE_PAUSED
     if not differing_fields(target, service.spec) and not is_unfinished:
         return ""
     if is_job(service) and not is_scheduled(service):
         raise _Left(_RUNS_AGAIN)
-    tasks = tx.tasks.by("service", service.id)
-    if gate_status.is_new_version(service.spec, target) and members.has_written_data(service, tasks):
+    if gate_status.is_new_version(service.spec, target) and members.has_written_data(tx, service):
         raise _Left(_WROTE_DATA)
     if gate_status.has_not_passed(service, target):
         raise _Left("a rollback would run the release command or canary of its earlier version")
@@ -96,7 +96,7 @@ def _remove(tx: Transaction, op: Operation, release: Release, service: Service) 
     if service.id != release.failed_service_id:
         if any(is_job(service) or is_release(task) for task in running):
             raise _Left("its job or release command is still running")
-        if members.has_written_data(service, tasks):
+        if members.has_written_data(tx, service):
             raise _Left(_WROTE_DATA)
     services.remove_service(tx, op, service.id)
     return f"Removing service {service.spec.annotations.name}"

@@ -1,12 +1,13 @@
 """The order, verdict and rollback of a stack's release, on virtual time. See docs/reference/stack-releases.md."""
 
 import asyncio
+import copy
 import json
 from contextlib import asynccontextmanager
 
 import pytest
 
-from flota.manager.controllers.stacks import release
+from flota.manager.controllers.stacks import members, release
 from flota.manager.operations import services
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.stack_releases import state_name, summary
@@ -325,6 +326,36 @@ async def test_a_rollback_leaves_a_database_unless_its_own_update_failed():
         await world.push(file(db=db(2), api=app(2), web=app("bad", depends_on=["db", "api"])))
         assert world.specs() == {"db": "2", "api": "1", "web": "1"}
         assert "mix of versions; not rolled back: shop_db (its new version has written" in world.status.failure
+
+
+async def scale(world, name, replicas):
+    spec = copy.deepcopy(world.service(name).spec)
+    spec.replicated.replicas = replicas
+    await world.do(services.update_service, name, spec)
+    await asyncio.sleep(30)
+
+
+@on_virtual_time
+async def test_a_rollback_leaves_a_database_that_was_scaled_to_zero_after_its_update():
+    async with shop() as world:
+        await world.deploy(file(db=db(1), web=app(1, depends_on=["db"])))
+        await world.deploy(file(db=db(2), web=app("bad", depends_on=["db"])))
+        await scale(world, "shop_db", 0)
+        await world.do(release.abort, "shop")
+        await asyncio.sleep(100)
+        assert world.specs() == {"db": "2", "web": "1"}
+
+
+@on_virtual_time
+async def test_a_mix_is_shown_however_often_the_service_is_scaled():
+    async with shop() as world:
+        await world.deploy(file(db=db(1), web=app(1, depends_on=["db"])))
+        await world.deploy(file(db=db(2), web=app("bad", depends_on=["db"])), on_failure=ON_FAILURE_ROLLBACK)
+        for replicas in (2, 1) * 6:
+            await scale(world, "shop_db", replicas)
+        assert "not rolled back: shop_db" in summary(members.as_of_now(world.store, world.release))
+        await world.edit('task { container { env: "FIXED=1" } }', "shop_db")
+        assert "not rolled back" not in summary(members.as_of_now(world.store, world.release))
 
 
 @on_virtual_time

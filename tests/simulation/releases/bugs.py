@@ -10,7 +10,7 @@ def _no_order():
 
 
 def _rolls_back_writers():
-    return [(members, "has_written_data", lambda service, tasks: False)]
+    return [(members, "has_written_data", lambda tables, service: False)]
 
 
 def _forgets_failed_commits():
