@@ -19,8 +19,10 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.specs.node_names import node_name
+from flota.specs.ownership import STACK
 from flota.specs.services.convergence import reason
 from flota.specs.services.service_tasks import is_job
+from flota.specs.stack_releases import is_active
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import Release
@@ -71,6 +73,18 @@ def stalled_update(view: View, service: Service) -> Findings:
         fix = f"flota service explain {name}"
         if service.update_status.state == UpdateStatus.STATE_UPDATING:
             fix += f"; to give the update up: flota service rollback {name}"
+        yield UPDATE_STALLED.problem(service, text, fix)
+
+
+@each_service
+def update_without_release(view: View, service: Service) -> Findings:
+    if service.gate.stage != Gate.STAGE_WAITING or not is_under_way(service):
+        return
+    stack = view.store.stacks.by_name(service.spec.annotations.labels.get(STACK, ""))
+    if (stack is None or not is_active(stack.release)) and view.now - _last_progress(view, service) > STALL_TIMEOUT:
+        name = service.spec.annotations.name
+        text = f"the update of service {name} waits for a release of its stack that has ended"
+        fix = f"flota service promote {name}; to give the update up: flota service rollback {name}"
         yield UPDATE_STALLED.problem(service, text, fix)
 
 

@@ -276,6 +276,22 @@ async def test_a_quiet_canary_holds_the_release(ending):
 
 
 @on_virtual_time
+async def test_a_service_that_waits_for_a_superseded_release_is_a_problem():
+    def text(version, other):
+        return file(web=app(version, {"release_command": "true"}), front=app(version, QUIET_CANARY), other=app(other))
+
+    async with shop() as world:
+        await world.follow(text(1, 1))
+        await world.deploy(text(2, 1))
+        assert await found(world.store, world.clock.now(), "update-stalled") == []
+        await world.push(text(1, 3))
+        assert len(await found(world.store, world.clock.now(), "update-stalled")) == 1
+        await world.do(services.promote_update, "shop_web", False)
+        await asyncio.sleep(100)
+        assert (await found(world.store, world.clock.now(), "update-stalled"), world.ran("2")) == ([], {"web"})
+
+
+@on_virtual_time
 async def test_a_newer_commit_waits_for_a_release_command_but_not_for_a_stuck_release():
     def text(version, **worker):
         return file(web=app(version, {"release_command": "true"}), worker=app(version, **worker))
