@@ -1,10 +1,11 @@
 """Services that follow their image's tag: a new digest begins an update, and one that fails is rolled back.
 
-Each digest is tried once. A registry is asked once for each image and login, however many services have them.
+Each digest is tried once. A registry is asked once for each image and login, however many services have them. In a
+stack, the services with a release command or canary take a digest before the others that follow the same tag.
 """
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -16,8 +17,9 @@ from flota.manager.keyed_controller import KeyedController
 from flota.manager.operations import Operation, Operations, services
 from flota.manager.orchestrator.decision_log import note
 from flota.manager.orchestrator.update import update_status
-from flota.manager.store import Event, StoreError, Transaction
+from flota.manager.store import Event, ReadTables, StoreError, Transaction
 from flota.rpc.errors import FlotaError, OutOfSequence, Unavailable
+from flota.specs.ownership import STACK
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
@@ -63,8 +65,35 @@ def decide(service: Service, digest: str) -> Action:
     return Action.NOTHING if (is_busy and not yields) or digest in ("", own, tried) else Action.UPDATE
 
 
+def awaited_service(tables: ReadTables, service: Service, digest: str) -> str:
+    """The name of a service of the same stack that has to complete its update to `digest` first; empty if none."""
+    stack = service.spec.annotations.labels.get(STACK)
+    others: Iterable[Service] = tables.services.by("stack", stack) if stack else ()
+    for other in sorted(filter(_is_gated, others), key=_rank):
+        if _rank(other) < _rank(service) and _image(other) == _image(service):
+            is_unfinished = other.gate.stage or update_status.is_under_way(other) or update_status.is_paused(other)
+            if is_unfinished or not other.spec.task.container.image.endswith(f"@{digest}"):
+                return other.spec.annotations.name
+    return ""
+
+
+def _is_gated(service: Service) -> bool:
+    """Whether a new digest has to pass the service's release command or canary. A stopped service gets no requests."""
+    spec = service.spec
+    return spec.HasField("follow_image") and bool(spec.release.command or (spec.canary.steps and not spec.stopped))
+
+
+def _rank(service: Service) -> tuple[bool, bool, str]:
+    """Release commands come first, then canaries."""
+    return not service.spec.release.command, not _is_gated(service), service.spec.annotations.name
+
+
+def _image(service: Service) -> str:
+    return service.spec.task.container.image.partition("@")[0]
+
+
 class FollowedImages(KeyedController[_Tag | str]):
-    """A key is a tag to poll, or the id of a service whose failed update has to be rolled back."""
+    """A key is a tag to poll, or the id of a service that has to be rolled back or has waited for another one."""
 
     name = "followed images"
     kinds = ("service",)
@@ -76,6 +105,8 @@ class FollowedImages(KeyedController[_Tag | str]):
         self._services: dict[str, _Tag] = {}
         # The tags that are being polled, with the number of consecutive polls that failed.
         self._errors: dict[_Tag, int] = {}
+        # The digests with which services wait for another service, by their ids.
+        self._waiting: dict[str, ResolveImageResponse] = {}
 
     def _all_keys(self) -> Iterator[_Tag | str]:
         self._services.clear()
@@ -83,15 +114,18 @@ class FollowedImages(KeyedController[_Tag | str]):
             yield from self._take(service)
 
     def _keys_of(self, event: Event) -> Iterator[_Tag | str]:
-        self._services.pop(event.object.id, None)
+        polled = self._services.pop(event.object.id, None)
+        if polled is not None and isinstance(event.object, Service) and polled.image != _image(event.object):
+            self._waiting.pop(event.object.id, None)
         if isinstance(event.object, Service) and event.kind != StoreAction.KIND_REMOVE:
             yield from self._take(event.object)
+            if _is_gated(event.object) and not update_status.is_under_way(event.object):
+                yield from self._waiting.keys() - {event.object.id}
 
     def _take(self, service: Service) -> Iterator[_Tag | str]:
         if not service.spec.HasField("follow_image"):
             return
-        container = service.spec.task.container
-        tag = self._services[service.id] = _Tag(container.image.partition("@")[0], container.registry_auth)
+        tag = self._services[service.id] = _Tag(_image(service), service.spec.task.container.registry_auth)
         if tag not in self._errors:
             self._errors[tag] = 0
             yield tag
@@ -106,7 +140,7 @@ class FollowedImages(KeyedController[_Tag | str]):
 
     async def _reconcile(self, key: _Tag | str) -> float | None:
         if not isinstance(key, _Tag):
-            await self._act(key, ResolveImageResponse(), "")
+            await self._act(key, self._waiting.get(key, ResolveImageResponse()), "")
             return None
         own = [id for id, tag in self._services.items() if tag == key]
         every = min((_every(one) for one in map(self._store.services.get, own) if one is not None), default=0.0)
@@ -125,11 +159,17 @@ class FollowedImages(KeyedController[_Tag | str]):
         return max(every, doubled(every, _MAX_BACKOFF, errors))
 
     async def _act(self, service_id: str, found: ResolveImageResponse, error: str) -> None:
-        service = self._store.services.get(service_id)
+        service, waited_with = self._store.services.get(service_id), self._waiting.pop(service_id, None)
         if service is None or not service.spec.HasField("follow_image"):
             return
+        action = decide(service, found.digest)
         try:
-            if decide(service, found.digest) is not Action.NOTHING:
+            if action is Action.UPDATE and (other := awaited_service(self._store, service, found.digest)):
+                self._waiting[service_id] = found
+                if found != waited_with:
+                    text = f"the tag's new digest, {found.digest[:19]}, waits until service {other} runs it"
+                    await self._store.update(lambda tx: _note(tx, service_id, text, self._clock.now()))
+            elif action is not Action.NOTHING:
                 with self._operations.begin(caller_of(service.followed_image.owner)) as op:
                     await op.commit(lambda tx: _change(tx, op, service, found))
         except (Unavailable, OutOfSequence, StoreError):
@@ -172,6 +212,13 @@ def _change(tx: Transaction, op: Operation, seen: Service, found: ResolveImageRe
     else:
         return
     tx.update(changed)
+
+
+def _note(tx: Transaction, service_id: str, text: str, now: float) -> None:
+    if (service := tx.services.get(service_id)) is not None:
+        changed = copy.deepcopy(service)
+        note(changed, _BY, text, now)
+        tx.update(changed)
 
 
 def _set_error(tx: Transaction, service_id: str, error: str, now: float) -> None:

@@ -415,6 +415,27 @@ async def test_a_failed_commit_is_held_on_request():
         assert (world.state, world.specs()) == (("failed", "c1"), {"web": "1", "worker": "1"})
 
 
+@on_virtual_time
+async def test_a_followed_digest_reaches_other_services_only_after_the_release_command():
+    def digests():
+        return {task.spec.container.image.partition("@")[2] for task in world.running()}
+
+    follows = {"follow_image": True}
+    async with shop() as world:
+        await world.follow(file(api=app(1, follows), web=app(1, {"release_command": "true", **follows})))
+        world.command_lasts = 1000
+        world.servers.push_image("2")
+        await asyncio.sleep(1200)
+        assert digests() == {digest("1")}
+        assert sum("waits until service shop_web" in one.text for one in world.service("shop_api").decisions) == 1
+        world.command_lasts, polls = 1, world.servers.asked
+        world.servers.push_image("3")
+        while world.servers.asked == polls:
+            await asyncio.sleep(1)
+        await asyncio.sleep(100)
+        assert (digests(), world.servers.asked) == ({digest("3")}, polls + 1)
+
+
 @pytest.mark.parametrize("fix", ["commit", "image"])
 @on_virtual_time
 async def test_a_failed_rollback_is_a_problem_and_blocks_nothing(fix):
