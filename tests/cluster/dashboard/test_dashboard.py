@@ -20,6 +20,17 @@ from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("dashboard")
 expect.set_options(timeout=60_000)
+HELD_AT_ITS_CANARY = """
+x-app: &app
+  image: busybox:latest
+  init: true
+  command: httpd -f -p 80
+  environment: {{V: "{version}"}}
+  deploy: {{update_config: {{monitor: 0s}}, rollback_config: {{monitor: 0s}}}}
+services:
+  web: {{<<: *app, x-flota: {{routes: ["gated.test,plain"], canary: "10%:1s"}}}}
+  worker: *app
+"""
 
 
 @pytest.fixture(scope="module")
@@ -108,6 +119,36 @@ def test_a_stack_is_edited_with_the_plan_first(page: Page) -> None:
     expect(
         page.locator(".list", has_text="shop_mail").locator("li", has_text="shop_mail").locator(".cell.ok")
     ).to_have_count(3)
+
+
+@pytest.mark.slow
+def test_a_held_release_is_aborted_and_promoted(page: Page, lab: Lab, tmp_path: Path) -> None:
+    def deploy_version(version: int) -> None:
+        (file := tmp_path / "compose.yml").write_text(HELD_AT_ITS_CANARY.format(version=version))
+        m1.flota("stack", "deploy", "-c", str(file), "gated", check=version == 1)
+        page.goto("/stacks/gated")
+
+    def until_both_run(version: int) -> None:
+        def versions() -> list[str]:
+            return [m1.flota("exec", name, "sh", "-c", "echo $V", check=False).strip() for name in names]
+
+        names = ("gated_web", "gated_worker")
+        wait_until(lambda: versions() == [str(version)] * 2, f"both services run version {version}", 120)
+
+    m1, panel = lab.nodes["m1"], page.locator("#release")
+    deploy_version(1)
+    deploy_version(2)
+    expect(panel).to_contain_text("too few requests")
+    panel.get_by_role("button", name="Abort").click()
+    page.get_by_role("button", name="Yes").click()
+    expect(page.locator(".job")).to_contain_text("Done")
+    until_both_run(1)
+
+    deploy_version(3)
+    panel.get_by_role("button", name="Promote").click()
+    until_both_run(3)
+    expect(panel).to_have_count(0)
+    m1.flota("stack", "rm", "gated")
 
 
 def test_back_to_a_revision_that_says_what_it_changes(page: Page) -> None:
