@@ -6,9 +6,11 @@ change is replaced in order (only what is gone or was stopped meanwhile is not w
 alone whatever becomes of what it depends on: restarts and more replicas do not wait.
 """
 
+from flota.manager.orchestrator.rollout.gate_status import is_at_barrier
 from flota.manager.orchestrator.tasks import is_gone, must_leave
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
+from flota.specs.ownership import STACK
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
 from flota.v1.objects_pb2 import Service, Task
@@ -25,13 +27,23 @@ def waits_for(service: Service, tables: ReadTables) -> str:
     first = not has_begun(service, tables)
     for dependency in service.spec.depends_on:
         other = tables.services.by_name(dependency.service)
-        if service.gate.stage and other is not None and other.gate.stage == Gate.STAGE_WAITING:
-            # Both belong to one release, and the other service waits for this gate.
+        if other is not None and _is_held_back(other, service, tables):
             continue
         why = _unmet(dependency, tables, first)
         if why:
             return why
     return ""
+
+
+def _is_held_back(other: Service, service: Service, tables: ReadTables) -> bool:
+    """Whether a release updates the dependency `other` only after `service`, so that waiting would be a deadlock."""
+    if other.gate.stage == Gate.STAGE_WAITING:
+        return bool(service.gate.stage) or is_at_barrier(other, other.gate.step)
+    if not service.gate.barrier or not service.gate.stage or other.spec.stopped:
+        return False
+    stack = tables.stacks.by_name(service.spec.annotations.labels.get(STACK, ""))
+    run = tables.stack_runs.get(stack.run_id) if stack is not None else None
+    return run is not None and not run.finished and other.spec.annotations.name in run.pending_services
 
 
 def stopped_dependency(service: Service, tables: ReadTables) -> str:

@@ -121,9 +121,10 @@ class _Order:
         if name not in self._live:
             return True
         is_job = spec.HasField("replicated_job") or spec.HasField("global_job")
-        # A service that gets the new image of a gated service is part of the application, even if it has a volume.
+        # A writer that gets the new image of a gated service, or depends on one, is part of the application.
         new_images = {_image_of(self._writes[one].service) for one in gated} - {_image_of(self._live[name].spec)}
-        is_database = bool(written_storage(spec)) and _image_of(spec) not in new_images
+        is_application = _image_of(spec) in new_images or bool(self._dependencies_of([name]) & gated)
+        is_database = bool(written_storage(spec)) and not is_application
         return name not in gated and not asks_for_runs(spec) and (is_job or is_database)
 
     def _dependencies_of(self, names: Iterable[str]) -> set[str]:

@@ -169,6 +169,30 @@ async def test_a_prerequisite_of_one_command_waits_for_the_command_that_it_depen
         assert (world.outcome, world.ran("3")) == ("completed", {"web", "store", "admin"})
 
 
+@pytest.mark.parametrize("command", ["true", "false"])
+@pytest.mark.parametrize("detach", [False, True])
+@on_virtual_time
+async def test_a_new_service_between_two_release_commands_starts_after_the_first(command, detach):
+    runs = {"release_command": "true"}
+    async with shop() as world:
+        await world.deploy(file(web=app(1, runs), admin=app(1, runs)))
+        new = {"api": app(2, depends_on=["web"]), "admin": app(2, runs, depends_on=["api"])}
+        await world.deploy(file(web=app(2, {"release_command": command}), **new), detach=detach)
+        assert world.ran("2") == ({"web", "api", "admin"} if command == "true" else set())
+
+
+@on_virtual_time
+async def test_a_deploy_with_a_release_command_repairs_a_dependency_that_is_down():
+    def text(version):
+        return file(cache=app(version), web=app(version, {"release_command": "true"}, depends_on=["cache"]))
+
+    async with shop() as world:
+        await world.follow(text(1))
+        await world.edit('task { placement { constraints: "node.id==none" } }', "shop_cache")
+        await world.deploy(text(2))
+        assert (world.outcome, world.ran("2")) == ("completed", {"cache", "web"})
+
+
 @pytest.mark.parametrize("seed", seeds(2))
 @on_virtual_time
 async def test_new_leaders_continue_a_release_and_its_rollback(seed):
