@@ -190,6 +190,8 @@ class StackSyncer:
             if status.suspended:
                 raise _Superseded
             changed = _with_run(commits.after_reading(status, read) if compares else status, run, outdated=False)
+            # If a force push returns to the failed commit, that has to supersede this one.
+            changed.failed_commit = changed.failure = ""
             # A `stack sync` that came while the commit was read still has to be served.
             changed.content, changed.applies_all = content, status.applies_all and not stack.status.applies_all
             return changed

@@ -51,7 +51,7 @@ def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) ->
     changed = service is None or service != before
     run.events.append(changes.event_of(change, changed))
     if service is None and before is not None:
-        members.add_removed(run.release, before)
+        members.add_removed(tx, run.release, before)
     if service is not None:
         members.add_written(tx, run.release, before, service)
         move_barrier(tx, service, change.barrier)

@@ -10,23 +10,20 @@ from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.stack_releases import is_active
 from flota.specs.volumes.writers import written_storage
-from flota.stacks.difference import differing_fields, is_set_by_hand
+from flota.stacks.difference import differing_fields, is_set_by_hand, merged
 from flota.stacks.records import without_credentials
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import Release
-from flota.v1.task_states import is_replica
+from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 # A release keeps the specs of removed services up to this size: a Raft entry holds the release twice.
 _MAX_BYTES = 200_000
 # Changes of these fields affect no task.
 _WITHOUT_EFFECT = ("annotations", "update", "rollback")
-_ROLLBACKS = (
-    UpdateStatus.STATE_ROLLBACK_STARTED,
-    UpdateStatus.STATE_ROLLBACK_PAUSED,
-    UpdateStatus.STATE_ROLLBACK_COMPLETED,
-)
+_UNFINISHED_ROLLBACKS = (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
+_ROLLBACKS = (*_UNFINISHED_ROLLBACKS, UpdateStatus.STATE_ROLLBACK_COMPLETED)
 
 
 def inherited(tables: ReadTables, previous: Release) -> list[Release.Member]:
@@ -87,7 +84,8 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
             return
         release.members.remove(member)
         member = None
-    is_judged = member is not None or is_unfinished or any(not path.startswith(_WITHOUT_EFFECT) for path in fields)
+    has_effect = any(not path.startswith(_WITHOUT_EFFECT) for path in fields)
+    is_judged = member is not None or is_unfinished or has_effect or _is_partly_rolled_back(tables, old)
     if not fields and not is_judged:
         return
     if member is None:
@@ -102,8 +100,15 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
     member.version, member.judged = new.spec_version.index, is_judged
 
 
-def add_removed(release: Release, service: Service) -> None:
-    """Note that the release has removed the service."""
+def _is_partly_rolled_back(tables: ReadTables, service: Service) -> bool:
+    """Whether replicas still run the version that a rollback replaces."""
+    replicas = (task for task in tables.tasks.by("service", service.id) if is_replica(task) and is_wanted(task))
+    is_unfinished = service.update_status.state in _UNFINISHED_ROLLBACKS
+    return is_unfinished and any(is_outdated(service, task, None) for task in replicas)
+
+
+def add_removed(tables: ReadTables, release: Release, service: Service) -> None:
+    """Note that the release has removed the service, with the last spec of it that completed."""
     member = next((one for one in release.members if one.id == service.id), None)
     if member is not None and not member.before:
         release.members.remove(member)
@@ -111,7 +116,12 @@ def add_removed(release: Release, service: Service) -> None:
     if member is None:
         member = release.members.add(id=service.id, name=service.spec.annotations.name)
     is_completed = service.update_status.state not in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
-    (spec,) = without_credentials([service.spec if is_completed else service.previous_spec])
+    spec = service.spec if is_completed else service.previous_spec
+    before = None if member.left else spec_at(tables, service, member.before)
+    if before is not None and not has_written_data(tables, service):
+        # A release that this one has superseded has changed the service.
+        spec = merged(service.spec, before, member.fields)
+    (spec,) = without_credentials([spec])
     member.version, member.before, member.judged, member.left = 0, service.spec_version.index, False, ""
     if spec.annotations.name and release.ByteSize() + spec.ByteSize() <= _MAX_BYTES:
         member.removed.CopyFrom(spec)

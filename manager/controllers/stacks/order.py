@@ -55,6 +55,10 @@ class _Order:
         # The services that get new tasks.
         self._rolling = unfinished | {step.name for step in steps if step.restarts or step.action == "create"}
         jobs = {name for name in self._changed if name in live and is_scheduled(live[name])}
+        if (self._changed & live.keys()) - jobs:
+            # A new scheduled job must not run beside the old version either, unless another service waits for it.
+            new = self._changed - live.keys() - self._dependencies_of(self._writes)
+            jobs |= {name for name in new if asks_for_runs(self._writes[name].service)}
         self._deferred = jobs if self._changed - jobs else set()
         self._at_barrier: set[str] = set()
         self._done: set[str] = set()

@@ -344,6 +344,55 @@ async def test_a_superseded_release_is_rolled_back_with_the_one_that_fails():
 
 
 @on_virtual_time
+async def test_a_service_that_is_pruned_after_a_superseded_update_comes_back_with_its_completed_version():
+    async with shop() as world:
+        await world.follow(file(old=app(1), web=app(1)), prune=True)
+        await world.push(file(old=app(2), web=app(2, deploy=NOWHERE)))
+        await world.push(file(web=app("bad")))
+        assert (world.outcome, world.specs()) == ("rolled back", {"old": "1", "web": "1"})
+
+
+@on_virtual_time
+async def test_a_revert_is_synced_only_when_the_rollback_has_replaced_all_replicas():
+    def text(version, last):
+        slowly = {"replicas": 3, "rollback_config": {"delay": "100s"}}
+        return file(web=app(version, deploy=slowly), last=app(last, depends_on=["web"]))
+
+    async with shop() as world:
+        await world.follow(text(1, 1), every={"seconds": 5})
+        world.servers.push(text(2, "bad"))
+        async with asyncio.timeout(600):
+            while world.outcome != "rolling back":
+                await asyncio.sleep(1)
+            world.servers.push(text(1, 1))
+            while world.state != ("synced", "c3"):
+                await asyncio.sleep(1)
+        assert {version_of(task.spec) for task in world.running()} == {"1"}
+
+
+@on_virtual_time
+async def test_a_force_push_to_a_failed_commit_supersedes_a_held_release():
+    async with shop() as world:
+        await world.follow(file(web=app(1, QUIET_CANARY), worker=app(1)))
+        failed = await world.push(file(web=app(1, QUIET_CANARY), worker=app("bad")))
+        await world.push(file(web=app(3, QUIET_CANARY), worker=app(1)))
+        assert world.state[0] == "held"
+        world.servers.branch = failed
+        await asyncio.sleep(400)
+        assert (world.state, world.specs()) == (("failed", "c1"), {"web": "1", "worker": "1"})
+
+
+@on_virtual_time
+async def test_a_new_scheduled_job_is_created_when_the_release_completes():
+    async with shop() as world:
+        await world.deploy(file(web=app(1)))
+        await world.deploy(file(web=app("bad"), nightly=cron(2)))
+        assert (world.outcome, world.specs()) == ("held", {"web": "bad"})
+        await world.deploy(file(web=app(3), nightly=cron(3)))
+        assert (world.outcome, world.specs()) == ("completed", {"web": "3", "nightly": "3"})
+
+
+@on_virtual_time
 async def test_a_revert_whose_release_command_fails_leaves_no_paused_update():
     def text(version):
         return file(web=app(version, {"release_command": "true", **QUIET_CANARY}))
