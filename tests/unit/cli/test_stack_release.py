@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.v1.following_pb2 import FollowedStack, FollowSpec, FollowStatus
 from flota.v1.stack_pb2 import Release
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -55,6 +56,15 @@ def test_a_failed_deploy_is_held_until_it_is_aborted(working: Daemon, flota: Flo
     assert images(working) == ["api:1", "web:1"]
     assert flota("stack", "ls").lines[0].split() == ["NAME", "SERVICES"]
     assert "has no unfinished release" in flota("stack", "abort", "shop").err
+
+
+def test_a_deploy_of_a_followed_stack_says_so(swarm: Daemon, deploy) -> None:
+    spec = FollowSpec(url="git://git.test/shop", branch="main")
+    followed = FollowedStack(id="followed", name="shop", spec=spec, status=FollowStatus(suspended=True))
+    swarm.run(swarm.cluster.store.update(lambda tx: tx.create(followed)))
+    done = deploy("api:1", "web:1", "-d")
+    assert (done.status, "stack shop follows branch main of git://git.test/shop" in done.err) == (0, True)
+    assert images(swarm) == ["api:1", "web:1"]
 
 
 def test_on_failure_is_refused_while_an_earlier_manager_may_lead(swarm: Daemon, deploy) -> None:
