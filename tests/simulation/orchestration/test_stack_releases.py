@@ -111,6 +111,14 @@ async def shop(seed=1):
         yield world
 
 
+async def until(condition, seconds=600):
+    for _ in range(seconds):
+        if condition():
+            return
+        await asyncio.sleep(1)
+    pytest.fail(f"the condition is still false after {seconds} s")
+
+
 def migrating(version, command="true", **web):
     return file(
         worker=app(version),
@@ -361,12 +369,9 @@ async def test_a_revert_is_synced_only_when_the_rollback_has_replaced_all_replic
     async with shop() as world:
         await world.follow(text(1, 1), every={"seconds": 5})
         world.servers.push(text(2, "bad"))
-        async with asyncio.timeout(600):
-            while world.outcome != "rolling back":
-                await asyncio.sleep(1)
-            world.servers.push(text(1, 1))
-            while world.state != ("synced", "c3"):
-                await asyncio.sleep(1)
+        await until(lambda: world.outcome == "rolling back")
+        world.servers.push(text(1, 1))
+        await until(lambda: world.state == ("synced", "c3"))
         assert {version_of(task.spec) for task in world.running()} == {"1"}
 
 
@@ -503,8 +508,7 @@ async def test_a_followed_digest_reaches_other_services_only_after_the_release_c
         assert sum("waits until service shop_web" in one.text for one in world.service("shop_api").decisions) == 1
         world.command_lasts, polls = 1, world.servers.asked
         world.servers.push_image("3")
-        while world.servers.asked == polls:
-            await asyncio.sleep(1)
+        await until(lambda: world.servers.asked > polls)
         await asyncio.sleep(100)
         assert (digests(), world.servers.asked) == ({digest("3")}, polls + 1)
 
