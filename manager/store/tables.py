@@ -11,6 +11,7 @@ from flota.manager.store.schema import Kind, StoreObject
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.stack_pb2 import Stack, StackRun
 
 M = TypeVar("M", bound=StoreObject)
 
@@ -149,3 +150,7 @@ class ReadTables(Protocol):
     def backup_targets(self) -> Reader[BackupTarget]: ...
     @property
     def backup_statuses(self) -> Reader[BackupStatus]: ...
+    @property
+    def stacks(self) -> Reader[Stack]: ...
+    @property
+    def stack_runs(self) -> Reader[StackRun]: ...
