@@ -84,9 +84,11 @@ async def _stop(child: Child, reading: "asyncio.Task[None]") -> None:
 
 
 def reason(errors: bytes | bytearray) -> str:
-    """The line of restic's standard error that says why: that of ssh, else the fatal one, else the last."""
+    """The line of restic's standard error that says why: that of ssh, of a file, the fatal one, or the last."""
     lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
-    for prefix in ("subprocess ssh: ", "Fatal: ", "unable to create lock", ""):
+    # After an error with a file, the fatal line of a restore only counts the errors.
+    for prefix in ("subprocess ssh: ", "ignoring error for ", "Fatal: ", "unable to create lock", ""):
         if found := [line for line in lines if line.startswith(prefix)]:
-            return found[-1].removeprefix("subprocess ").removeprefix("Fatal: ")[:_MAX_REASON]
+            line = found[-1].removeprefix("subprocess ").removeprefix("ignoring error for ")
+            return line.removeprefix("Fatal: ")[:_MAX_REASON]
     return ""

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from flota.base.restic.access import ResticError
+from flota.base.restic.program import reason
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, RestoreSnapshotRequest, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
@@ -72,3 +73,8 @@ async def test_a_snapshot_with_several_directories_does_not_become_a_volume(tmp_
         (tmp_path / name).mkdir()
     with pytest.raises(ResticError, match="exactly one directory"):
         await restored.finish(tmp_path, dig_holes=False)
+
+
+def test_a_failed_restore_names_the_file_and_the_cause():
+    errors = b"ignoring error for /_data/big: ciphertext verification failed\nFatal: There were 1 errors\n"
+    assert reason(errors) == "/_data/big: ciphertext verification failed"
