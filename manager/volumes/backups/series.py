@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import last_run, mounting, own_home
@@ -32,6 +32,8 @@ class Series:
     service: Service | None = None
     # The value of {{.Task.Slot}} in the volume's name, if it has one.
     slot: str = ""
+    # For a backup on request to a target without a plan: the planned series whose commands and set it takes.
+    model: "Series | None" = None
 
     @property
     def id(self) -> str:
@@ -97,7 +99,7 @@ def _any_ready(nodes: list[Node]) -> str:
 
 
 def on_request(tables: ReadTables, target: str, volume: str, node_id: str) -> Series:
-    """The series of a backup that a user asks for. A volume's plan for another target lends its commands.
+    """The series of a backup that a user asks for. A volume's plan for another target gives it commands and set.
 
     Raises NotFound, FailedPrecondition (the node is ambiguous).
     """
@@ -118,11 +120,7 @@ def on_request(tables: ReadTables, target: str, volume: str, node_id: str) -> Se
     if same := next((one for one in known if one.plan.to == target), None):
         return same
     if known:
-        other = known[0]
-        plan = BackupPlan(to=target, before=other.plan.before, after=other.plan.after, live=other.plan.live)
-        if other.plan.HasField("pause"):
-            plan.pause.CopyFrom(other.plan.pause)
-        return Series(plan, volume, other.node_id, other.per_node, other.service)
+        return _redirected(known[0], target)
     node_id = node_id or next(iter(places))
     users = mounting(volume, tables.tasks.by("node", node_id))
     writer = min(users, key=lambda task: (not _runs(task), _only_reads(task, volume), task.id), default=None)
@@ -130,8 +128,17 @@ def on_request(tables: ReadTables, target: str, volume: str, node_id: str) -> Se
     return Series(plan, volume, node_id, not is_single, tables.services.get(writer.service_id) if writer else None)
 
 
+def _redirected(model: Series, target: str) -> Series:
+    plan = BackupPlan(to=target, before=model.plan.before, after=model.plan.after, live=model.plan.live)
+    if model.plan.HasField("pause"):
+        plan.pause.CopyFrom(model.plan.pause)
+    return replace(model, plan=plan, model=model)
+
+
 def same_set(series: Series, tables: ReadTables) -> list[Series]:
     """The other series that are backed up under the same freeze: those of one task, target and schedule."""
+    if series.model is not None and not series.plan.live:
+        return [_redirected(other, series.plan.to) for other in same_set(series.model, tables)]
     node = tables.nodes.get(series.node_id)
     if (
         series.service is None

@@ -346,6 +346,10 @@ async def test_the_volumes_of_each_slot_are_one_set_if_their_schedules_agree(swa
     assert sorted(sets) == [["data-1", "log-1"], ["data-2", "log-2"]]
     assert [state(status) for status in swarm.store.backup_statuses] == ["ok"] * 4
     assert await swarm.problems() == []
+    target = {"name": "usb", "url": "/usb", "password_secret": "password"}
+    await swarm.calls.SetBackupTarget(SetBackupTargetRequest(target=target), None)
+    await swarm.calls.BackUp(BackUpRequest(location={"volume": "data-2", "target": "usb"}), None)
+    assert [(one.repository.url, one.repository.volume) for one in swarm.asked[-1][2].others] == [("/usb", "log-2")]
     service = copy.deepcopy(swarm.store.services.get(service.id))
     service.spec.backups[1].schedule = "@daily"
     await swarm.put(service)
