@@ -95,7 +95,7 @@ class CalledTransferNodes:
 
     async def fetch_image(self, node_id: str, task: Task) -> None:
         container = task.spec.container
-        for image in (container.image, *(one.source for one in container.mounts if one.type == Mount.TYPE_IMAGE)):
+        for image in images_of(task):
             stored = container.registry_auth if same_registry(image, container.image) else ""
             request = FetchImageRequest(reference=image, registry_auth=await self._credentials(image) or stored)
             await self._calls.ask(node_id, f"{_SERVICE}FetchImage", request, FetchImageResponse)
@@ -136,6 +136,12 @@ class CalledTransferNodes:
                 yield one_pass
             finally:
                 await cancel(receiving)
+
+
+def images_of(task: Task) -> tuple[str, ...]:
+    """The task's own image, and those that it mounts."""
+    container = task.spec.container
+    return container.image, *(one.source for one in container.mounts if one.type == Mount.TYPE_IMAGE)
 
 
 def _cause(of_sender: FlotaError, of_receiver: FlotaError | None) -> FlotaError:

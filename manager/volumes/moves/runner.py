@@ -18,7 +18,7 @@ from flota.manager.store import Store, StoreError, Transaction
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import Action, Step, decide, homes_in
 from flota.manager.volumes.moves.groups import Group, group_of
-from flota.manager.volumes.moves.nodes import Pass, TransferNodes
+from flota.manager.volumes.moves.nodes import Pass, TransferNodes, images_of
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
@@ -120,11 +120,11 @@ class Runner:
     async def _fetch_images(self, group: Group) -> None:
         # On the way back, a registry that is unreachable must not keep the volumes from the node where they worked.
         tasks = () if self._move.returning else group.future
-        for image, task in {task.spec.container.image: task for task in tasks if task.id}.items():
+        for images, task in {images_of(task): task for task in tasks if task.id}.items():
             try:
                 await self._nodes.fetch_image(self._move.target_id, task)
             except FlotaError as error:
-                raise Unavailable(f"{self._target_name()} cannot get image {image}: {error}") from None
+                raise Unavailable(f"{self._target_name()} cannot get image {' or '.join(images)}: {error}") from None
 
     async def _catch_up(self, group: Group, passes: list[Pass], stack: AsyncExitStack) -> None:
         move, loop = self._move, asyncio.get_running_loop()

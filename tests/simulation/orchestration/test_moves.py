@@ -10,7 +10,8 @@ from flota.manager.store import StoreError
 from flota.manager.volumes.moves import writes
 from flota.manager.volumes.moves.groups import group_of
 from flota.manager.volumes.moves.loop import Moves, Refused
-from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
+from flota.manager.volumes.moves.nodes import images_of
+from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RestartPolicy, UpdateStatus, Volume
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, PassProgress
@@ -35,6 +36,7 @@ class Disks:
         self.faults: list[str] = []
         self.users: list[str] = []
         self.without_paths: set[str] = set()
+        self.without_images: set[str] = set()
         started, start_leader = world.promises.started, world.start_leader
 
         def start(program) -> None:
@@ -98,6 +100,8 @@ class Disks:
 
     async def fetch_image(self, node_id, task):
         await self.call("image", node_id)
+        if self.without_images.intersection(images_of(task)):
+            raise NotFound("no such image")
 
     @asynccontextmanager
     async def transfer(self, target_id, request, bytes_per_second):
@@ -355,6 +359,20 @@ async def test_a_node_that_lacks_what_the_task_needs_is_refused_and_a_drain_avoi
     await world.set_availability(home.id, DRAIN)
     await asyncio.sleep(30)
     assert machines(world, db) == [good]
+
+
+@pytest.mark.parametrize("mounting", ["db", "reader"])
+@with_database
+async def test_a_missing_image_that_any_task_mounts_fails_the_move_before_a_stop(world, disks, db, home, mounting):
+    services = {"db": db, "reader": await world.deploy(database(world, "reader", read_only=True))}
+    mount, disks.without_images = Mount(type=Mount.TYPE_IMAGE, source="site:3", target="/www"), {"site:3"}
+    await world.update(services[mounting], lambda spec: spec.task.container.mounts.append(mount))
+    await asyncio.sleep(30)
+    await disks.move("data", next(one for one in world.machines if one is not home))
+    await asyncio.sleep(30)
+    assert "cannot get image app:1 or site:3" in disks.last().error
+    assert not disks.last().HasField("stopped_at")
+    assert machines(world, db) == [home]
 
 
 async def weather(seed: int) -> None:

@@ -1,0 +1,74 @@
+"""What the leader asks of a move's target, answered by the worker's own checks."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from flota.manager.volumes.moves.nodes import CalledTransferNodes
+from flota.manager.volumes.moves.targets import needs_host_paths
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.syntax.mounts import parse_mount
+from flota.v1.objects_pb2 import Node, Task
+from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer.calls import TransferCalls
+
+NODE = Node(id="n2", description={"hostname": "w1"})
+BIND_VOLUME = "source=wal,target=/wal,volume-opt=type=none,volume-opt=o=bind,volume-opt=device="
+
+
+@pytest.fixture
+def fetched():
+    """The images that the target was asked for, with their credentials."""
+    return {}
+
+
+@pytest.fixture
+def nodes(tmp_path, fetched):
+    async def provide(reference, credentials):
+        fetched[reference] = await credentials()
+
+    worker = TransferCalls(Copies(Volumes(tmp_path / "volumes")), SimpleNamespace(provide=provide), None)
+
+    async def ask(node_id, method, request, kind):
+        return await getattr(worker, method.rpartition("/")[2])(request, None)
+
+    async def no_credentials(image):
+        return ""
+
+    return CalledTransferNodes(SimpleNamespace(ask=ask), no_credentials)
+
+
+def task_with(*mounts, **container):
+    return Task(spec={"container": {"mounts": [parse_mount(one) for one in mounts], **container}})
+
+
+async def test_a_device_must_be_a_device_on_the_target(nodes, tmp_path):
+    await nodes.check_task(NODE, task_with(devices=[{"source": "/dev/null"}]))
+    (tmp_path / "file").touch()
+    for name, reason in (("missing", "is not on this node"), ("file", "is no device"), ("", "there is no device in")):
+        task = task_with(devices=[{"source": str(tmp_path / name)}])
+        assert needs_host_paths(task)
+        with pytest.raises(FailedPrecondition, match=reason):
+            await nodes.check_task(NODE, task)
+
+
+async def test_the_device_of_a_volume_is_looked_up_under_the_targets_name(nodes, tmp_path):
+    task = task_with(f"{BIND_VOLUME}{tmp_path}/{{{{.Node.Hostname}}}}")
+    assert needs_host_paths(task)
+    with pytest.raises(FailedPrecondition, match=f"the device of volume wal, {tmp_path}/w1, is not on this node"):
+        await nodes.check_task(NODE, task)
+    (tmp_path / "w1").mkdir()
+    await nodes.check_task(NODE, task)
+
+
+@pytest.mark.parametrize("device", [":/export", "//server/share"])
+async def test_a_share_is_no_path_of_the_target(nodes, device):
+    await nodes.check_task(NODE, task_with(f"source=share,target=/data,volume-opt=type=nfs,volume-opt=device={device}"))
+
+
+async def test_mounted_images_are_fetched_and_only_their_own_registry_gets_the_credentials(nodes, fetched):
+    images = ("registry.example/site:3", "other.example/fonts:1")
+    mounts = (f"type=image,source={image},target=/{index}" for index, image in enumerate(images))
+    await nodes.fetch_image(NODE.id, task_with(*mounts, image="registry.example/db:1", registry_auth="secret"))
+    assert fetched == {"registry.example/db:1": "secret", images[0]: "secret", images[1]: ""}
