@@ -94,7 +94,8 @@ class RestoreTestServicer:
         self, backups: Sequence[RestoreSnapshotRequest], scratch: Path, last: RunTestMessage
     ) -> dict[str, Path]:
         """Records a damaged repository in `last`."""
-        space.require(scratch, _WHAT, sum(backup.snapshot.size_bytes for backup in backups))
+        sizes = [await restored.needed_bytes(Repository(one.repository), one.snapshot) for one in backups]
+        space.require(scratch, _WHAT, sum(sizes))
         data = {}
         for number, backup in enumerate(backups):
             # Without restic's cache, which may still have files that the target has lost.

@@ -113,6 +113,7 @@ class Repository:
         """
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
         tags += [f"epoch={snapshot.epoch}", f"generation={snapshot.generation}"] if snapshot.generation else []
+        tags += [f"holes={snapshot.hole_bytes}"] if snapshot.hole_bytes else []
         tags += [f"plan={scheduled_by}"] if scheduled_by else []
         tags += [f"set={snapshot.set_id}", f"with={'+'.join(snapshot.other_volumes)}"] if snapshot.set_id else []
         tags += [f"image={image.snapshot_id}:{image.reference}" for image in snapshot.images]
@@ -276,6 +277,7 @@ def _snapshot(listed: Any) -> BackupSnapshot:
         node=tags.get("node", ""),
         origin=tags.get("origin", ""),
         size_bytes=_number(tags.get("size", "")),
+        hole_bytes=_number(tags.get("holes", "")),
         epoch=_number(tags.get("epoch", "")),
         generation=_number(tags.get("generation", "")),
         scheduled="plan" in tags,

@@ -251,6 +251,7 @@ class BackupSnapshot(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    HOLE_BYTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """restic's."""
     cluster_id: _builtins.str
@@ -267,6 +268,8 @@ class BackupSnapshot(_message.Message):
     epoch: _builtins.int
     """The volume's state (VolumeLineage). It orders the backups of one origin, as a clock may have been wrong. 0 = unknown."""
     generation: _builtins.int
+    hole_bytes: _builtins.int
+    """How much of `size_bytes` was holes, which take no disk space."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -298,10 +301,11 @@ class BackupSnapshot(_message.Message):
         options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         epoch: _builtins.int = ...,
         generation: _builtins.int = ...,
+        hole_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "generation", b"generation", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

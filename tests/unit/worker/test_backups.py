@@ -68,6 +68,22 @@ async def test_a_backup_that_does_not_fit_on_the_disk_is_not_restored(tmp_path: 
         await BackupServicer(tmp_path, "w1", runtime_in(tmp_path), None).RestoreSnapshot(request, None)
 
 
+@pytest.mark.parametrize("restores_holes", [False, True])
+async def test_holes_need_space_only_if_restic_fills_them(tmp_path: Path, restores_holes: bool) -> None:
+    async def answer() -> bool:
+        return restores_holes
+
+    with (tmp_path / "map").open("wb") as file:
+        file.write(b"x" * (1 << 20))
+        file.truncate(1 << 40)
+    (tmp_path / "link").hardlink_to(tmp_path / "map")
+    size, holes = restored.measure(tmp_path)
+    assert size == 1 << 40
+    snapshot = BackupSnapshot(size_bytes=size, hole_bytes=holes)
+    needed = await restored.needed_bytes(SimpleNamespace(restores_holes=answer), snapshot)
+    assert needed == pytest.approx(1 << 20 if restores_holes else size, rel=0.1)
+
+
 async def test_a_snapshot_with_several_directories_does_not_become_a_volume(tmp_path: Path) -> None:
     for name in ("first", "second"):
         (tmp_path / name).mkdir()

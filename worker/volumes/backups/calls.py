@@ -38,7 +38,6 @@ from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories
-from flota.worker.images.unpack import total_size
 from flota.worker.runtime import mounts, shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
@@ -155,7 +154,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
     async def _read(self, jobs: list[_Job]) -> None:
         """Take the local snapshot of all volumes. A live backup has none, and is saved here."""
         for job in jobs:
-            job.made.snapshot.size_bytes = await shares.call(("size", job.volume), partial(total_size, job.data))
+            sizes = await shares.call(("size", job.volume), partial(restored.measure, job.data))
+            job.made.snapshot.size_bytes, job.made.snapshot.hole_bytes = sizes
         if frozen := [job for job in jobs if not job.request.plan.live]:
             await self._take_state({job.volume: job.source for job in frozen}, max(job.pause for job in frozen))
         now = datetime.now(UTC)

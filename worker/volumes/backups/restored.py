@@ -3,6 +3,7 @@
 import asyncio
 import os
 import stat
+from contextlib import suppress
 from pathlib import Path
 
 from flota.base.restic.access import ResticError
@@ -17,9 +18,31 @@ _BATCH_SIZE = 200
 _DIG = 'for file; do fallocate --dig-holes -- "$file"; done'
 
 
+def measure(data: Path) -> tuple[int, int]:
+    """The sum of the files' sizes, and how much of it is holes. Blocks. Raises OSError."""
+    size = holes = 0
+    linked: set[int] = set()
+    for folder, _, names in os.walk(data):
+        for path in (os.path.join(folder, name) for name in names):
+            # The volume is in use.
+            with suppress(FileNotFoundError):
+                status = os.lstat(path)
+                if stat.S_ISREG(status.st_mode) and status.st_ino not in linked:
+                    linked.update([status.st_ino] if status.st_nlink > 1 else [])
+                    size += status.st_size
+                    holes += max(0, status.st_size - status.st_blocks * 512) if status.st_size >= _MIN_SPARSE else 0
+    return size, holes
+
+
+async def needed_bytes(repository: Repository, snapshot: BackupSnapshot) -> int:
+    """The disk space that restoring takes at least. Raises ResticError."""
+    keeps_holes = bool(snapshot.hole_bytes) and await repository.restores_holes()
+    return max(0, snapshot.size_bytes - snapshot.hole_bytes * keeps_holes)
+
+
 async def download(repository: Repository, snapshot: BackupSnapshot, work: Path) -> Path:
     """Restore into the empty directory `work`, and return the volume's root. Raises ResticError, NoRoom, OSError."""
-    space.require(work, "the restore", snapshot.size_bytes)
+    space.require(work, "the restore", await needed_bytes(repository, snapshot))
     sparse = await repository.restores_holes()
     async with space.watching(work, "the restore"):
         await repository.restore(snapshot.id, work, sparse)
