@@ -76,10 +76,12 @@ class Promises(promises.Promises):
             yield _rows(self._world.machine(node.id).volumes.mountpoint(name))
         stored = store.volume_homes.by("name", name)
         recorded = {(copy.node_id, copy.serial) for home in stored for copy in home.copies}
+        # The task that starts has already claimed a home, which has no data yet if the volume was forgotten.
+        is_forgotten = not any(home.HasField("lineage") or home.copies for home in stored)
         for node in store.nodes.by("volume", f"{name}.copy"):
             volumes = self._world.machine(node.id).volumes
             copy = volumes.get(f"{name}.copy")
-            if copy is not None and copy.serial and (not stored or (node.id, copy.serial) in recorded):
+            if copy is not None and copy.serial and (is_forgotten or (node.id, copy.serial) in recorded):
                 yield _rows(volumes.mountpoint(copy.name))
 
 
@@ -101,13 +103,13 @@ class Agent(volume_calls.VolumeCalls):
 
 
 class Machine(world.Machine):
-    def more_servicers(self):
+    def more_servicers(self, copies):
         async def take_state(into, budget):
             for name, place in into.items():
                 shutil.copytree(self.volumes.mountpoint(name), place)
 
         backups = backup_calls.BackupServicer(
-            self.disk, self.hostname, SimpleNamespace(volumes=self.volumes), take_state
+            self.disk, self.hostname, SimpleNamespace(volumes=self.volumes), take_state, copies
         )
         self.world.spawn(backups.clean_up())
         return {"NodeBackups": backups, "Agent": Agent(self.volumes)}

@@ -121,7 +121,7 @@ class Machine(machines.Machine):
         self.servicers = {
             "VolumeTransfers": transfer_calls.TransferCalls(copies, self.kernel, lambda: (self, "")),
             "VolumeRounds": round_calls.RoundCalls(copies, Snapshots(self), lambda: self),
-            **self.more_servicers(),
+            **self.more_servicers(copies),
         }
         parts = [self.world.spawn(self.leases.run(self._ask)), self.world.spawn(self._keep_described())]
         try:
@@ -130,7 +130,7 @@ class Machine(machines.Machine):
             self.servicers = {}
             await cancel(*parts, *self._calls)
 
-    def more_servicers(self):
+    def more_servicers(self, copies):
         return {}
 
     def _only_reads(self, container_id, name):
