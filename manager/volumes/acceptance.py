@@ -6,38 +6,56 @@ from contextlib import suppress
 
 from flota.manager.store import ReadTables, Store, Transaction, WatchClosed
 from flota.manager.volumes import homes, lineages
+from flota.manager.volumes.users import is_written_alone, services_naming
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.node_names import node_name
 from flota.v1 import features
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import Volume
 
 # Seconds until a node has reported an accepted volume.
 _REPORT_TIMEOUT = 30.0
 
 
+def makes_home(name: str, node_id: str, tables: ReadTables) -> bool:
+    """False if the node's directory is only its own: another node is the home, or the volume has no single writer."""
+    if not lineages.is_stored(tables):
+        return False
+    if stored := tables.volume_homes.by("name", name):
+        return any(home.node_id == node_id for home in stored) or _intact_home(name, tables) is None
+    if not (users := services_naming({name}, tables.services, tables.nodes.get(node_id)).get(name)):
+        return True
+    return any(is_written_alone(name, user) for user in map(tables.services.by_name, users) if user is not None)
+
+
 def is_needed(name: str, node_id: str, tables: ReadTables) -> bool:
-    """False if the node is the volume's home and has its data.
+    """False if the managers know of no reason to give the node's volume a new identity.
 
     Raises NotFound, FailedPrecondition (another node may still have the data, or a release is too old).
     """
     node = _node(node_id, tables)
+    if not features.supports(node, features.VOLUME_LINEAGE):
+        raise FailedPrecondition(f"--accept needs a later release on {node_name(node)}: upgrade flota there")
+    volume = lineages.reported(node, name)
+    if volume is not None and (volume.storage_fault or volume.last_refusal):
+        return True
     if not lineages.is_stored(tables):
         raise FailedPrecondition(
             features.refusal(next(iter(tables.clusters), None), features.VOLUME_LINEAGE, "--accept")
         )
-    if not features.supports(node, features.VOLUME_LINEAGE):
-        raise FailedPrecondition(f"--accept needs a later release on {node_name(node)}: upgrade flota there")
-    stored = tables.volume_homes.by("name", name)
-    if own := next((home for home in stored if home.node_id == node_id), None):
-        volume = lineages.reported(node, name)
-        return volume is None or bool(volume.last_refusal or lineages.fault(own, node))
-    for home in stored:
-        if tables.nodes.get(home.node_id) is not None and not homes.is_missing(home, tables):
-            raise FailedPrecondition(
-                f"volume {name} is on {home.hostname}: use `flota volume move`, or first remove it or that node"
-            )
-    return True
+    if own := next((home for home in tables.volume_homes.by("name", name) if home.node_id == node_id), None):
+        return not lineages.has_volume(own, node)
+    if home := _intact_home(name, tables):
+        raise FailedPrecondition(
+            f"volume {name} is on {home.hostname}: use `flota volume move`, or first remove it or that node"
+        )
+    return makes_home(name, node_id, tables)
+
+
+def _intact_home(name: str, tables: ReadTables) -> VolumeHome | None:
+    """A home whose node is in the swarm and may have the data."""
+    stored = (home for home in tables.volume_homes.by("name", name) if tables.nodes.get(home.node_id) is not None)
+    return next((home for home in stored if not homes.is_missing(home, tables)), None)
 
 
 async def complete(store: Store, node_id: str, volume: Volume) -> None:

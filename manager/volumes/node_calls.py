@@ -40,12 +40,14 @@ class VolumeCalls(volumes_pb2_grpc.NodeVolumesServicer):
         """A volume on that node."""
         admit_volume(self._store.trial(), current_caller(), request.request)
         node_id, asked = _node(request.node_id), request.request
+        makes_home = False
         if asked.accept:
             await self._store.catch_up()
-            # Accepting data that is not in doubt would only cost its copies.
-            asked.accept = acceptance.is_needed(asked.name, node_id, self._store)
+            # Accepting data that is not in doubt would only cost its copies. The node's report may be outdated.
+            asked.only_if_changed = not acceptance.is_needed(asked.name, node_id, self._store)
+            makes_home = acceptance.makes_home(asked.name, node_id, self._store)
         answer = await self._nodes.ask(node_id, f"{_SERVICE}CreateVolume", asked, CreateVolumeResponse)
-        if asked.accept:
+        if makes_home:
             await acceptance.complete(self._store, node_id, answer.volume)
         return answer
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+from functools import partial
 from typing import Any
 
 from flota.rpc.errors import Internal, InvalidArgument
@@ -36,7 +37,8 @@ class VolumeCalls(EventSource):
         """Raises InvalidArgument, Internal."""
         before = {volume.name for volume in self.volumes.all()}
         try:
-            create = self.volumes.accept if request.accept else self.volumes.create
+            accept = partial(self.volumes.accept, only_if_changed=request.only_if_changed)
+            create = accept if request.accept else self.volumes.create
             volume = await create(request.name, request.driver, request.labels)
         except BadContainer as error:
             raise InvalidArgument(str(error)) from None

@@ -146,9 +146,9 @@ class Identities:
 
 
 def _inspect(directory: Path) -> tuple[str, bool]:
-    """The fault of a volume's storage, and whether the storage is sound and empty."""
+    """The fault of a volume's storage, and whether the storage is sound and has no writer's files."""
     try:
         fault = marks.fault(directory)
-        return fault, not fault and not has_data(directory / "_data")
+        return fault, not fault and (marks.has_only_seed(directory) or not has_data(directory / "_data"))
     except OSError as error:
         return f"cannot be read: {os.strerror(error.errno or 0)}", False

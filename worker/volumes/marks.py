@@ -2,6 +2,7 @@
 
     NAME/_data          has the mark as an extended attribute, which containers cannot see and transfers copy
     NAME/storage.json   the mark that `_data` must have
+    NAME/seeded         exists if the image of a container that only reads has filled the volume
 
 A mark is a random token and a generation. The generation rises with each writer, backup and sync cycle, which tells
 the data from an earlier duplicate of it. Storage without extended attributes is known by its file system's type.
@@ -21,7 +22,9 @@ from flota.base.stored import Unreadable, existing, json_text, to_dataclass
 
 # Only root may use the trusted namespace (xattr(7)).
 ATTRIBUTE = "trusted.flota.mark" if os.geteuid() == 0 else "user.flota.mark"
-_RECORD = "storage.json"
+_RECORD, _SEEDED = "storage.json", "seeded"
+# Each reboot empties these directories if they are a tmpfs (file-hierarchy(7)).
+_VOLATILE = ("/run", "/dev/shm", "/tmp")
 
 
 @dataclass(frozen=True)
@@ -62,6 +65,8 @@ def fault(directory: Path) -> str:
 def advance(directory: Path, is_shared: bool) -> None:
     """Mark the present storage as the volume's. The generation of storage that other nodes may use stays as it is."""
     data, known = directory / "_data", recorded(directory)
+    if is_shared and _is_volatile(data):
+        return
     mark = found = _read(data)
     if mark is None:
         mark = Mark(secrets.token_hex(8))
@@ -82,6 +87,16 @@ def advance(directory: Path, is_shared: bool) -> None:
         _record(directory, mark)
 
 
+def note_seeded(directory: Path) -> None:
+    """Call it before an image's files are copied into an empty volume for a container that only reads."""
+    (directory / _SEEDED).touch()
+
+
+def has_only_seed(directory: Path) -> bool:
+    """Whether a reader's image has filled the volume, and no writer has had it since. Does not access the storage."""
+    return (directory / _SEEDED).exists() and not recorded(directory).generation
+
+
 def remember(directory: Path) -> None:
     """Record the mark that a transfer has brought to a copy."""
     _record(directory, _read(directory / "_data") or Mark())
@@ -89,6 +104,7 @@ def remember(directory: Path) -> None:
 
 def forget(directory: Path) -> None:
     """Accept any storage at the next use. Call it before flota itself replaces `_data`."""
+    (directory / _SEEDED).unlink(missing_ok=True)
     _record(directory, Mark(generation=recorded(directory).generation))
 
 
@@ -119,6 +135,12 @@ def _write(path: Path, mark: Mark, flags: int = 0) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def _is_volatile(path: Path) -> bool:
+    """Whether the path is on one of the system's own temporary file systems, where data is expected to vanish."""
+    devices = {os.stat(one).st_dev for one in _VOLATILE if os.path.isdir(one)}
+    return path.stat().st_dev in devices and _file_system(path) == "tmpfs"
 
 
 def _file_system(path: Path) -> str:

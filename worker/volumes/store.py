@@ -102,6 +102,8 @@ class Volumes:
         await self.check_storage(mount)
         if not mount.volume_nocopy:
             async with self.lock(name):
+                if mount.read_only and not volume.options:
+                    await shares.call(data, partial(_note_seed, content, data))
                 await copy_up(content, data, users)
         return data
 
@@ -133,7 +135,8 @@ class Volumes:
         def mark(volume: Volume) -> None:
             directory, data = self.directory / volume.name, self.mountpoint(volume.name)
             with suppress(OSError):
-                if (not volume.options or mounts.is_mounted(data)) and has_data(data):
+                is_present = not volume.options or mounts.is_mounted(data)
+                if is_present and has_data(data) and not marks.has_only_seed(directory):
                     marks.advance(directory, bool(volume.options))
 
         with suppress(TimeoutError):
@@ -143,16 +146,21 @@ class Volumes:
                     if is_marked(volume) and is_unmarked and not volume.copy_of:
                         await shares.call(self.mountpoint(volume.name), partial(mark, volume))
 
-    async def accept(self, name: str, driver: Driver, labels: Mapping[str, str]) -> Volume:
+    async def accept(
+        self, name: str, driver: Driver, labels: Mapping[str, str], only_if_changed: bool = False
+    ) -> Volume:
         """Make the present storage the volume's, under a new identity. Creates the volume if there is none.
 
-        The new identity keeps the copies and backups of the former data from being replaced. Raises as `create` does.
+        The new identity keeps the copies and backups of the former data from being replaced. With `only_if_changed`,
+        a volume whose storage has its mark keeps its identity. Raises as `create` does.
         """
         check_name(name)
         self._check_not_received(name)
         async with self.lock(name):
             volume = await self._get_or_create(name, driver if driver.options else None, labels)
-            volume = await asyncio.to_thread(self._renew, volume)
+            directory = self.directory / name
+            if not only_if_changed or await shares.call(directory / "_data", partial(marks.fault, directory)):
+                volume = await asyncio.to_thread(self._renew, volume)
         self.changed()
         return volume
 
@@ -432,6 +440,12 @@ async def copy_up(content: Path, data: Path, users: UserNamespace | None = None)
     if done.code != 0:
         raise ContainerError(f"the image's content could not be copied into {data}: {done.output}")
     marker.unlink()
+
+
+def _note_seed(content: Path, data: Path) -> None:
+    """The image's files must not be taken for the data of a writer that is deployed later."""
+    if content.is_dir() and has_data(content) and not has_data(data):
+        marks.note_seeded(data.parent)
 
 
 def _begin_filling(content: Path, data: Path, marker: Path) -> str:

@@ -99,8 +99,12 @@ async def _ask(session: Session, node_id: str, known: list[Placed], sizes: bool,
 
 async def create(session: Session, node: str, request: CreateVolumeRequest) -> str:
     """Create a volume on `node` (empty: this one); returns its name."""
+    from flota.v1.types_pb2 import NodeRole
     from flota.v1.volumes_pb2 import CreateNodeVolumeRequest
 
+    if not node and request.accept and (await session.info()).role == NodeRole.NODE_ROLE_MANAGER:
+        # Only the leader can check where the volume's home is, and change it.
+        node = "self"
     if not node:
         session.require_one_node("say which with --node")
         return (await session.agent.CreateVolume(request)).volume.name

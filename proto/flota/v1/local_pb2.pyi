@@ -1826,10 +1826,13 @@ class CreateVolumeRequest(_message.Message):
     DRIVER_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     ACCEPT_FIELD_NUMBER: _builtins.int
+    ONLY_IF_CHANGED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Empty = a made-up one."""
     accept: _builtins.bool
     """Use whatever the node has under this name as the volume's data, in place of data that is lost."""
+    only_if_changed: _builtins.bool
+    """With `accept`: keep the volume's identity unless its storage differs from the recorded one."""
     @_builtins.property
     def driver(self) -> _types_pb2.Driver:
         """Name "" or "local"; options as mount(8) has them: type, device, o."""
@@ -1843,10 +1846,11 @@ class CreateVolumeRequest(_message.Message):
         driver: _types_pb2.Driver | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         accept: _builtins.bool = ...,
+        only_if_changed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "driver", b"driver", "labels", b"labels", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept", b"accept", "driver", b"driver", "labels", b"labels", "name", b"name", "only_if_changed", b"only_if_changed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -102,6 +102,12 @@ def test_create_sends_what_was_asked_for(volumes: Daemon, flota: Flota) -> None:
     assert (done.status, done.err) == (125, "flota: invalid --opt 'type': KEY=VALUE is needed\n")
 
 
+def test_accept_on_a_manager_goes_through_the_leader(volumes: Daemon, flota: Flota) -> None:
+    assert flota("volume", "create", "--accept", "data").out == "data\n"
+    [asked] = volumes.node_volumes.asked
+    assert (asked.node_id, asked.request.accept) == (volumes.cluster.node("m1").id, True)
+
+
 def test_rm_says_where_the_others_are(volumes: Daemon, flota: Flota) -> None:
     done = flota("volume", "rm", "scratch")
     assert (done.status, done.out) == (0, "scratch\n")

@@ -3,13 +3,14 @@
 import errno
 import os
 import shutil
+import tempfile
 
 import pytest
 
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.types_pb2 import Driver
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import marks
+from flota.worker.volumes import marks, store
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.hidden import hidden_volumes
 from flota.worker.volumes.store import Volumes
@@ -67,6 +68,42 @@ async def test_storage_without_attributes_is_known_by_its_file_system(volumes, t
         await volumes.use("next", MOUNT, tmp_path)
     with pytest.raises(BadContainer, match="is not mounted: it was on a file system of type nfs"):
         await volumes.use("last", MOUNT, tmp_path)
+
+
+@pytest.mark.parametrize(("is_shared", "is_checked"), [(True, False), (False, True)])
+def test_a_bind_of_a_temporary_directory_may_be_empty_after_a_reboot(tmp_path, is_shared, is_checked):
+    def boot():
+        (tmp_path / "_data").unlink(missing_ok=True)
+        (tmp_path / "_data").symlink_to(tempfile.mkdtemp(dir=memory))
+
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        boot()
+        marks.advance(tmp_path, is_shared)
+        is_marked = marks.recorded(tmp_path) != marks.Mark()
+        boot()
+        assert is_marked == is_checked
+        assert is_checked or not marks.fault(tmp_path)
+
+
+async def test_the_files_of_a_readers_image_are_no_data_until_a_writer_has_had_them(tmp_path, monkeypatch):
+    async def copy_up(content, data, users):
+        shutil.copytree(content, data, dirs_exist_ok=True)
+
+    # The real copy needs root.
+    monkeypatch.setattr(store, "copy_up", copy_up)
+    (image := tmp_path / "image").mkdir()
+    (image / "index.html").write_text("welcome")
+    volumes = Volumes(tmp_path / "volumes")
+    await volumes.use("reader", parse_mount("source=data,target=/data,readonly"), image)
+    await volumes.mark_unmarked()
+    assert all_described(volumes)[0].is_empty
+    await volumes.use("writer", MOUNT, image)
+    assert not all_described(volumes)[0].is_empty
+
+
+async def test_a_reader_does_not_hide_the_files_that_a_user_has_put_there(volumes, tmp_path):
+    await volumes.use("reader", parse_mount("source=data,target=/data,readonly"), tmp_path)
+    assert not all_described(volumes)[0].is_empty
 
 
 async def test_a_removal_is_reported_after_a_restart(volumes, tmp_path):
