@@ -296,15 +296,23 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
     """The task's volumes whose data is lost, or exists only as a copy or a backup. No node may run the task."""
     copied = {name: nodes for name, _, nodes in awaited_copies(task, tables)}
     yield from (lost_volumes.of_copies(name, nodes) for name, nodes in copied.items())
+    lost: dict[str, tuple[VolumeHome, Service]] = {}
     for service, name, mount, writers in _followed(task, tables):
         home, rule = _home_for(name, service, tables), _rule(name, mount, service, writers, tables)
         if home is None or rule == OnLoss.ON_LOSS_EMPTY:
             continue
         is_removed = tables.nodes.get(home.node_id) is None and rule != OnLoss.ON_LOSS_UNSPECIFIED
         if (is_removed and home.node_id in _places(name, service, writers, tables)) or _is_gone(home, rule, tables):
-            yield lost_volumes.of_home(home, _backup_targets(name, task, service, tables), tables)
+            lost[name] = home, service
+    for name, (home, service) in lost.items():
+        targets = {one: _backup_targets(one, task, service, tables) for one in local_volumes(task, tables)}
+        sets = {target: {one for one in targets if target in targets[one]} for target in targets[name]}
+        # `--set` is refused while a volume of the set exists.
+        is_set_lost = {target: len(names) > 1 and names <= lost.keys() for target, names in sets.items()}
+        yield lost_volumes.of_home(home, is_set_lost, tables)
     # A copy is probably newer than a backup.
-    yield from (lost_volumes.of_search(*one) for one in backup_searches(task, tables) if one[0] not in copied)
+    searches = (one for one in backup_searches(task, tables) if one[0] not in copied)
+    yield from (lost_volumes.of_search(*one, tables) for one in searches)
 
 
 def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:

@@ -45,8 +45,11 @@ class Wait:
         return "; or ".join(f"{purpose}: {command}" if command else purpose for purpose, command in self.remedies)
 
 
-def of_home(home: VolumeHome, targets: list[str], tables: ReadTables) -> Wait:
-    """For a home that is removed, or lacks its data. `targets` are those of the volume's backup plans."""
+def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> Wait:
+    """For a home that is removed, or lacks its data.
+
+    `targets` are those of the volume's backup plans, each with whether the volume's whole set is to be restored.
+    """
     name, node = home.name, tables.nodes.get(home.node_id)
     fault = lineages.fault(home, node) if node is not None else ""
     remedies = [("mount its disk", "")] if node is not None else []
@@ -56,7 +59,7 @@ def of_home(home: VolumeHome, targets: list[str], tables: ReadTables) -> Wait:
     if home.copies:
         remedies.append(("go on from a copy", f"flota volume promote {name}"))
     elif not fault:
-        remedies += [_restore(name, target) for target in targets]
+        remedies += [_restore(name, target, " --set" * is_set) for target, is_set in targets.items()]
     if node is None:
         remedies.append(("start empty", _accept("NODE", name)))
         return Wait(Cause.LOST, name, (home.hostname,), "that node was removed", tuple(remedies))
@@ -73,7 +76,7 @@ def of_copies(name: str, nodes: list[Node]) -> Wait:
     return Wait(Cause.ONLY_COPY, name, tuple(sorted(map(node_name, nodes))), "only a copy is left", remedies)
 
 
-def of_search(name: str, target: str, search: BackupSearch | None) -> Wait:
+def of_search(name: str, target: str, search: BackupSearch | None, tables: ReadTables) -> Wait:
     """For a volume that no node has, unless the search of the target has found nothing."""
     place = (f"backup target {target}",)
     if search is None:
@@ -82,7 +85,11 @@ def of_search(name: str, target: str, search: BackupSearch | None) -> Wait:
         finding = f"cannot check whether it has a backup: {search.error}"
         return Wait(Cause.SEARCH_FAILED, name, place, finding, (("make the target reachable", ""), _start_empty(name)))
     finding = f"only a backup of {search.time.ToDatetime():%Y-%m-%d %H:%M} UTC is left"
-    options = " --set" * search.is_of_set + (f" --node {search.hostname}" if search.hostname else "")
+    options, hostname = " --set" * search.is_of_set, search.hostname
+    # A reader may have created an empty volume, which only a restore in place replaces.
+    if holders := sorted(map(node_name, tables.nodes.by("volume", name))):
+        options, hostname = f"{options} --in-place", hostname if hostname in holders else holders[0]
+    options += f" --node {hostname}" if hostname else ""
     return Wait(Cause.ONLY_BACKUP, name, place, finding, (_restore(name, target, options), _start_empty(name)))
 
 

@@ -1,6 +1,9 @@
 """Compares the lineages of volumes, for managers and workers alike. Pure."""
 
 from collections.abc import Iterable
+from contextlib import suppress
+
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.v1.types_pb2 import RemovedVolume, Volume, VolumeLineage
 
@@ -8,6 +11,14 @@ from flota.v1.types_pb2 import RemovedVolume, Volume, VolumeLineage
 def lineage_of(volume: Volume) -> VolumeLineage:
     """The lineage in a node's report of a volume."""
     return VolumeLineage(created_at=volume.created_at, epoch=volume.epoch, generation=volume.generation)
+
+
+def created_at_of(origin: str) -> Timestamp:
+    """The identity of the volume whose backups have this origin; zero for a share."""
+    created_at = Timestamp()
+    with suppress(ValueError):
+        created_at.FromJsonString(origin)
+    return created_at
 
 
 def difference(found: VolumeLineage, known: VolumeLineage) -> str:

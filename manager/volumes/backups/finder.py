@@ -7,9 +7,11 @@ from flota.base.restic.access import ResticError
 from flota.base.restic.repository import choose
 from flota.manager.operations.backup_targets import repository_of
 from flota.manager.store import ReadTables
+from flota.manager.volumes import homes
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.users import services_naming
 from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.writers import is_on_server, lasting_volumes
 from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, ListBackupsResponse, RestoreSnapshotRequest
 from flota.v1.objects_pb2 import Node, Service
@@ -39,6 +41,8 @@ class Finder:
         while True:
             async with self._jobs.turns(target.name, locked):
                 listed = await self.list(node, target, volume)
+                if not (id or origin):
+                    listed = _of_lost_volume(volume, listed, self._jobs.store) or listed
                 with not_found(volume, target):
                     first = choose([one for one in listed if origin in ("", one.origin)], id)
                 others = first.other_volumes if whole_set else ()
@@ -53,6 +57,16 @@ class Finder:
             if snapshot.set_id == first.set_id:
                 return snapshot
         raise NotFound(f"{volume} at {target.name}: no backup was taken together with {first.id[:8]}")
+
+
+def _of_lost_volume(volume: str, listed: Sequence[BackupSnapshot], tables: ReadTables) -> list[BackupSnapshot]:
+    """The backups of the data that a home has lost, if the managers know its identity."""
+    lost = [
+        home.lineage.created_at
+        for home in tables.volume_homes.by("name", volume)
+        if home.HasField("lineage") and (tables.nodes.get(home.node_id) is None or homes.is_missing(home, tables))
+    ]
+    return [one for one in listed if created_at_of(one.origin) in lost]
 
 
 @contextmanager

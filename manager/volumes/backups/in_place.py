@@ -16,7 +16,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store, Transaction, WatchClosed
-from flota.manager.volumes import homes
+from flota.manager.volumes import homes, lineages
 from flota.manager.volumes.backups.finder import Finder, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.moves.groups import Group, groups_on, is_wanted
@@ -119,6 +119,9 @@ def _begin(tx: Transaction, restore: VolumeRestore, node: Node) -> None:
         # A home without writers may be on another node, if each node has its own volume of this name.
         stored = min(tx.volume_homes.by("name", swap.name), key=lambda home: home.node_id != node.id, default=None)
         home = copy.deepcopy(stored) if stored is not None else homes.first_home(swap.name, node, tx)
+        if stored is None and (volume := lineages.reported(node, swap.name)) is not None and volume.is_empty:
+            # If the restore is abandoned, a waiting task must not take the empty volume for its data.
+            lineages.start_anew(home)
         home.epoch += home.node_id != node.id
         home.node_id, home.hostname = node.id, node_name(node)
         home.restore.CopyFrom(restore)

@@ -6,10 +6,7 @@ The scheduler holds such a task until Task.backup_searches has a result without 
 import asyncio
 import copy
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
-
-from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base.background import cancel
 from flota.manager.clock import Clock
@@ -24,6 +21,7 @@ from flota.manager.volumes.moves.groups import is_wanted
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
+from flota.specs.volumes.lineage import created_at_of
 from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, ListBackupsResponse
 from flota.v1.objects_pb2 import BackupSearch, Node, Task
 from flota.v1.types_pb2 import NodeAvailability, RemovedVolume, TaskState
@@ -168,9 +166,7 @@ def _searchers(task: Task, target: BackupTarget, tables: ReadTables) -> list[Nod
 
 def _was_given_up(name: str, backup: BackupSnapshot, tables: ReadTables) -> bool:
     """Whether a user has since removed the volume of this backup, or a later one of its name."""
-    origin = Timestamp()
-    with suppress(ValueError):
-        origin.FromJsonString(backup.origin)
+    origin = created_at_of(backup.origin)
 
     def counts(removed: RemovedVolume) -> bool:
         created, made = removed.lineage.created_at, backup.time.ToNanoseconds()

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import last_run, mounting, own_home
+from flota.manager.volumes.lineages import reported
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_templates import expand
@@ -70,12 +71,19 @@ def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTabl
         if is_only_writer(service.spec, mount) or is_share(name, holders) or (mount.read_only and homes):
             home = own_home(name, service.spec.annotations.name, tables) or next(iter(homes), None)
             task = last_run(name, service, tables)
-            if node_id := home.node_id if home else task.node_id if task else _any_ready(holders):
+            node_id = home.node_id if home else task.node_id if task else _any_ready(holders)
+            if node_id and (task is not None or not _is_only_read(name, tables.nodes.get(node_id))):
                 yield Series(plan, name, node_id, False, service, slot)
         else:
             used = {task.node_id for task in wanted}
             nodes = (node for node in holders if not used or node.id in used)
             yield from (Series(plan, name, node.id, True, service, slot) for node in nodes)
+
+
+def _is_only_read(name: str, node: Node | None) -> bool:
+    """Whether a reader has created the node's volume. Its backup would hide those that a writer waits for."""
+    volume = reported(node, name) if node is not None else None
+    return volume is not None and volume.is_empty and not volume.generation and not volume.is_requested
 
 
 def _slots(service: Service, tasks: list[Task], tables: ReadTables) -> set[str]:

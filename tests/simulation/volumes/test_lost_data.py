@@ -1,10 +1,17 @@
 """What "Lost and swapped data" in docs/reference/volumes.md says about single events."""
 
 import asyncio
+import shutil
 from contextlib import asynccontextmanager
+from unittest.mock import patch
 
 import pytest
 
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.syntax.mounts import parse_mount
+from flota.specs.volumes.backup_syntax import parse_backup
+from flota.v1.backups_pb2 import RestoreVolumeRequest
+from flota.worker.volumes.backups import swap
 from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.scenes import in_scene
 from tests.simulation.volumes.disasters import World
@@ -104,6 +111,57 @@ async def test_accept_changes_nothing_while_the_home_has_the_data(world, machine
     assert [one.lineage.created_at for one in world.store.volume_homes] == [home.lineage.created_at]
 
 
+@with_database()
+async def test_accept_takes_effect_before_the_node_has_noticed_the_new_storage(world, machine):
+    await world.remove_service("db")
+    data = machine.volumes.mountpoint("db")
+    former = data.rename(machine.disk / "former")
+    data.mkdir()
+    (former / "rows").rename(data / "rows")
+    await world.run_command(f"flota volume create --accept --node {machine.hostname} db")
+    await world.deploy_database("db")
+    assert await state(world) == "runs"
+
+
+@pytest.mark.parametrize("has_home", [False, True])
+@with_database()
+async def test_each_node_can_accept_a_directory_that_is_only_its_own(world, machine, has_home):
+    name = "db" if has_home else "logs"
+    spec = world.spec("agent", None)
+    spec.task.container.mounts.append(parse_mount(f"source={name},target=/data"))
+    with patch.object(world.promises, "started"):
+        await world.create(spec)
+        await asyncio.sleep(15)
+        others = [one for one in world.machines if one is not machine]
+        for other in others:
+            await other.swap(f"volumes/{name}/_data")
+        await asyncio.sleep(15)
+        assert "volume-storage-changed" in await codes(world)
+        for other in others:
+            await world.run_command(f"flota volume create --accept --node {other.hostname} {name}")
+        await asyncio.sleep(15)
+        assert not await codes(world)
+        assert [home.node_id for home in world.store.volume_homes] == [machine.id]
+
+
+@pytest.mark.parametrize(("lost", "option"), [(["db", "wal"], " --set"), (["db"], "")])
+@with_database()
+async def test_volumes_that_were_lost_together_are_to_be_restored_as_a_set(world, machine, lost, option):
+    def add_volume(spec):
+        spec.task.container.mounts.append(parse_mount("source=wal,target=/wal"))
+        spec.backups[0].path = "/data"
+        spec.backups.append(parse_backup("to=nas,path=/wal,schedule=@every 20s"))
+
+    with patch.object(world.promises, "started"):
+        await world.update(world.service_id("db"), add_volume)
+        await asyncio.sleep(30)
+        await machine.lose_power()
+        for name in lost:
+            shutil.rmtree(machine.volumes.directory / name)
+        machine.boot()
+        assert f"`flota volume backup restore --from nas{option} db`" in await state(world)
+
+
 @with_database("copies=2,every=5s", plan="")
 async def test_a_disk_that_is_missing_while_no_service_names_its_volume_is_no_removal(world, machine):
     await world.remove_service("db")
@@ -143,6 +201,40 @@ async def test_an_empty_volume_of_a_reader_does_not_end_the_wait(world, machine)
     assert await state(world, "reader") == "runs"
     await world.deploy_database("db")
     assert "only a backup of" in await state(world)
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+@with_database()
+async def test_the_printed_restore_replaces_the_empty_volume_of_a_global_reader(world, machine, is_abandoned):
+    await lose_everything(world, machine)
+    spec = world.spec("reader", None)
+    spec.task.container.mounts.append(parse_mount("source=db,target=/data,readonly"))
+    await world.create(spec)
+    await asyncio.sleep(15)
+    await world.deploy_database("db")
+    assert "only a backup of" in await state(world)
+    if is_abandoned:
+        with patch.object(swap, "_check", side_effect=FailedPrecondition("a container uses it")):
+            assert "abandoned" in str(await world.run_command(world.waits("db")[0].remedies[0][1]))
+        assert "only a backup of" in await state(world)
+    await world.run_command(world.waits("db")[0].remedies[0][1])
+    assert await state(world) == "runs"
+    assert rows(world.home_of("db"))[: len(world.restic.kept["db"][0].rows)] == world.restic.kept["db"][0].rows
+
+
+@with_database()
+async def test_a_volume_that_was_restored_before_needs_no_backup_id(world, machine):
+    for _ in range(2):
+        await world.remove_node(world.home_of("db"))
+        assert "that node was removed" in await state(world)
+        newest = world.restic.kept["db"][-1]
+        await world.on_the_leader(
+            world.backups.RestoreVolume(RestoreVolumeRequest(location={"volume": "db"}, name="db"), None)
+        )
+        world.promises.permit("db")
+        await asyncio.sleep(60)
+        assert rows(world.home_of("db"))[: len(newest.rows)] == newest.rows
+        assert world.restic.kept["db"][-1] is not newest
 
 
 @pytest.mark.parametrize("consent", ["rm", "create", "on-loss"])
