@@ -159,7 +159,8 @@ class Volumes:
         async with self.lock(name):
             volume = await self._get_or_create(name, driver if driver.options else None, labels)
             directory = self.directory / name
-            if not only_if_changed or await shares.call(directory / "_data", partial(marks.fault, directory)):
+            fault = await shares.call(directory / "_data", partial(marks.fault, directory)) if only_if_changed else ""
+            if fault or not only_if_changed:
                 volume = await asyncio.to_thread(self._renew, volume)
         self.changed()
         return volume
