@@ -25,27 +25,27 @@ WAITS = frozenset({
     "FollowStatus.looked_at", "FormerMachine.lost_at", "Gate.counted_since", "Gate.since", "Invitation.expires_at",
     "JobRun.started_at", "NodeStatus.back_by", "NodeStatus.replace_after", "NodeStatus.returned_at",
     "NodeStatus.silent_since", "NodeStatus.since", "Notice.at", "Notifier.announced", "Notifier.failed_at",
-    "Notifier.paid_until", "Notifier.sent_at", "Problem.since", "ScaleStatus.Change.at", "SetAside.reported_at",
-    "Task.not_before", "Task.released_at", "Task.resumed_at", "Task.running_since", "TaskStatus.applied_at",
-    "UpdateStatus.completed_at", "UpdateStatus.resumed_at", "UpdateStatus.retried_at", "UpdateStatus.started_at",
-    "VolumeCopy.taken_at", "VolumeMove.began_at", "VolumeMove.since", "VolumeMove.stopped_at",
-    "VolumeMove.ready_at", "RestoreTest.failed_at", "RestoreTest.passed_at",
+    "Notifier.paid_until", "Notifier.sent_at", "Problem.since", "RestoreTest.failed_at", "RestoreTest.passed_at",
+    "ScaleStatus.Change.at", "SetAside.reported_at", "Task.not_before", "Task.released_at", "Task.resumed_at",
+    "Task.running_since", "TaskStatus.applied_at", "UpdateStatus.completed_at", "UpdateStatus.resumed_at",
+    "UpdateStatus.retried_at", "UpdateStatus.started_at", "VolumeCopy.taken_at", "VolumeMove.began_at",
+    "VolumeMove.ready_at", "VolumeMove.since", "VolumeMove.stopped_at",
 })  # fmt: skip
-# Times of day and certificates' dates. Schedules and backup plans follow a corrected clock by their own rules.
+# Times of day, and what is compared with the dates of certificates or backups. Schedules and backup plans follow a
+# corrected clock by their own rules.
 CALENDAR = frozenset({
     "BackupStatus.due_at", "BackupStatus.overdue_at", "Cluster.removed_nodes", "JobRun.planned_at",
-    "ScheduleStatus.next_at", "ScheduleStatus.planned_until", "ScheduleStatus.queued", "User.expires_at",
-    "RestoreTest.due_at",
+    "RemovedVolume.removed_at", "RestoreTest.due_at", "ScheduleStatus.next_at", "ScheduleStatus.planned_until",
+    "ScheduleStatus.queued", "User.expires_at",
 })  # fmt: skip
 # Records for people, and readings of other nodes' clocks. Of Meta, only a task's creation time is clamped.
 DISPLAY = frozenset({
-    "Alert.since", "AuditRecord.at", "BackupSnapshot.time", "ContainerStatus.first_ended_at",
+    "Alert.since", "AuditRecord.at", "BackupSearch.time", "BackupSnapshot.time", "ContainerStatus.first_ended_at",
     "ContainerStatus.running_at", "ContainerStatus.started_at", "Decision.at", "FormerMachine.got_at",
-    "JobRun.ended_at", "JobStatus.last_execution", "LostVolume.last_backup_at",
-    "Meta.created_at", "Meta.updated_at", "Node.obsolete_copies",
-    "NodeUsage.measured_at", "ScheduleStatus.succeeded_at", "Service.asleep_since", "Service.rebalance_asked",
-    "ServiceRevision.since", "Task.running_since_on_node", "TaskStatus.timestamp", "User.created_at",
-    "User.renewed_at", "Volume.created_at",
+    "JobRun.ended_at", "JobStatus.last_execution", "LostVolume.last_backup_at", "Meta.created_at", "Meta.updated_at",
+    "Node.obsolete_copies", "NodeUsage.measured_at", "ScheduleStatus.succeeded_at", "Service.asleep_since",
+    "Service.rebalance_asked", "ServiceRevision.since", "Task.running_since_on_node", "TaskStatus.timestamp",
+    "User.created_at", "User.renewed_at", "Volume.created_at", "VolumeLineage.created_at",
 })  # fmt: skip
 # Seconds between two clamped events. It keeps their order, and is just above the resolution of a float.
 _TICK = 1e-6
