@@ -2,10 +2,12 @@
 
 import asyncio
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
+
+from google.protobuf.empty_pb2 import Empty
 
 from flota.base.background import to_the_end
 from flota.manager.nodecalls.calls import NodeCalls
@@ -14,9 +16,11 @@ from flota.manager.recovery import holds, planning, replacements
 from flota.manager.recovery.placement import name_for, node_for
 from flota.manager.store import Transaction, WatchClosed
 from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.jobs import NODE_SERVICE
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.specs.node_names import node_name
+from flota.specs.volumes.writers import may_be_local
 from flota.v1 import backups_pb2_grpc
 from flota.v1.backups_pb2 import (
     BackupLocation,
@@ -27,7 +31,7 @@ from flota.v1.backups_pb2 import (
 from flota.v1.local_pb2 import CreateVolumeRequest, CreateVolumeResponse, RemoveVolumeRequest, RemoveVolumeResponse
 from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostVolume, Recovery
-from flota.v1.types_pb2 import NodeState
+from flota.v1.types_pb2 import NodeState, Volume
 
 # Seconds until a node has reported a removal.
 _REPORT_TIMEOUT = 60.0
@@ -88,13 +92,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         if volume.per_node:
             holders = [one for one in holders if one.id == node_for(volume, recovery, self._store).id]
         if volume.source == LostVolume.SOURCE_EXISTING:
-            if not holders and volume.volume.options:
-                # The data is on a disk or in a directory that the options name.
-                holders = [node_for(volume, recovery, self._store)]
-                await self._create(name, volume, holders[0])
-            if len(holders) != 1:
-                raise FailedPrecondition(f"{len(holders)} nodes have a volume of this name, and exactly one must")
-            return holders[0]
+            return await self._keep(name, volume, holders, recovery)
         # The volume appears only when it is complete, so an earlier call that began on its node has restored it.
         restored = next((one for one in holders if one.id == volume.node_id), None)
         node = restored or node_for(volume, recovery, self._store)
@@ -118,6 +116,29 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
                 raise AlreadyExists(f"{error}; to use them, add --volume {name}=keep") from None
             raise _exists(name, str(error)) from None
         return node
+
+    async def _keep(self, name: str, volume: LostVolume, holders: Sequence[Node], recovery: Recovery) -> Node:
+        """Return the node that already has the volume's files. Raises FailedPrecondition."""
+        if not holders and volume.volume.options:
+            # The data is on a disk or in a directory that the options name.
+            node = node_for(volume, recovery, self._store)
+            await self._require_files(Volume(name=name, options=volume.volume.options), node)
+            await self._create(name, volume, node)
+            return node
+        if len(holders) != 1:
+            raise FailedPrecondition(f"{len(holders)} nodes have a volume of this name, and exactly one must")
+        present = next(one for one in holders[0].description.volumes if one.name == name)
+        if present.is_empty:
+            raise _nothing_to_keep(name, holders[0], "the volume has no files")
+        if present.options and may_be_local(present.options):
+            await self._require_files(present, holders[0])
+        return holders[0]
+
+    async def _require_files(self, volume: Volume, node: Node) -> None:
+        try:
+            await self._nodes.ask(node.id, f"{NODE_SERVICE}RequireFiles", volume, Empty)
+        except FailedPrecondition as error:
+            raise _nothing_to_keep(volume.name, node, str(error)) from None
 
     async def _remove(self, index: int, name: str, node: Node) -> None:
         def mark(removing: str, tx: Transaction, recovery: Recovery) -> None:
@@ -182,3 +203,10 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
 
 def _exists(name: str, finding: str) -> AlreadyExists:
     return AlreadyExists(f"{finding}: decide with --volume {name}=keep or --volume {name}=replace")
+
+
+def _nothing_to_keep(name: str, node: Node, finding: str) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"there is nothing to keep on {node_name(node)} ({finding}): provide its files, "
+        f"or decide with --volume {name}=ID or --volume {name}=empty"
+    )

@@ -6,6 +6,7 @@ import warnings
 from flota.v1 import backups_pb2 as flota_dot_v1_dot_backups__pb2
 from flota.v1 import objects_pb2 as flota_dot_v1_dot_objects__pb2
 from flota.v1 import recovery_pb2 as flota_dot_v1_dot_recovery__pb2
+from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -691,6 +692,11 @@ class NodeBackupsStub:
                 request_serializer=flota_dot_v1_dot_objects__pb2.VolumeRestore.SerializeToString,
                 response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
                 _registered_method=True)
+        self.RequireFiles = channel.unary_unary(
+                '/flota.v1.NodeBackups/RequireFiles',
+                request_serializer=flota_dot_v1_dot_types__pb2.Volume.SerializeToString,
+                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+                _registered_method=True)
 
 
 class NodeBackupsServicer:
@@ -728,6 +734,13 @@ class NodeBackupsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RequireFiles(self, request, context):
+        """Mounts the storage that the driver options name. FAILED_PRECONDITION if it has no files. Feature level 5.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NodeBackupsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -754,6 +767,11 @@ def add_NodeBackupsServicer_to_server(servicer, server):
             'SwapVolumes': grpc.unary_unary_rpc_method_handler(
                     servicer.SwapVolumes,
                     request_deserializer=flota_dot_v1_dot_objects__pb2.VolumeRestore.FromString,
+                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            ),
+            'RequireFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.RequireFiles,
+                    request_deserializer=flota_dot_v1_dot_types__pb2.Volume.FromString,
                     response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
             ),
     }
@@ -892,6 +910,33 @@ class NodeBackups:
             target,
             '/flota.v1.NodeBackups/SwapVolumes',
             flota_dot_v1_dot_objects__pb2.VolumeRestore.SerializeToString,
+            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RequireFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NodeBackups/RequireFiles',
+            flota_dot_v1_dot_types__pb2.Volume.SerializeToString,
             google_dot_protobuf_dot_empty__pb2.Empty.FromString,
             options,
             channel_credentials,

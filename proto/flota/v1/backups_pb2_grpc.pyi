@@ -9,6 +9,7 @@ from collections import abc as _abc
 from flota.v1 import backups_pb2 as _backups_pb2
 from flota.v1 import objects_pb2 as _objects_pb2
 from flota.v1 import recovery_pb2 as _recovery_pb2
+from flota.v1 import types_pb2 as _types_pb2
 from google.protobuf import empty_pb2 as _empty_pb2
 from grpc import aio as _aio
 import abc as _abc_1
@@ -214,6 +215,8 @@ class NodeBackupsStub:
     RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]
     SwapVolumes: _grpc.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]
     """May be repeated. After FAILED_PRECONDITION no volume has changed."""
+    RequireFiles: _grpc.UnaryUnaryMultiCallable[_types_pb2.Volume, _empty_pb2.Empty]
+    """Mounts the storage that the driver options name. FAILED_PRECONDITION if it has no files. Feature level 5."""
 
 @_typing.type_check_only
 class NodeBackupsAsyncStub(NodeBackupsStub):
@@ -226,6 +229,8 @@ class NodeBackupsAsyncStub(NodeBackupsStub):
     RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     SwapVolumes: _aio.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]  # type: ignore[assignment]
     """May be repeated. After FAILED_PRECONDITION no volume has changed."""
+    RequireFiles: _aio.UnaryUnaryMultiCallable[_types_pb2.Volume, _empty_pb2.Empty]  # type: ignore[assignment]
+    """Mounts the storage that the driver options name. FAILED_PRECONDITION if it has no files. Feature level 5."""
 
 class NodeBackupsServicer(metaclass=_abc_1.ABCMeta):
     """What the leader asks of a node's worker (NodeCalls in tasks.proto). A node has the credentials only during the call."""
@@ -265,6 +270,14 @@ class NodeBackupsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
         """May be repeated. After FAILED_PRECONDITION no volume has changed."""
+
+    @_abc_1.abstractmethod
+    def RequireFiles(
+        self,
+        request: _types_pb2.Volume,
+        context: _ServicerContext,
+    ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
+        """Mounts the storage that the driver options name. FAILED_PRECONDITION if it has no files. Feature level 5."""
 
 def add_NodeBackupsServicer_to_server(servicer: NodeBackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

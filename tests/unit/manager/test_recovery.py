@@ -224,6 +224,24 @@ async def test_files_in_a_volumes_device_can_be_kept_but_not_replaced(swarm):
 
 
 @in_virtual_time
+async def test_a_volume_without_files_is_not_kept(swarm):
+    old, keep = copy.deepcopy(swarm.node("w1")), {"source": LostVolume.SOURCE_EXISTING}
+    old.description.volumes.add(name="disk", options={"o": "bind", "device": "/srv"})
+    old.description.volumes.add(name="plain")
+    await swarm.put(old)
+    await swarm.lose()
+    new = copy.deepcopy(swarm.node("n1"))
+    new.description.volumes.add(name="plain", is_empty=True)
+    await swarm.put(new)
+    await swarm.calls.PlanRecovery(PlanRecoveryRequest(choices={0: keep, 1: keep}), None)
+    swarm.ask = AsyncMock(side_effect=FailedPrecondition("/srv has no files"))
+    for index in (0, 1):
+        with pytest.raises(FailedPrecondition, match=r"nothing to keep .* has no files"):
+            await swarm.restore(index)
+    assert [call.args[1].rpartition("/")[2] for call in swarm.ask.call_args_list] == ["RequireFiles"]
+
+
+@in_virtual_time
 async def test_volumes_of_one_task_stay_together_and_slots_keep_their_numbers(swarm):
     await swarm.give("w1", "a-1", "a-2", "a-3", "b-1", "b-2", "b-3")
     await swarm.create("db", "source=a-{{.Task.Slot}}", "source=b-{{.Task.Slot}}", replicated={"replicas": 2})

@@ -14,7 +14,7 @@ from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, RestoreSnapshot
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import Driver
 from flota.worker.runtime.processes import Completed
-from flota.worker.volumes.backups import restored
+from flota.worker.volumes.backups import external, restored
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.backups.commands import commands_around
 from flota.worker.volumes.store import Volumes
@@ -94,3 +94,15 @@ async def test_a_snapshot_with_several_directories_does_not_become_a_volume(tmp_
 def test_a_failed_restore_names_the_file_and_the_cause():
     errors = b"ignoring error for /_data/big: ciphertext verification failed\nFatal: There were 1 errors\n"
     assert reason(errors) == "/_data/big: ciphertext verification failed"
+
+
+@pytest.mark.parametrize("entries", [[], ["lost+found", ".flota-restore.part"], [".flota-restore", "table"]])
+async def test_storage_that_is_empty_or_partly_restored_has_nothing_to_keep(entries, tmp_path, monkeypatch):
+    async def mount(name, options, root):
+        for entry in entries if name == "unusable" else ["table"]:
+            (root / entry).mkdir()
+
+    monkeypatch.setattr(external.driver_mounts, "mount", mount)
+    await external.require_files("data", {"device": "/srv"}, tmp_path / "mounts/a")
+    with pytest.raises(FailedPrecondition, match="/srv has"):
+        await external.require_files("unusable", {"device": "/srv"}, tmp_path / "mounts/b")

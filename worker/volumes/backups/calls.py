@@ -24,7 +24,7 @@ from flota.base.background import to_the_end
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
-from flota.v1 import backups_pb2_grpc
+from flota.v1 import backups_pb2_grpc, types_pb2
 from flota.v1.backups_pb2 import (
     BackupRepository,
     BackUpResponse,
@@ -195,6 +195,13 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                 else:
                     data = await download(work)
                 await to_the_end(self._install(name, data, snapshot))
+        return Empty()
+
+    async def RequireFiles(self, request: types_pb2.Volume, context: Any) -> Empty:
+        """Check the storage of a volume with driver options. Neither creates the volume nor marks its storage."""
+        with self._explained():
+            async with self._workspace() as work:
+                await external.require_files(request.name, request.options, self._mounts / work.name)
         return Empty()
 
     async def SwapVolumes(self, request: VolumeRestore, context: Any) -> Empty:

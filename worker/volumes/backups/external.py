@@ -27,11 +27,8 @@ async def fill(name: str, options: Mapping[str, str], root: Path, download: Call
 
     Raises AlreadyExists, FailedPrecondition, ContainerError, OSError, and what `download` raises.
     """
-    private_directories.directory(root.parent)
-    await asyncio.to_thread(root.mkdir)
-    await driver_mounts.mount(name, options, root)
+    entries = await _mount(name, options, root)
     unfinished, complete = root / _PARTIAL, root / _COMPLETE
-    entries = set(await shares.call(root, partial(os.listdir, root)))
     if _COMPLETE not in entries:
         if entries - {_PARTIAL, _LOST_AND_FOUND}:
             raise AlreadyExists(
@@ -45,6 +42,26 @@ async def fill(name: str, options: Mapping[str, str], root: Path, download: Call
         finally:
             await to_the_end(asyncio.to_thread(mounts.delete, unfinished))
     await to_the_end(asyncio.to_thread(_move_up, complete))
+
+
+async def require_files(name: str, options: Mapping[str, str], root: Path) -> None:
+    """Mount the storage at `root`, and check that it has files. The caller must `unmount` it.
+
+    Raises FailedPrecondition, ContainerError, OSError.
+    """
+    entries, device = await _mount(name, options, root), options.get("device")
+    if _COMPLETE in entries:
+        raise FailedPrecondition(f"{device} has an unfinished restore")
+    if not entries - {_PARTIAL, _LOST_AND_FOUND}:
+        raise FailedPrecondition(f"{device} has no files")
+
+
+async def _mount(name: str, options: Mapping[str, str], root: Path) -> set[str]:
+    """Returns the names in the storage's root."""
+    private_directories.directory(root.parent)
+    await asyncio.to_thread(root.mkdir)
+    await driver_mounts.mount(name, options, root)
+    return set(await shares.call(root, partial(os.listdir, root)))
 
 
 async def unmount(root: Path) -> None:
