@@ -7,14 +7,14 @@ from flota.manager.operations import Operation
 from flota.manager.operations.services import update_service
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, NotFound
-from flota.specs.constraints import parse
+from flota.specs.constraints import Constraint, parse
 from flota.stacks.records import pack, unpack
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_terminal
 
-# The new value of a constraint, by its key and its value in lower case.
-Renames = Mapping[tuple[str, str], str]
+# The new value of a constraint, by the constraint in lower case.
+Renames = Mapping[Constraint, str]
 
 
 def replace_nodes(tx: Transaction, op: Operation, replacements: Mapping[str, str]) -> Renames:
@@ -23,7 +23,7 @@ def replace_nodes(tx: Transaction, op: Operation, replacements: Mapping[str, str
     All are replaced at once, because one's replacement may have the hostname of another lost node.
     """
     stored = next(iter(tx.clusters))
-    cluster, renames = copy.deepcopy(stored), {}
+    cluster, replaced = copy.deepcopy(stored), []
     for lost_id, node_id in sorted(replacements.items()):
         lost, node = next((one for one in cluster.recovery.nodes if one.id == lost_id), None), tx.nodes.get(node_id)
         if lost is None or node is None:
@@ -37,9 +37,15 @@ def replace_nodes(tx: Transaction, op: Operation, replacements: Mapping[str, str
         labelled = copy.deepcopy(node)
         labelled.spec.annotations.labels.update({**lost.labels, **node.spec.annotations.labels})
         tx.update(labelled)
-        renames["node.id", lost.id.lower()] = node.id
-        if lost.hostname.lower() != node.description.hostname.lower():
-            renames["node.hostname", lost.hostname.lower()] = node.description.hostname
+        replaced.append((lost, node))
+    renames: dict[Constraint, str] = {}
+    for lost, node in replaced:
+        # Excluding the only node, or one that also replaces another, would take away nodes that were allowed.
+        roles = sum(one.replacement_id == node.id for one in cluster.recovery.nodes)
+        for negated in (False, True) if roles == 1 and len(tx.nodes) > 1 else (False,):
+            renames[Constraint("node.id", lost.id.lower(), negated)] = node.id
+            if lost.hostname.lower() != node.description.hostname.lower():
+                renames[Constraint("node.hostname", lost.hostname.lower(), negated)] = node.description.hostname
     if cluster != stored:
         _repin(cluster.spec.front_door_constraints, renames)
         tx.update(cluster)
@@ -88,5 +94,5 @@ def _repin_specs(specs: Iterable[ServiceSpec], renames: Renames) -> None:
 
 def _repin(constraints: MutableSequence[str], renames: Renames) -> None:
     for index, constraint in enumerate(map(parse, list(constraints))):
-        if not constraint.negated and (new := renames.get((constraint.key.lower(), constraint.value.lower()))):
-            constraints[index] = f"{constraint.key}=={new}"
+        if new := renames.get(Constraint(constraint.key.lower(), constraint.value.lower(), constraint.negated)):
+            constraints[index] = str(Constraint(constraint.key, new, constraint.negated))

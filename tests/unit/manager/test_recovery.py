@@ -314,6 +314,23 @@ async def test_a_replacement_may_have_the_hostname_of_another_lost_node(swarm):
 
 
 @in_virtual_time
+async def test_a_service_avoids_the_replacement_of_a_node_that_it_avoided(swarm):
+    await swarm.create("web", constraints=["node.hostname != W1", f"node.id!={swarm.node('w1').id}"])
+    await swarm.lose()
+    await swarm.replace(w1="n2")
+    constraints = swarm.service("web").spec.task.placement.constraints
+    assert constraints == ["node.hostname!=n2", f"node.id!={swarm.node('n2').id}"]
+
+
+@in_virtual_time
+async def test_a_node_that_also_replaces_an_allowed_node_is_not_avoided(swarm):
+    await swarm.create("web", constraints=["node.hostname!=w1"])
+    await swarm.lose()
+    await swarm.replace(w1="n2", m1="n2")
+    assert swarm.service("web").spec.task.placement.constraints == ["node.hostname!=w1"]
+
+
+@in_virtual_time
 async def test_no_rollback_returns_to_a_lost_node(swarm):
     await swarm.create("db", constraints=["node.hostname==w1"])
     first = swarm.service("db")
