@@ -36,7 +36,7 @@ from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rebalance.loop import Rebalancer
 from flota.manager.problems.loop import Problems
 from flota.manager.raft.node import RaftNode
-from flota.manager.recovery.suspension import wait_while
+from flota.manager.recovery.suspension import wait_to_raise_alarms, wait_while
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import Store
 from flota.manager.volumes.backups.in_place import InPlaceRestores
@@ -140,7 +140,10 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         _alone(lambda: InPlaceRestores(parts.backups, rng)),
         _alone(lambda: BackupSearches(store, clock, node_calls)),
         _alone(lambda: RootRotator(store)),
-        external(_alone(lambda: Notifications(store, clock, parts.problems))),
+        replace(
+            _alone(lambda: Notifications(store, clock, parts.problems)),
+            until_allowed=partial(wait_to_raise_alarms, store),
+        ),
         external(_alone(lambda: Deliveries(store, clock))),
         external(_alone(lambda: CertificateLoop(operations, parts.node_id))),
         _alone(lambda: RoleManager(store, raft, parts.node_id, dispatcher.knows_managers)),

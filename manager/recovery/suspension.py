@@ -1,10 +1,15 @@
 """Suspends leader loops during a recovery. A swarm is suspended only from its restore on, so no loop has to stop."""
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
 from flota.manager.store import Store, WatchClosed
+from flota.specs.recovery import is_isolated
 from flota.v1.objects_pb2 import Cluster
+
+# Seconds. The same time that a service may lack replicas before it raises an alarm.
+ALARM_DELAY = 60.0
 
 
 async def wait_while(store: Store, condition: Callable[[Cluster], bool]) -> None:
@@ -12,3 +17,13 @@ async def wait_while(store: Store, condition: Callable[[Cluster], bool]) -> None
     while store.cluster is not None and condition(store.cluster):
         with suppress(WatchClosed), store.watch("cluster") as changes:
             await changes.next()
+
+
+async def wait_to_raise_alarms(store: Store) -> None:
+    """Return ALARM_DELAY after a recovery has started the services, or at once if none is in progress.
+
+    The problems of held services have aged during the recovery, and would be reported while the services start.
+    """
+    if store.cluster is not None and is_isolated(store.cluster):
+        await wait_while(store, is_isolated)
+        await asyncio.sleep(ALARM_DELAY)

@@ -428,6 +428,19 @@ async def test_a_drill_runs_no_loop_that_acts_on_the_outside(swarm):
 
 
 @in_virtual_time
+async def test_alarms_wait_until_the_recovered_services_had_time_to_start(swarm):
+    groups = loop_groups(swarm.operations, MagicMock(servicers=[], external_servicers=[]))
+    [until_allowed] = [one.until_allowed for one in groups if one.name == Notifications.name]
+    await asyncio.wait_for(until_allowed(), 1)
+    await swarm.lose()
+    resumed = asyncio.create_task(until_allowed())
+    await asyncio.sleep(600)
+    await swarm.start()
+    assert not resumed.done()
+    await asyncio.wait_for(resumed, 60)
+
+
+@in_virtual_time
 async def test_a_drill_refuses_to_run_a_scheduled_job(swarm):
     await swarm.create("mailing", replicated_job={"total_completions": 1}, schedule={"cron": "@daily"})
     await swarm.lose(drill=True)
