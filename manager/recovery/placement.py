@@ -24,6 +24,7 @@ def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> Node
                 f"it belongs to {lost.hostname}, which no node has replaced: {advice}, or give it up with "
                 f"--volume {volume.volume.name}@{lost.hostname}=empty"
             )
+        _check_place_is_free(volume, lost, node, recovery, tables)
         return node
     group = _mounted_together(volume, recovery)
     for other in group:
@@ -36,6 +37,20 @@ def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> Node
         raise FailedPrecondition(f"no active node satisfies {', '.join(constraints) or 'its services'}: {advice}")
     load = Counter(one.node_id for one in recovery.volumes if one.done)
     return min(able, key=lambda node: (node.id != lost.replacement_id, load[node.id], node.id))
+
+
+def _check_place_is_free(
+    volume: LostVolume, lost: LostNode, node: Node, recovery: Recovery, tables: ReadTables
+) -> None:
+    """A node that replaces several can hold the volume of only one of them. Raises FailedPrecondition."""
+    name = name_for(volume, recovery, tables)
+    for other in recovery.volumes:
+        is_there = other.done and other.node_id == node.id and other.lost_node_id != lost.id
+        if is_there and name_for(other, recovery, tables) == name:
+            raise FailedPrecondition(
+                f"{node.description.hostname} replaces several nodes, and has the volume {name} of another one: "
+                f"give this one up with --volume {volume.volume.name}@{lost.hostname}=empty"
+            )
 
 
 def name_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> str:

@@ -270,6 +270,22 @@ async def test_a_global_services_volume_is_named_after_the_replacement(swarm):
 
 
 @in_virtual_time
+async def test_a_global_services_volume_does_not_replace_that_of_another_lost_node(swarm):
+    await swarm.create("agent", "source=logs", **{"global": {}})
+    for name in ("m1", "w1"):
+        await swarm.give(name, "logs")
+        await swarm.add_task("agent", 0, name)
+    await swarm.lose(["logs"])
+    await swarm.replace(m1="n1", w1="n1")
+    source = {"source": LostVolume.SOURCE_BACKUP, "target": "nas", "snapshot_id": SNAPSHOT.id}
+    await swarm.calls.PlanRecovery(PlanRecoveryRequest(choices={0: source, 1: source}), None)
+    await swarm.restore(0)
+    with pytest.raises(FailedPrecondition, match="n1 replaces several nodes"):
+        await swarm.calls.RecoverVolume(RecoverVolumeRequest(index=1, replace=True), None)
+    assert swarm.restores == 1
+
+
+@in_virtual_time
 async def test_a_finished_job_is_not_repeated_and_a_service_waits_for_its_image(swarm):
     await swarm.create("migrate", replicated_job={"total_completions": 1})
     await swarm.add_task("migrate", 1, "w1", TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_COMPLETE)
