@@ -71,7 +71,7 @@ def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Seq
         if not (same := named(name, recovery)):
             raise BadFlag(f"invalid --volume {name!r}: the plan has no such volume")
         for word in (one for one in words if one != REPLACE):
-            matches = [index for index in same if _apply(word, *pairs[index], len(same) > 1)]
+            matches = [index for index in same if _apply(word, *_offered(name, *pairs[index], catalog), len(same) > 1)]
             if not matches and word not in _SOURCES:
                 raise BadFlag(f"invalid --volume {name}={word}: allowed are empty, keep, replace and a backup's id")
             for index in matches:
@@ -85,7 +85,12 @@ def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Seq
             continue
         if member := next((one for one in found if one.snapshot.set_id in asked_sets - {""}), None):
             _use(volume, member)
-        elif volume.source == LostVolume.SOURCE_UNSPECIFIED:
+        elif volume.source != LostVolume.SOURCE_UNSPECIFIED:
+            continue
+        elif newer := _newer_of_unknown_node(volume, found, recovery, catalog):
+            why = f"backup {described(newer)} is from {newer.node}, which may be its node under another hostname"
+            _refuse(volume, why, name=full_name(volume, recovery))
+        else:
             _choose_newest(volume, found, catalog)
             automatic.append(volume)
     # Repeated, because a volume that loses its source leaves the rest of its set incomplete.
@@ -98,6 +103,26 @@ def _candidates(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> lis
     found = catalog.backups.get(volume.volume.name, [])
     hostname = next((one.hostname for one in recovery.nodes if one.id == volume.lost_node_id), "")
     return [one for one in found if one.snapshot.node == hostname] if volume.per_node and hostname else found
+
+
+def _offered(name: str, volume: LostVolume, own: list[Found], catalog: Catalog) -> tuple[LostVolume, list[Found]]:
+    """NAME@NODE may choose any node's backup, because its node may have had another hostname."""
+    return volume, own if name == volume.volume.name else catalog.backups.get(volume.volume.name, [])
+
+
+def _newer_of_unknown_node(
+    volume: LostVolume, own: list[Found], recovery: Recovery, catalog: Catalog
+) -> BackupSnapshot | None:
+    """A backup that is newer than all of the volume's node, from a hostname that the swarm's backup does not have.
+
+    If an earlier recovery gave the node another hostname, its newest data may be stored under either one.
+    """
+    if not (volume.per_node and volume.lost_node_id):
+        return None
+    known = {one.hostname for one in recovery.nodes}
+    latest = max((one.snapshot.time.ToNanoseconds() for one in own), default=0)
+    backups = (one.snapshot for one in reversed(catalog.backups.get(volume.volume.name, [])))
+    return next((one for one in backups if one.node not in known and one.time.ToNanoseconds() > latest), None)
 
 
 def _apply(word: str, volume: LostVolume, found: list[Found], is_one_of_several: bool) -> bool:
@@ -119,9 +144,9 @@ def _use(volume: LostVolume, found: Found) -> None:
     volume.target, volume.snapshot_id = found.target, found.snapshot.id
 
 
-def _refuse(volume: LostVolume, why: str, allowed: str = "ID") -> None:
+def _refuse(volume: LostVolume, why: str, allowed: str = "ID", name: str = "") -> None:
     volume.source, volume.target, volume.snapshot_id = LostVolume.SOURCE_UNSPECIFIED, "", ""
-    volume.problem = f"{why}: decide with --volume {volume.volume.name}={allowed}"
+    volume.problem = f"{why}: decide with --volume {name or volume.volume.name}={allowed}"
 
 
 def _choose_newest(volume: LostVolume, found: list[Found], catalog: Catalog) -> None:

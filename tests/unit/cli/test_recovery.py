@@ -97,6 +97,21 @@ def test_each_node_of_a_global_service_gets_its_own_backup():
     assert [one.snapshot_id for one in recovery.volumes] == ["a", ""]
 
 
+@pytest.mark.parametrize(
+    ("hostname", "backups"),
+    [("w5", [backup("b", 1, node="w1")]), ("w1", [backup("a", 1, node="w1"), backup("b", 2, node="w5")])],
+)
+def test_the_user_decides_if_a_nodes_newest_backup_may_have_another_hostname(hostname, backups):
+    recovery, catalog = Recovery(nodes=[{"id": "n", "hostname": hostname}]), Catalog()
+    volume = recovery.volumes.add(volume={"name": "data"}, lost_node_id="n", per_node=True)
+    catalog.add("nas", "data", backups, "ours")
+    choose_sources(recovery, catalog, {})
+    assert volume.problem.startswith("backup b ")
+    assert volume.problem.endswith(f"--volume data@{hostname}=ID")
+    choose_sources(recovery, catalog, {f"data@{hostname}": ["b"]})
+    assert volume.snapshot_id == "b"
+
+
 def test_nodes_are_mapped_by_flag_then_by_hostname():
     recovery = Recovery(nodes=[{"id": name.upper(), "hostname": name} for name in ("m1", "w1", "w2", "w3")])
     assert node_mapping(recovery, ["w1=big", "w2"], ["m1", "w1"]) == {"M1": "m1", "W1": "big", "W2": "w2"}
