@@ -22,7 +22,9 @@ from flota.cli.volumes.backups import described
 from flota.client.human import seconds_of, since
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.backups import read_backup
-from flota.specs.constraints import node_fits
+from flota.specs.constraints import node_fits, parse_all
+from flota.specs.node_names import node_name
+from flota.specs.ownership import STACK
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
 from flota.v1.objects_pb2 import Node, NodeDescription
 from flota.v1.recovery_pb2 import LostVolume, Recovery
@@ -134,12 +136,28 @@ def obstacles(plan: Plan, mapping: Mapping[str, str], own: NodeDescription) -> I
         name, constraints = service.spec.annotations.name, service.spec.task.placement.constraints
         if not any(node_fits(constraints, node) for node in nodes):
             yield f"no node of the plan satisfies {', '.join(constraints)} of service {name}: add --map LOST=NODE"
+    yield from _outdated_files(plan.state, mapping)
     present = {one.name for one in own.volumes}
     for volume in recovery.volumes:
         if volume.per_node and volume.source == LostVolume.SOURCE_BACKUP and volume.lost_node_id not in mapping:
             yield f"volume {full_name(volume, recovery)} needs a replacement for its node: add --map LOST=NODE"
         elif volume.volume.name in present and volume.source != LostVolume.SOURCE_EXISTING:
             yield f"this machine has a volume {volume.volume.name}, which only --volume NAME=replace overwrites"
+
+
+def _outdated_files(state: State, mapping: Mapping[str, str]) -> Iterator[str]:
+    """A stack's next deploy, which git sync may begin at once, brings back the hostnames in its Compose file."""
+    renamed = {node_name(state.nodes[id]).lower(): new for id, new in mapping.items()}
+    for service in state.services.values():
+        if not (stack := service.spec.annotations.labels.get(STACK)):
+            continue
+        for constraint in parse_all(service.spec.task.placement.constraints):
+            old = constraint.value.lower()
+            if constraint.key.lower() == "node.hostname" and (new := renamed.get(old, old)).lower() != old:
+                yield (
+                    f"service {service.spec.annotations.name} has the constraint {constraint}: "
+                    f"change it to {new} in the Compose file of stack {stack} before its next deploy or commit"
+                )
 
 
 def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:

@@ -1,6 +1,6 @@
 """Which backup `flota recover` chooses for a volume, and which node replaces which."""
 
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -8,9 +8,12 @@ from flota.cli.failures import BadFlag
 from flota.cli.recovery import run
 from flota.cli.recovery.choices import Catalog, choose_sources
 from flota.cli.recovery.contents import Contents
+from flota.cli.recovery.plan import obstacles
 from flota.cli.recovery.steps import node_mapping, restore_volumes
+from flota.specs.ownership import STACK
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.control_pb2 import ListNodesResponse
+from flota.v1.objects_pb2 import Node, NodeDescription, Service
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 
 GB = 1 << 30
@@ -110,6 +113,16 @@ def test_the_user_decides_if_a_nodes_newest_backup_may_have_another_hostname(hos
     assert volume.problem.endswith(f"--volume data@{hostname}=ID")
     choose_sources(recovery, catalog, {f"data@{hostname}": ["b"]})
     assert volume.snapshot_id == "b"
+
+
+def test_the_plan_warns_of_a_compose_file_that_names_a_renamed_node():
+    service = Service(spec={"annotations": {"name": "shop_db", "labels": {STACK: "shop"}}})
+    service.spec.task.placement.constraints.append("node.hostname==w1")
+    plan, own = MagicMock(recovery=Recovery()), NodeDescription(hostname="m1")
+    plan.state.services, plan.state.nodes = {"db": service}, {"n": Node(description={"hostname": "w1"})}
+    assert list(obstacles(plan, {"n": "w1"}, own)) == []
+    [warning] = obstacles(plan, {"n": "w5"}, own)
+    assert "change it to w5 in the Compose file of stack shop" in warning
 
 
 def test_nodes_are_mapped_by_flag_then_by_hostname():
