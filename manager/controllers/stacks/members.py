@@ -24,6 +24,7 @@ _MAX_BYTES = 200_000
 _WITHOUT_EFFECT = ("annotations", "update", "rollback")
 _UNFINISHED_ROLLBACKS = (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
 _ROLLBACKS = (*_UNFINISHED_ROLLBACKS, UpdateStatus.STATE_ROLLBACK_COMPLETED)
+_WITHOUT_COMPLETED_ROLLBACK = (Release.STATE_ROLLING_BACK, Release.STATE_ROLLBACK_FAILED)
 
 
 def inherited(tables: ReadTables, previous: Release) -> list[Release.Member]:
@@ -37,6 +38,10 @@ def inherited(tables: ReadTables, previous: Release) -> list[Release.Member]:
         if is_open or (never_ran and is_as_written):
             members.append(copy.deepcopy(member))
             members[-1].judged, members[-1].left = False, ""
+        elif member.restored and member.judged and is_as_written and previous.state in _WITHOUT_COMPLETED_ROLLBACK:
+            # A release that asks for the restored spec changes nothing, but has to verify that the service runs.
+            members.append(Release.Member(id=member.id, name=member.name, version=member.version))
+            members[-1].before = member.version
     return members
 
 

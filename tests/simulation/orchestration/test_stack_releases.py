@@ -533,3 +533,16 @@ async def test_a_failed_rollback_is_a_problem_and_blocks_nothing(fix):
             world.servers.push_image("2")
             await asyncio.sleep(400)
             assert world.container().image == f"app:1@{digest('2')}"
+
+
+@on_virtual_time
+async def test_a_revert_after_a_failed_rollback_is_synced_only_if_the_service_runs():
+    async with shop() as world:
+        await world.follow(file(web=app(1)))
+        world.broken.add("1")
+        await world.push(file(web=app("bad")))
+        await world.push(file(web=app(1)))
+        assert (world.state[0], world.outcome) == ("failed", "rollback failed")
+        world.broken.clear()
+        await world.push(file(web=app(1), other=app(1)))
+        assert (world.state, len(world.task_ids("web"))) == (("synced", "c4"), 1)
