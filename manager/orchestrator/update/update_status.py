@@ -115,8 +115,10 @@ def paused(service: Service, now: float) -> Service:
 
 
 def resumed(service: Service, now: float) -> Service:
-    """A paused update goes on. After a failure, the slots that failed are judged anew."""
+    """Continue a paused update. After a failure, the slots that failed are judged again."""
     changed = _in_state(service, _RESUMED[service.update_status.state], f"{_noun(service)} in progress", now)
+    # The service may have fallen asleep during the pause, and a sleeping service runs no release command or canary.
+    changed.ClearField("asleep_since")
     status = changed.update_status
     status.resumed_at.CopyFrom(timestamp(now))
     if not status.paused_by_user:

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from flota.manager.controllers.stacks import members, release
-from flota.manager.operations import services
+from flota.manager.operations import services, sleep
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.stack_releases import state_name, summary
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput
@@ -20,6 +20,7 @@ from tests.simulation.scenes import on_virtual_time
 from tests.unit.problems.support import found
 
 QUIET_CANARY = {"routes": ["web.test"], "canary": "10%:1m"}
+QUIET_SLEEPER = {"routes": ["web.test"], "sleep_after": "1m"}
 ROLLS_BACK = {"update_config": {"failure_action": "rollback"}}
 NOWHERE = {"placement": {"constraints": ["node.id==none"]}}
 
@@ -546,3 +547,21 @@ async def test_a_revert_after_a_failed_rollback_is_synced_only_if_the_service_ru
         world.broken.clear()
         await world.push(file(web=app(1), other=app(1)))
         assert (world.state, len(world.task_ids("web"))) == (("synced", "c4"), 1)
+
+
+@pytest.mark.parametrize("retry", ["promote", "commit"])
+@on_virtual_time
+async def test_a_service_that_falls_asleep_in_a_held_release_wakes_to_retry_its_command(retry):
+    def text(version, command, worker):
+        return file(web=app(version, QUIET_SLEEPER | {"release_command": command}), worker=app(worker))
+
+    async with shop() as world:
+        await world.follow(text(1, "true", 1), holds_failures=True)
+        await world.push(text(2, "false", 2))
+        await world.store.update(lambda tx: sleep.put_to_sleep(tx, [world.service("shop_web").id], world.clock.now()))
+        assert world.service("shop_web").HasField("asleep_since")
+        if retry == "promote":
+            await world.do(release.promote, "shop")
+        else:
+            world.servers.push(text(2, "false", 3))
+        await until(lambda: list(world.commands.values()).count(("web", "2")) == 2, 200)
