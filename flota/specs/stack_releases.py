@@ -91,7 +91,7 @@ def mix_of(release: Release) -> str:
 
 def shown(release: Release) -> tuple[str, str]:
     """The state and a note for lists; both are empty if the release needs no attention."""
-    if not is_active(release) and not release.rollback_failure and not mix_of(release):
+    if not (is_active(release) or release.failed_detached or release.rollback_failure or mix_of(release)):
         return "", ""
     state = release.state
     is_named = state in (Release.STATE_HELD, Release.STATE_ROLLING_BACK) or not is_active(release)

@@ -177,6 +177,7 @@ def end_rollback(tx: Transaction, run: StackRun) -> None:
 
 def _end(tx: Transaction, run: StackRun, event: Event) -> None:
     signal(run, event)
+    run.release.failed_detached = run.detach
     history.set_outcome(tx, run, summary(run.release))
     lock.finish(tx, run, summary(run.release))
 

@@ -265,6 +265,7 @@ class Release(_message.Message):
     FAILED_UPDATE_MARK_FIELD_NUMBER: _builtins.int
     HAS_FAILED_FIELD_NUMBER: _builtins.int
     ROLLBACK_FAILURE_FIELD_NUMBER: _builtins.int
+    FAILED_DETACHED_FIELD_NUMBER: _builtins.int
     state: Global___Release.State.ValueType
     on_failure: Global___OnFailure.ValueType
     reason: _builtins.str
@@ -275,6 +276,8 @@ class Release(_message.Message):
     has_failed: _builtins.bool
     """The release is held by a failure, and continues only when a user says so."""
     rollback_failure: _builtins.str
+    failed_detached: _builtins.bool
+    """The release has failed after a detached deploy, so no client has reported the failure."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Release.Member]: ...
     def __init__(
@@ -288,10 +291,11 @@ class Release(_message.Message):
         failed_update_mark: _builtins.str = ...,
         has_failed: _builtins.bool = ...,
         rollback_failure: _builtins.str = ...,
+        failed_detached: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_detached", b"failed_detached", "failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

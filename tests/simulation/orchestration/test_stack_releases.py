@@ -10,7 +10,7 @@ import pytest
 from flota.manager.controllers.stacks import members, release
 from flota.manager.operations import services, sleep
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.stack_releases import state_name, summary
+from flota.specs.stack_releases import shown, state_name, summary
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput
 from flota.v1.task_states import is_release, is_replica
 from flota.v1.types_pb2 import TaskState
@@ -565,3 +565,14 @@ async def test_a_service_that_falls_asleep_in_a_held_release_wakes_to_retry_its_
         else:
             world.servers.push(text(2, "false", 3))
         await until(lambda: list(world.commands.values()).count(("web", "2")) == 2, 200)
+
+
+@on_virtual_time
+async def test_a_detached_deploy_that_was_rolled_back_is_listed_until_the_next_deploy():
+    async with shop() as world:
+        await world.deploy(file(web=app(1)), wait=60)
+        await world.deploy(file(web=app("bad")), wait=100, detach=True, on_failure=ON_FAILURE_ROLLBACK)
+        state, note = shown(world.release)
+        assert (state, "shop_web does not converge" in note) == ("rolled back", True)
+        await world.deploy(file(web=app(2)), wait=60, detach=True)
+        assert shown(world.release) == ("", "")
