@@ -148,6 +148,15 @@ def drift_of(plan: Plan, paused: Collection[str] = ()) -> list[str]:
     return lines[:_MAX_DRIFT]
 
 
+def released_spec(image: str, services: Iterable[Service]) -> ServiceSpec | None:
+    """The spec with the digest of `image` that has passed a release command or canary; None if there is none."""
+    for service in sorted(services, key=lambda one: (not one.spec.release.command, one.spec.annotations.name)):
+        spec = service.previous_spec if service.gate.stage else service.spec
+        if (spec.release.command or spec.canary.steps) and keeps_digest(image, spec):
+            return spec
+    return None
+
+
 def keeps_digest(image: str, stored: ServiceSpec) -> bool:
     """Whether a service has a digest of the tag that the file names: no commit and no hand has changed the name."""
     name, _, digest = stored.task.container.image.partition("@")

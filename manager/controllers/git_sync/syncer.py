@@ -182,7 +182,7 @@ class StackSyncer:
                 stack, lambda status: commits.with_same_content(commits.after_reading(status, read), read.commit)
             )
             return
-        await self._resolve(read.stack, op)
+        await self._resolve(read.stack, stack.name, op)
         run = FollowStatus.Run(id=op.new_id(), commit=read.commit, built=read.built)
         run.kept.extend(one.spec.annotations.name for one in self._store.services.by("stack", stack.name))
 
@@ -220,13 +220,18 @@ class StackSyncer:
         past, services = history.revisions(self._store, stack.name), self._store.services.by("stack", stack.name)
         return await asyncio.to_thread(commits.baseline, current, past, list(services), restores=restores)
 
-    async def _resolve(self, stack: StackSpec, op: Operation) -> None:
+    async def _resolve(self, stack: StackSpec, name: str, op: Operation) -> None:
         """Resolve the images whose names have changed; a missing one is retried later. Raises GitError."""
-        new = []
+        new, services = [], self._store.services.by("stack", name)
         for spec in stack.services:
             stored = self._store.services.by_name(spec.annotations.name)
             if stored is not None and decisions.keeps_digest(spec.task.container.image, stored.spec):
                 spec.task.container.image = stored.spec.task.container.image
+            elif (released := decisions.released_spec(spec.task.container.image, services)) is not None:
+                # The tag may lead to a newer digest, whose release command has failed or has not run.
+                spec.task.container.image = released.task.container.image
+                if not spec.task.placement.platforms:
+                    spec.task.placement.platforms.extend(released.task.placement.platforms)
             elif stored is None or stored.spec.task.container.image != spec.task.container.image:
                 new.append(spec)
         await op.pin_images(new)

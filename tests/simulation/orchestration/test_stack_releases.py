@@ -576,3 +576,13 @@ async def test_a_detached_deploy_that_was_rolled_back_is_listed_until_the_next_d
         assert (state, "shop_web does not converge" in note) == ("rolled back", True)
         await world.deploy(file(web=app(2)), wait=60, detach=True)
         assert shown(world.release) == ("", "")
+
+
+@on_virtual_time
+async def test_a_new_service_gets_the_digest_whose_release_command_has_run():
+    web = app(1, {"release_command": "true"})
+    async with shop() as world:
+        await world.follow(file(web=web))
+        world.servers.push_image("2")
+        await world.push(file(web=web, worker=app(1)))
+        assert (world.state, world.container("worker").image) == (("synced", "c2"), f"app:1@{digest('1')}")
