@@ -24,6 +24,7 @@ from flota.specs.volumes.writers import may_be_local
 from flota.v1 import backups_pb2_grpc
 from flota.v1.backups_pb2 import (
     BackupLocation,
+    BackupSnapshot,
     PlanRecoveryRequest,
     RecoverVolumeRequest,
     StartRecoveredServicesRequest,
@@ -108,7 +109,8 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
                 await self._create(name, volume, node)
             else:
                 location = BackupLocation(target=volume.target, volume=volume.volume.name, node_id=node.id)
-                await self._backups.restore_on_node(location, volume.snapshot_id, name)
+                snapshot = await self._backups.restore_on_node(location, volume.snapshot_id, name)
+                await self._store.update(partial(_note_restored, location, snapshot))
         except AlreadyExists as error:
             await self._note(index, "")
             if volume.volume.options:
@@ -199,6 +201,15 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
             return cluster.recovery
 
         return await self._store.update(write)
+
+
+def _note_restored(location: BackupLocation, snapshot: BackupSnapshot, tx: Transaction) -> None:
+    """Make the restored backup the volume's last one, which restore tests go by. The swarm's backup may be older."""
+    for stored in tx.backup_statuses:
+        if (stored.target, stored.volume, stored.only_node_id) == (location.target, location.volume, ""):
+            status = copy.deepcopy(stored)
+            status.last.CopyFrom(snapshot)
+            tx.update(status)
 
 
 def _exists(name: str, finding: str) -> AlreadyExists:

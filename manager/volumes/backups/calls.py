@@ -32,6 +32,7 @@ from flota.v1.backups_pb2 import (
     BackupLocation,
     BackUpRequest,
     BackUpResponse,
+    BackupSnapshot,
     BackupTarget,
     ForgetSnapshotsRequest,
     ListBackupsResponse,
@@ -151,13 +152,14 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         await self._store.update(lambda tx: _take_homes(tx, names, node))
         return answer
 
-    async def restore_on_node(self, location: BackupLocation, snapshot_id: str, name: str) -> None:
-        """Restore one backup, regardless of the volumes of other nodes. Raises what RestoreVolume raises."""
+    async def restore_on_node(self, location: BackupLocation, snapshot_id: str, name: str) -> BackupSnapshot:
+        """Restore and return one backup, regardless of the volumes of other nodes. Raises what RestoreVolume raises."""
         target = await self._target(location)
         node, volume = self._node(location, target), location.volume
         async with self._finder.holding(node, target, volume, snapshot_id, whole_set=False) as found:
             restore = restore_request(self._store, target, volume, found[volume], name)
             await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
+        return found[volume]
 
     async def adopt(self, name: str, node: Node, with_home: bool) -> None:
         """Wait until the node has reported a new volume, and make it the home. Raises Unavailable, AlreadyExists."""

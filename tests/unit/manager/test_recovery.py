@@ -38,6 +38,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import (
     BackupRepository,
     BackupSnapshot,
+    BackupStatus,
     ListBackupsResponse,
     PlanRecoveryRequest,
     RecoverVolumeRequest,
@@ -183,6 +184,18 @@ async def test_a_service_starts_only_with_all_its_volumes_on_its_nodes_replaceme
         assert not await swarm.is_unfinished()
         with pytest.raises(FailedPrecondition, match="recovered and in use"):
             await swarm.calls.PlanRecovery(PlanRecoveryRequest(choices={0: {"source": LostVolume.SOURCE_EMPTY}}), None)
+
+
+@in_virtual_time
+async def test_the_restored_backup_replaces_an_older_one_that_the_swarms_backup_knew(swarm):
+    await swarm.give("w1", "data")
+    await swarm.create("db", "source=data")
+    await swarm.add_task("db", 1, "w1")
+    older = BackupStatus(id="s", target="nas", volume="data", last={"id": "older", "origin": "earlier"})
+    await swarm.store.update(lambda tx: tx.create(older))
+    await swarm.lose(["data"])
+    await swarm.restore(0)
+    assert swarm.store.backup_statuses.get("s").last == SNAPSHOT
 
 
 @in_virtual_time
