@@ -376,6 +376,20 @@ async def test_notifiers_are_told_once_of_a_lost_manager_even_if_it_is_drained(s
     assert [one.code for one in problems if is_alarm(one) and not one.muted] == [code]
 
 
+async def test_a_lost_manager_whose_worker_returns_first_raises_no_new_alarm(swarm):
+    for name in ("m2", "m3"):
+        await swarm.add_node(name, MANAGER)
+    swarm.members[2] = replace(swarm.members[2], reachable=False)
+    tracker, alarms = Tracker([]), []
+    returned = "state: NODE_STATE_READY returned_at { seconds: 100 }"
+    for now, status in ((0, "state: NODE_STATE_DOWN silent_since {}"), (100, returned), (131, returned)):
+        await swarm.change(swarm.node("m3"), f"status {{ {status} }}")
+        problems = await found(swarm.store, time.time(), members=lambda: swarm.members)
+        tracker.advance({one.id: one for one in problems if one.code == "manager-unreachable"}, now)
+        alarms.append(any(not one.pending for one in tracker.listed(swarm.store.problems, now)))
+    assert alarms == [False, False, True]
+
+
 @pytest.mark.parametrize(("state", "count"), [("READY", 0), ("UNKNOWN", 0), ("DOWN", 1)])
 async def test_routes_need_a_reverse_proxy_on_a_node_that_is_up(swarm, state, count):
     await swarm.add_node("w1")

@@ -58,7 +58,7 @@ def failed_job(scene):
 @row("update-failed", "services", "failing", "service failing was rolled back", shows="failure:")
 def failed_update(scene):
     scene.service("failing", "--update-failure-action", "rollback")
-    scene.flota("service", "update", "--args", "false", "failing", check=False)
+    scene.flota("service", "update", "--update-monitor", "60s", "--args", "false", "failing", check=False)
     yield
     scene.flota("service", "update", "--env-add", "VERSION=2", "failing")
 
