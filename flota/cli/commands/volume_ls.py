@@ -32,7 +32,7 @@ _ASKED = ("Mountpoint", "Links")
 _MORE = {"Labels": "LABELS", "Mountpoint": "MOUNTPOINT", "Scope": "SCOPE", "Size": "SIZE", "Links": "LINKS"}
 _MORE |= {"Home": "HOME", "Copies": "COPIES"}
 # Seconds for the managers, where a command also works without them.
-_LOCAL_TIMEOUT = 2.0
+_LOCAL_TIMEOUT, _INSPECT_TIMEOUT = 2.0, 10.0
 
 
 @click.command(
@@ -144,7 +144,7 @@ async def inspect(session: Session, names: tuple[str, ...], form: str | None, no
                 raise
             return await _find(session, f"{name}.copy", "")
 
-    homes = await volume_homes.homes(session, *names, limit=_LOCAL_TIMEOUT)
+    homes = await volume_homes.homes(session, *names, limit=_INSPECT_TIMEOUT)
     await inspect_each(session, names, find, lambda one: _shape(one) | homes.shape(one.volume.name, one.node), form)
 
 

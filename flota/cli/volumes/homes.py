@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
+from flota.cli.session import warn
 from flota.client.compat.calls import unless_unimplemented
 
 if TYPE_CHECKING:
@@ -75,6 +76,8 @@ async def homes(session: Session, *names: str, limit: float | None = None) -> Ho
     except grpc.aio.AioRpcError as error:
         if limit is None and error.code() != grpc.StatusCode.FAILED_PRECONDITION:
             raise
+        if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+            warn("no leader has answered, so homes and copies are not shown")
         return Homes(ListHomesResponse())
 
 

@@ -128,7 +128,7 @@ BUGS = {
     "DoesNotSearchBackups": (3, [(homes, "backup_searches", lambda *_: ())]),
     "IgnoresForgottenCopies": (1, [(forgotten_copies, "holders", lambda *_: [])]),
     "IgnoresMarks": (0, [(marks, "fault", lambda _: "")]),
-    "IgnoresLineage": (4, [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")]),
+    "IgnoresLineage": (18, [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")]),
 }
 
 

@@ -20,8 +20,8 @@ SHORTENED = {
     "flota.worker.building.calls": {"STALL_TIMEOUT": 15.0},
     "flota.manager.problems.rules.stalls": {"STALL_TIMEOUT": 30.0},
     "flota.manager.controllers.features": {"WAY_BACK": 1.0},
-    # The rows of a lab cause more messages than a notifier's rate limit allows.
-    "flota.manager.controllers.notifications.outbox": {"PERIOD": 1.0},
+    # The rows of a lab cause more messages, and longer ones, than a notifier's limits allow.
+    "flota.manager.controllers.notifications.outbox": {"PERIOD": 1.0, "_MAX_LINES": 200},
 }
 # A code's grace period or delay is shortened if it is longer than _MAX_WAIT.
 _MAX_WAIT, _SHORTENED_WAIT = 60.0, 30.0

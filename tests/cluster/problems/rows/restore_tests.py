@@ -20,7 +20,7 @@ def backup_without_data(scene):
     scene.run_fix(problem)
 
 
-@row("volume-copy-test-failed", "services", "copied", "the command ended with status 3")
+@row("volume-copy-test-failed", "services", "copied", "the restore test of the copy of volume copied failed")
 def copy_that_fails_its_command(scene):
     scene.service("copied", *HEALTH, "--mount", "source=copied,target=/data,copies=2,every=5s,pause=30s")
     scene.flota("exec", "copied", "sh", "-c", "echo content >/data/file")
