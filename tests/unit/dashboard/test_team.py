@@ -111,7 +111,8 @@ async def test_only_what_the_role_allows_is_offered(routed: Site) -> None:
     assert await offered(routed, "/stacks") == {"/stacks/shop/edit"}
     assert await offered(routed, "/services/blog_web") == await offered(routed, "/nodes/w1") == set()
     for path in ("/", "/services", "/stacks"):
-        page = await routed.get(path)
+        # The overview begins with the problems, which have their own order.
+        page = (await routed.get(path)).split("<!--end summary-->")[-1]
         assert page.index("shop_web") < page.index("blog_web"), path
 
 

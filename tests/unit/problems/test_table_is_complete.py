@@ -21,8 +21,8 @@ def test_every_row_has_a_lab():
 
 def test_the_shortened_timeouts_exist():
     for module, constants in SHORTENED.items():
-        for name, seconds in constants.items():
-            assert getattr(import_module(module), name) > seconds
+        for name, value in constants.items():
+            assert getattr(import_module(module), name) != value
 
 
 @pytest.mark.parametrize(

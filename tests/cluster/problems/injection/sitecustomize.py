@@ -15,7 +15,7 @@ import time
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-# Seconds, by module and constant.
+# Timeouts in seconds and limits, by module and constant.
 SHORTENED = {
     "flota.worker.building.calls": {"STALL_TIMEOUT": 15.0},
     "flota.manager.problems.rules.stalls": {"STALL_TIMEOUT": 30.0},
