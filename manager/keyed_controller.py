@@ -20,6 +20,7 @@ import structlog
 
 from flota.base.background import TaskGroup
 from flota.base.backoff import doubled
+from flota.base.fairness import FairLimiter
 from flota.manager.clock import Clock
 from flota.manager.loop_health import LoopHealth
 from flota.manager.steps import go_through
@@ -66,7 +67,7 @@ class KeyedController(ABC, Generic[K]):
         self.health: LoopHealth | None = None
         self._states: dict[K, _State] = {}
         self._ready: asyncio.Queue[K] | None = None
-        self._slots = nullcontext() if self.max_concurrency is None else asyncio.Semaphore(self.max_concurrency)
+        self._limiter = None if self.max_concurrency is None else FairLimiter(self.max_concurrency)
 
     @abstractmethod
     def _all_keys(self) -> Iterable[K]:
@@ -86,6 +87,10 @@ class KeyedController(ABC, Generic[K]):
     def _describe(self, key: K) -> str:
         """The key's name in logs and problems. It must contain no secret."""
         return str(key)
+
+    def _owner_of(self, key: K) -> str:
+        """The stack that a key belongs to. Stacks take turns when `max_concurrency` is reached."""
+        return ""
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -154,7 +159,7 @@ class KeyedController(ABC, Generic[K]):
 
     async def _attempt(self, key: K, state: _State) -> None:
         try:
-            async with self._slots:
+            async with nullcontext() if self._limiter is None else self._limiter.slot(self._owner_of(key)):
                 delay = await self._reconcile(key)
         except (StoreError, FlotaError) as error:
             if str(error) != state.last_error:

@@ -1,5 +1,7 @@
 """Labels that say whose an object is, who else may use it, and which labels are confidential."""
 
+from flota.v1.types_pb2 import Annotations
+
 STACK = "com.docker.stack.namespace"
 # Names of stacks, separated by commas, or `*` for all. Only admins set it.
 SHARED = "flota.shared-with"
@@ -13,3 +15,8 @@ HOOK = "hook"
 HOOK_SERVICE = "flota.dashboard.service"
 # The user whose rights a webhook has, and that user's certificate. The managers set both; root's webhooks have neither.
 HOOK_USER, HOOK_SERIAL = "flota.dashboard.user", "flota.dashboard.serial"
+
+
+def queue_owner(service: Annotations) -> str:
+    """The name under which a service's work waits in shared queues: its stack, or its own name if it has none."""
+    return service.labels.get(STACK) or service.name

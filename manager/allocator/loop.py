@@ -11,6 +11,7 @@ from itertools import islice
 
 import structlog
 
+from flota.base.fairness import round_robin
 from flota.manager.allocator.addresses import Exhausted, Taken
 from flota.manager.allocator.networks import Full
 from flota.manager.allocator.state import Allocation, NotThere, NotYet
@@ -19,6 +20,7 @@ from flota.manager.clock import Clock
 from flota.manager.steps import do_at_once
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.specs.ownership import queue_owner
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
@@ -166,12 +168,17 @@ class Allocator(WatchLoop):
         return RETRY_DELAY if failed else 0.0
 
     def _take(self) -> dict[str, str]:
-        """Some of what is dirty: what tasks rest on first, and no more than holds up the event loop for a moment."""
+        """Take the next batch: all dirty networks and services, and a bounded number of tasks. Stacks take turns."""
         some = {object_id: word for object_id, word in self._dirty.items() if word != "task"}
-        some |= dict(islice(self._dirty.items(), _AT_ONCE))
+        ids = round_robin(self._dirty, self._owner_of) if len(self._dirty) > _AT_ONCE else self._dirty
+        some |= {object_id: self._dirty[object_id] for object_id in islice(ids, _AT_ONCE)}
         for object_id in some:
             del self._dirty[object_id]
         return some
+
+    def _owner_of(self, object_id: str) -> str:
+        task = self._store.tasks.get(object_id)
+        return queue_owner(task.service_annotations) if task is not None else ""
 
     def _allocate(self, object_id: str, kind: str, services: dict[str, Service]) -> Group | None:
         makers: dict[str, Callable[[str, dict[str, Service]], Network | Service | Task | None]] = {

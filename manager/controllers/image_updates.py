@@ -19,7 +19,7 @@ from flota.manager.orchestrator.decision_log import note
 from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Event, ReadTables, StoreError, Transaction
 from flota.rpc.errors import FlotaError, OutOfSequence, Unavailable
-from flota.specs.ownership import STACK
+from flota.specs.ownership import STACK, queue_owner
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
@@ -137,6 +137,11 @@ class FollowedImages(KeyedController[_Tag | str]):
 
     def _describe(self, key: _Tag | str) -> str:
         return f"image {key.image}" if isinstance(key, _Tag) else f"service {key}"
+
+    def _owner_of(self, key: _Tag | str) -> str:
+        service_id = next((id for id, tag in self._services.items() if key in (id, tag)), "")
+        service = self._store.services.get(service_id)
+        return queue_owner(service.spec.annotations) if service is not None else ""
 
     async def _reconcile(self, key: _Tag | str) -> float | None:
         if not isinstance(key, _Tag):

@@ -18,6 +18,7 @@ import structlog
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base.background import TaskGroup
+from flota.base.fairness import round_robin
 from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand, bound_volumes
@@ -33,6 +34,7 @@ from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.node_names import node_name
 from flota.specs.order import creation_order
+from flota.specs.ownership import queue_owner
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability, PlacementStrategy, TaskState
@@ -187,13 +189,17 @@ class Scheduler(WatchLoop):
         if now >= self._forget_at:
             self._nodes.forget_failures(now)
             self._forget_at = now + _FORGET_EVERY
-        tasks = dict(islice(self._waiting.items(), _TASKS_AT_ONCE))
+        waiting: Iterable[Task] = self._waiting.values()
+        if len(self._waiting) > _TASKS_PER_TRANSACTION:
+            waiting = round_robin(waiting, lambda task: queue_owner(task.service_annotations))
+        tasks = {task.id: task for task in islice(waiting, _TASKS_AT_ONCE)}
         for task_id in tasks:
             del self._waiting[task_id]
         self._room_seen = self._nodes.room
         outcome = self.decide(tasks.values(), now)
         PASS.observe(time.perf_counter() - began)
-        packs = list(_packed(outcome.placed, tasks))
+        placed = round_robin(outcome.placed, lambda one: queue_owner(tasks[one[0]].service_annotations))
+        packs = list(_packed(placed, tasks))
         in_order = asyncio.Semaphore(_TRANSACTIONS_AT_ONCE)
         async with TaskGroup() as group:
             commits = [group.create_task(self._commit(pack, tasks, in_order)) for pack in packs]
@@ -444,7 +450,7 @@ def _why(task: Task, info: NodeInfo, why: Why) -> str:
     return f"on {name}, one of {candidates} nodes that fit: it had {of_service} tasks of the service, {active} in all"
 
 
-def _packed(placed: list[Placed], tasks: dict[str, Task]) -> Iterable[list[Placed]]:
+def _packed(placed: Iterable[Placed], tasks: dict[str, Task]) -> Iterable[list[Placed]]:
     pack: list[Placed] = []
     size = 0
     for one in placed:

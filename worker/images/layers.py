@@ -26,6 +26,7 @@ from pathlib import Path
 import structlog
 
 from flota.base.background import TaskGroup, to_the_end
+from flota.base.fairness import FairLimiter
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.worker import private_directories
 from flota.worker.images.archives import FoundImage
@@ -77,7 +78,7 @@ class Layers:
         # Reference counts of callers that are about to use a layer.
         self._pinned: Counter[str] = Counter()
         self._unpacking: dict[str, asyncio.Future[None]] = {}
-        self._places = asyncio.Semaphore(_AT_ONCE)
+        self._limiter = FairLimiter(_AT_ONCE)
         self._early_places = _EARLY
         self._early_threads = ThreadPoolExecutor(_EARLY, "unpacking")
         self._to_delete: list[Path] = []
@@ -191,7 +192,7 @@ class Layers:
         lowers = [self.directory / name for name in await _names(below)]
         async with self._exclusively(chain_id):
             if chain_id not in self._records:
-                async with self._places:
+                async with self._limiter.slot():
                     unpacking = self._record(chain_id, self._threads, diff_id, _tar_of(image.layers[number]), lowers)
                     # A thread cannot be interrupted, and its result must be recorded.
                     await to_the_end(unpacking)

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from flota.base.background import cancel
+from flota.base.fairness import FairLimiter, current_owner
 from flota.rpc.errors import Unavailable
 from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import digest_of, made
@@ -31,17 +32,23 @@ from flota.worker.images.transfer import Store, Transfers
 if TYPE_CHECKING:
     from flota.worker.images.nodes.fetching import OtherNodes
 
+# Concurrent pulls on the node, and of one stack. Each uses up to four of the store's threads for registries, and
+# lookups need the rest.
+_MAX_PULLS, _MAX_STACK_PULLS = 14, 8
+
 _Work = Callable[[Report], Coroutine[Any, Any, str]]
 # The image's name, the credentials or its id, and the platform.
 _Key = tuple[str, str, MachinePlatform]
 
 
-@dataclass
+@dataclass(eq=False)
 class _Pull:
     """A pull in progress, and the progress callbacks of its callers."""
 
     task: asyncio.Task[str]
     listeners: list[Report]
+    owner: str
+    has_slot: bool
 
 
 class Puller:
@@ -58,7 +65,8 @@ class Puller:
         self._registries = registries
         self._platform = platform
         self.transfers = Transfers(layers, partial_blobs, store)
-        self._pulls: dict[_Key, _Pull] = {}
+        self._limiter = FairLimiter(_MAX_PULLS, _MAX_STACK_PULLS)
+        self._pulls: dict[_Key, list[_Pull]] = {}
         self._tasks: set[asyncio.Task[str]] = set()
         self._stopping = False
 
@@ -80,10 +88,14 @@ class Puller:
         return await self._share((str(name), image_id, self._platform), report, work)
 
     async def _share(self, key: "_Key", report: Report, work: "_Work") -> str:
-        """Do `work` once for all concurrent callers with the same key."""
-        pull = self._pulls.get(key)
+        """Do `work` once for all concurrent callers with the same key.
+
+        A caller does not join a pull that still waits for another stack's turn.
+        """
+        pulls = self._pulls.setdefault(key, [])
+        pull = next((one for one in pulls if one.has_slot or one.owner == current_owner.get()), None)
         if pull is None:
-            pull = self._pulls[key] = self._begin(key[0], work)
+            pulls.append(pull := self._begin(key[0], work))
         pull.listeners.append(report)
         try:
             return await asyncio.shield(pull.task)
@@ -96,7 +108,8 @@ class Puller:
             if not pull.listeners:
                 # The work is done, or its last caller was cancelled.
                 pull.task.cancel()
-                if self._pulls.get(key) is pull:
+                pulls.remove(pull)
+                if not pulls:
                     del self._pulls[key]
 
     async def stop(self) -> None:
@@ -119,12 +132,18 @@ class Puller:
             if not task.cancelled() and error is None:
                 PULL.observe(loop.time() - began)
 
-        loop = asyncio.get_running_loop()
+        async def run() -> str:
+            async with self._limiter.slot():
+                pull.has_slot = True
+                return await work(report)
+
+        loop, owner = asyncio.get_running_loop(), current_owner.get()
         began = loop.time()
-        task = asyncio.create_task(work(report), name=f"pull {name}")
+        task = asyncio.create_task(run(), name=f"pull {name}")
         self._tasks.add(task)
         task.add_done_callback(ended)
-        return _Pull(task, listeners)
+        pull = _Pull(task, listeners, owner, self._limiter.has_slot(owner))
+        return pull
 
     async def _pull(self, name: ImageReference, auth: str, platform: MachinePlatform, report: Report) -> str:
         if name.digest:

@@ -2,17 +2,17 @@
 
     root and files ──► the spec's mounts, the image's volumes ──► config.json ──► conmon ──► crun create
 
-A few are created at a time, but none waits for another's volumes. After a failure the caller, `Runtime`, cleans up.
+Stacks take turns, and no container waits for another's volumes. After a failure the caller, `Runtime`, cleans up.
 This module does not decide whether a container may be created, and does not monitor it.
 """
 
-import asyncio
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from flota.base import small_files
+from flota.base.fairness import FairLimiter
 from flota.base.threads import Threads
 from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import Mount
@@ -64,21 +64,21 @@ class Maker:
     described_devices: cdi.Reader
     users: UserNamespace | None = None
     _lookups: ImageLookups = field(init=False, default_factory=ImageLookups)
-    _turns: asyncio.Semaphore = field(init=False, default_factory=lambda: asyncio.Semaphore(AT_ONCE))
+    _limiter: FairLimiter = field(init=False, default_factory=lambda: FairLimiter(AT_ONCE))
 
     async def make(self, container: Container, paths: ContainerPaths) -> Record:
         """Create a container in `paths`. Raises BadContainer, ContainerError, OSError, and does not clean up then."""
         users = self._users_of(container)
         assemble = partial(rootfs.assemble, container, paths, self.mounter, self._lookups, users)
         write_bundle = partial(self._write_bundle, container, paths)
-        async with self._turns:
+        async with self._limiter.slot():
             if not container.task.spec.container.mounts and not container.image.volumes:
                 config = await self.mounter.call(lambda: write_bundle(*assemble(), []))
                 return await self._finish(container, paths, config)
             account, own = await self.mounter.call(assemble)
         # Volumes may be slow: they copy the image's files, or are mounted from a server.
         wanted = await self._wanted_mounts(container, paths)
-        async with self._turns:
+        async with self._limiter.slot():
             return await self._finish(container, paths, await self.mounter.call(write_bundle, account, own, wanted))
 
     def _users_of(self, container: Container) -> UserNamespace | None:

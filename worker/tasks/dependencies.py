@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from flota.base.fairness import FairLimiter
 from flota.overlay import Sandbox
 from flota.v1.containers_pb2 import HostOptions
 from flota.v1.objects_pb2 import Task
@@ -18,6 +19,9 @@ from flota.worker.tasks.endings import Endings
 from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.template import NodeFacts
 from flota.worker.volumes.leases import Leases
+
+# Tasks that are being attached to their networks at the same time: on the node, and of one stack.
+_MAX_ATTACHMENTS, _MAX_STACK_ATTACHMENTS = 128, 32
 
 
 class Image(Protocol):
@@ -117,5 +121,7 @@ class TaskDependencies:
     # Whether the managers will deal with a crashed task, or none answers within so many seconds (worker/autonomy.py).
     managers_take_over: Callable[[str, TaskStatus, float], Awaitable[bool]] = _never_restarted_here
     endings: Endings = field(default_factory=Endings)
+    # The overlay serves attachments in their order of arrival, so a stack's backlog has to wait here.
+    attachments: FairLimiter = field(default_factory=lambda: FairLimiter(_MAX_ATTACHMENTS, _MAX_STACK_ATTACHMENTS))
     # None for containers without a service.
     leases: Leases | None = None

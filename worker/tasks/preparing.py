@@ -54,7 +54,8 @@ async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int,
     files = _files(wanted, parts)
     log = log_of(task.log_driver)
     order = _order(wanted, image.id, image.config, parts.node.hostname)
-    sandbox = await parts.networks.attach(wanted)
+    async with parts.attachments.slot():
+        sandbox = await parts.networks.attach(wanted)
     prepared.ports.extend(sandbox.ports)
     await parts.containers.create(
         Container(

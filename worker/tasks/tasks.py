@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable, Mapping
 import structlog
 
 from flota.base.background import cancel
+from flota.base.fairness import current_owner
+from flota.specs.ownership import queue_owner
 from flota.specs.volumes.writers import written_mounts
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
@@ -239,6 +241,7 @@ class Tasks:
         self._running[controller.id] = running
 
     async def _control(self, controller: Controller) -> None:
+        current_owner.set(queue_owner(controller.task.service_annotations))
         try:
             await controller.run()
             del self._controllers[controller.id]

@@ -3,11 +3,11 @@
 A status says what is due, so a new leader makes up for a job that was missed or interrupted, once.
 """
 
-import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 from weakref import WeakValueDictionary
 
+from flota.base.fairness import FairLimiter
 from flota.manager.clock import seconds
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, StoreError, Transaction
@@ -40,8 +40,8 @@ class BackupLoop(KeyedController[str]):
         super().__init__(jobs.store, jobs.clock)
         self._jobs = jobs
         self._series: Mapping[str, Series] = {}
-        # A node's semaphore exists only while a job holds it or waits for it.
-        self._node_slots = WeakValueDictionary[str, asyncio.Semaphore]()
+        # A node's limiter exists only while a job holds it or waits for it.
+        self._limiters = WeakValueDictionary[str, FairLimiter]()
 
     def _all_keys(self) -> list[str]:
         return [_PLANNING]
@@ -58,7 +58,8 @@ class BackupLoop(KeyedController[str]):
             return await self._plan()
         if (series := self._series.get(key)) is None or not self._is_due(key):
             return None
-        async with self._node_slots.setdefault(series.node_id, asyncio.Semaphore(_MAX_JOBS_PER_NODE)):
+        limiter = self._limiters.setdefault(series.node_id, FairLimiter(_MAX_JOBS_PER_NODE))
+        async with limiter.slot(series.owner):
             # The plan may have changed, or the volume may have moved, during the wait for a slot.
             current = planned(self._store).get(key)
             if current is not None and current.node_id == series.node_id and self._is_due(key):
@@ -121,6 +122,14 @@ class RestoreTestLoop(KeyedController[str]):
 
     def _keys_of(self, event: Event) -> list[str]:
         return [event.object.id]
+
+    def _owner_of(self, key: str) -> str:
+        status = self._store.backup_statuses.get(key)
+        # Planning is too slow for the many keys that only check the time.
+        if status is None or not 0 < seconds(status.restore_test.due_at) <= self._clock.now():
+            return ""
+        series = planned(self._store).get(key)
+        return series.owner if series is not None else ""
 
     async def _reconcile(self, key: str) -> float | None:
         status = self._store.backup_statuses.get(key)

@@ -21,6 +21,7 @@ from flota.manager.volumes.moves.groups import is_wanted
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
+from flota.specs.ownership import queue_owner
 from flota.specs.volumes.lineage import created_at_of
 from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, ListBackupsResponse
 from flota.v1.objects_pb2 import BackupSearch, Node, Task
@@ -63,6 +64,10 @@ class BackupSearches(KeyedController[str]):
         if isinstance(thing, Node) and isinstance(old, Node) and is_ready(thing) and not is_ready(old):
             return list(self._pending)
         return [id for id in self._pending if self._lacks_search(id)]
+
+    def _owner_of(self, key: str) -> str:
+        task = self._store.tasks.get(key)
+        return queue_owner(task.service_annotations) if task is not None else ""
 
     def _lacks_search(self, id: str) -> bool:
         task = self._store.tasks.get(id)

@@ -8,6 +8,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import last_run, mounting, own_home
 from flota.manager.volumes.lineages import reported
 from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.ownership import queue_owner
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.backup_rules import are_one_set, mount_of
@@ -41,6 +42,11 @@ class Series:
         """That of its BackupStatus."""
         key = f"{self.plan.to} {self.volume} {self.node_id if self.per_node else ''}"
         return hashlib.sha256(key.encode()).hexdigest()[:25]
+
+    @property
+    def owner(self) -> str:
+        """The name under which its jobs wait in shared queues."""
+        return queue_owner(self.service.spec.annotations) if self.service is not None else ""
 
 
 def planned(tables: ReadTables) -> dict[str, Series]:

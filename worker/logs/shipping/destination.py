@@ -6,6 +6,7 @@ While it is unreachable nothing is read: one batch waits in memory, the rest in 
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from itertools import count
 from typing import Protocol
 
 import structlog
@@ -13,6 +14,7 @@ import structlog
 from flota.base import conditions
 from flota.base.backoff import Backoff
 from flota.base.conditions import Code
+from flota.base.fairness import round_robin
 from flota.v1 import log_drivers
 from flota.worker import metrics
 from flota.worker.logs.shipping.fluentd import Fluentd
@@ -89,6 +91,9 @@ class Destination:
     def __init__(self, order: Order) -> None:
         self._order = order
         self.sources: dict[str, Source] = {}
+        # The number of each stack's last turn.
+        self._last_turn: dict[str, int] = {}
+        self._turns = count(1)
         self.woken = asyncio.Event()
         self._stopping = asyncio.Event()
         self._collector: Collector | None = None
@@ -129,15 +134,17 @@ class Destination:
                 self._collector.close()
 
     def _read(self) -> list[tuple[Source, list[Line]]]:
-        """Some of what there is; those that were not asked are the first ones next time."""
+        """Read one batch. Stacks take turns, and so do the logs of each stack."""
         read: list[tuple[Source, list[Line]]] = []
         size = 0
-        for name, source in list(self.sources.items()):
-            if not source.news:
-                continue
+        waiting = [(name, source) for name, source in self.sources.items() if source.news]
+        waiting.sort(key=lambda entry: self._last_turn.get(entry[1].order.owner, 0))
+        self._last_turn = {one.order.owner: self._last_turn.get(one.order.owner, 0) for one in self.sources.values()}
+        for name, source in round_robin(waiting, lambda entry: entry[1].order.owner):
             if size >= _MAX_BYTES:
                 break
             self.sources[name] = self.sources.pop(name)
+            self._last_turn[source.order.owner] = next(self._turns)
             lines = self._lines(source, _MAX_BYTES - size)
             read.append((source, lines))
             size += sum(len(line.text) for line in lines)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from flota.specs.ownership import STACK
+from flota.specs.ownership import STACK, queue_owner
 from flota.templates import Row, Template, TemplateError
 from flota.v1 import ids, log_drivers
 from flota.v1.container_labels import container_labels
@@ -16,6 +16,8 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import task_name
 
 _FILE = "order.json"
+# A file of its own, because release 0.2.0 ignores an order with an unknown field after a downgrade.
+_OWNER_FILE = "owner"
 _SHORT = 12
 
 
@@ -37,6 +39,8 @@ class Order:
     extra: dict[str, str] = field(default_factory=dict)
     # Loki's, already expanded.
     labels: dict[str, str] = field(default_factory=dict)
+    # The stack whose turn the log uses at its collector.
+    owner: str = ""
 
     @property
     def destination(self) -> tuple[str, ...]:
@@ -46,18 +50,28 @@ class Order:
 
     def write(self, directory: Path) -> None:
         """Values of variables may stand in it: for root alone. Raises OSError."""
+        fields = asdict(self)
+        (directory / _OWNER_FILE).write_text(fields.pop("owner"))
         temporary = directory / f"{_FILE}.new"
         with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
-            json.dump(asdict(self), file)
+            json.dump(fields, file)
         temporary.rename(directory / _FILE)
 
     @classmethod
     def read(cls, directory: Path) -> "Order | None":
         """None if the log is not sent."""
         try:
-            return cls(**json.loads((directory / _FILE).read_text()))
+            return cls(**json.loads((directory / _FILE).read_text()), owner=owner_of(directory))
         except (FileNotFoundError, NotADirectoryError, ValueError, TypeError):
             return None
+
+
+def owner_of(directory: Path) -> str:
+    """The owner of the order in `directory`; empty for an order of an earlier release."""
+    try:
+        return (directory / _OWNER_FILE).read_text()
+    except OSError:
+        return ""
 
 
 def order_of(
@@ -104,6 +118,7 @@ def order_of(
         created=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         extra=extra,
         labels=_loki_labels(options, labels, extra, host, expanded) if driver.name == log_drivers.LOKI else {},
+        owner=queue_owner(task.service_annotations),
     )
 
 

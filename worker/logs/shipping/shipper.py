@@ -3,14 +3,15 @@
     SHIPPING/ID/order.json, position.json    of a container
     SHIPPING/ID/log…                         what a container that has gone still had to say
 
-What a container that is removed had left to send moves there, and goes when it has arrived, or when there is more of it
-than MAX_LEFT: then the oldest is dropped. The thread starts with the first log to send.
+The unsent log of a removed container moves there, and is deleted when the collector has it. Above MAX_LEFT, the stack
+with the most unsent bytes loses its oldest logs. The thread starts with the first log to send.
 """
 
 import asyncio
 import os
 import shutil
 import threading
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -23,7 +24,7 @@ import structlog
 from flota.base.background import cancel
 from flota.worker.logs.changes import Changes
 from flota.worker.logs.shipping.destination import Destination, Source
-from flota.worker.logs.shipping.order import Order
+from flota.worker.logs.shipping.order import Order, owner_of
 from flota.worker.logs.shipping.reading import Spool
 
 _log = structlog.get_logger("logs")
@@ -257,12 +258,17 @@ class _ShippingLoop:
         shutil.rmtree(self._directory / container_id, ignore_errors=True)
 
     def _make_room(self) -> None:
-        left = {name: _size(self._directory / name) for name in _left(self._directory)}
-        for name in sorted(left, key=lambda one: (self._directory / one).stat().st_mtime):
-            if sum(left.values()) <= MAX_LEFT:
-                return
+        """While the buffer is too large, drop the oldest log of the stack that takes the most space in it."""
+        oldest_first = sorted(_left(self._directory), key=lambda one: (self._directory / one).stat().st_mtime)
+        left = {name: (owner_of(self._directory / name), _size(self._directory / name)) for name in oldest_first}
+        used = Counter[str]()
+        for owner, size in left.values():
+            used[owner] += size
+        while used.total() > MAX_LEFT:
+            largest = max(used, key=used.__getitem__)
+            name = next(name for name, (owner, _) in left.items() if owner == largest)
             _log.warning("buffer for log collectors is full: dropping logs of a removed container", container=name)
-            del left[name]
+            used[largest] -= left.pop(name)[1]
             self._forget(name)
 
 
