@@ -100,6 +100,7 @@ class Configuration:
     backends: Mapping[str, str]
     files: Mapping[str, bytes]
     servers: Mapping[str, Mapping[str, str]]
+    checks_passwords: bool = False
 
     def needs_another(self, other: "Configuration") -> bool:
         """Whether `other` needs another process: more than servers has changed."""
@@ -127,11 +128,10 @@ def configuration(state: State, directory: Path, owner: str, versions: Collectio
     targets = {
         backend_name(target.route, target.service): target for target in state.targets if not target.route.auth_only
     }
-    userlists: dict[str, str] = {}
     backends, servers, added = {}, {}, 0
     for name, target in targets.items():
         route = target.route
-        steps = Steps(f"{target.service} {route.router.name or name}", files, userlists)
+        steps = Steps(target.service, f"{target.service} {route.router.name or name}", files)
         if route.protocol in BY_SERVER_NAME:
             backends[name] = section(f"backend {name} from raw", _tcp_backend(route, files))
         elif target.service_id == DASHBOARD:
@@ -160,7 +160,7 @@ def configuration(state: State, directory: Path, owner: str, versions: Collectio
     lists = "".join(f"{directory}/{line}\n" for line in crt_list(certificates, state.time))
     answers = "".join(f"{path} {answer}\n" for path, answer in sorted(state.challenges.items()))
     others = {"scripts.lua": _scripts(files), "challenges": answers.encode(), "certificates": lists.encode()}
-    return Configuration(head + "".join(userlists.values()), backends, files.finish() | others | certificates, servers)
+    return Configuration(head, backends, files.finish() | others | certificates, servers, "passwords" in files.scripts)
 
 
 def backend_name(route: HttpRoute, service: str = "") -> str:

@@ -67,6 +67,11 @@ def digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:24]
 
 
+def checker_socket(directory: Path) -> str:
+    """The abstract name of the password checker's socket, in HAProxy's network namespace."""
+    return f"flota-{digest(bytes(directory))[:8]}-passwords"
+
+
 def limited(pattern: str) -> str:
     """A pattern that fails to match when it takes too long (pcre2pattern(3), "Setting match resource limits")."""
     return f"(*LIMIT_MATCH={4 * _STEPS}){pattern}"

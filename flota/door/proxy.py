@@ -13,16 +13,19 @@ import pwd
 import re
 import shutil
 import signal
+import socket
 import subprocess
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from flota.base import blocking_programs
+from flota.base import blocking_programs, conditions
+from flota.base.conditions import RETRY_TTL, Code
 from flota.door.access_log import AccessLog
 from flota.door.admin import HAProxyError, ask, process_id, run_command
 from flota.door.configuration import Configuration
-from flota.door.files import TRANSIENT
+from flota.door.files import TRANSIENT, checker_socket
 from flota.door.replaced import ReplacedProcess
 from flota.door.servers import Servers
 
@@ -31,6 +34,8 @@ MISSING = "haproxy is not installed: apt-get install haproxy"
 # Timeout of a start, which takes some hundredths of a second.
 _LIMIT = 20.0
 _CHECK_SECONDS = 0.01
+# The password checker has this path in its command line, by which later workers find it.
+_CHECKER = "password-checker"
 
 # Runs a function on a thread that is in the namespace where the front door belongs.
 Inside = Callable[[Callable[[], "subprocess.Popen[bytes]"]], Awaitable["subprocess.Popen[bytes]"]]
@@ -77,6 +82,7 @@ class Proxy:
         self._servers = Servers(self._ask, {})
         self._replaced: list[ReplacedProcess] = []
         self._remembered, self._program = "", 0
+        self._checker: subprocess.Popen[bytes] | AdoptedProcess | None = None
 
     @property
     def alive(self) -> bool:
@@ -124,18 +130,19 @@ class Proxy:
     async def _restore_replaced(self) -> None:
         """Adopt the replaced processes of an earlier worker that still have connections."""
         known = {self._admin.resolve(), *(replaced.socket for replaced in self._replaced)}
-        for socket in set(self.directory.glob("admin.*")) - known:
+        for path in set(self.directory.glob("admin.*")) - known:
             try:
-                await self._drain(await ReplacedProcess.open(socket))
+                await self._drain(await ReplacedProcess.open(path))
             except HAProxyError:
                 # It has ended.
-                socket.unlink()
+                path.unlink()
 
     async def apply(self, wanted: Configuration) -> None:
         """Run HAProxy as `wanted`. Raises HAProxyError, OSError; the next call starts a new process then.
 
         If a new process does not start, those that run still get the changes of tasks.
         """
+        await self._reconcile_checker(wanted.checks_passwords)
         current, self._current = self._current if self.alive else None, None
         servers = {(backend, one): words for backend, all in wanted.servers.items() for one, words in all.items()}
         try:
@@ -152,6 +159,27 @@ class Proxy:
                 await self._update_replaced(replaced, servers)
         self._current = wanted
         self._save_state(wanted)
+
+    async def _reconcile_checker(self, is_needed: bool) -> None:
+        """Start, adopt or stop the password checker. Without it, routes with passwords refuse new logins."""
+        marker = self.directory / _CHECKER
+        if not is_needed:
+            if self._checker is not None and not self._replaced:
+                await self._stop_checker()
+        elif self._checker is None or self._checker.poll() is not None:
+            try:
+                found = [AdoptedProcess(pid, marker) for pid in _processes_with(marker)]
+                self._checker = found[0] if found else await self._inside(lambda: start_checker(self.directory))
+            except OSError as error:
+                # The other routes do not need it; the next round retries.
+                conditions.report(Code.COMPONENT_FAILING, "the password checker", str(error), ttl=RETRY_TTL)
+
+    async def _stop_checker(self) -> None:
+        checker, self._checker = self._checker, None
+        _kill_checkers(self.directory)
+        if isinstance(checker, subprocess.Popen):
+            checker.kill()
+            await asyncio.to_thread(checker.wait)
 
     async def _start_or_update(self, wanted: Configuration, servers: dict[tuple[str, str], str]) -> None:
         try:
@@ -192,6 +220,7 @@ class Proxy:
         for replaced in self._replaced:
             replaced.close()
         self._replaced.clear()
+        await self._stop_checker()
         await close(self.directory)
 
     def _save_state(self, wanted: Configuration) -> None:
@@ -319,7 +348,27 @@ async def close(directory: Path) -> None:
     for process in _processes_with(directory / "haproxy.cfg"):
         with suppress(ProcessLookupError):
             os.kill(process, signal.SIGUSR1)
+    _kill_checkers(directory)
     shutil.rmtree(directory, ignore_errors=True)
+
+
+def start_checker(directory: Path) -> "subprocess.Popen[bytes]":
+    """Start the password checker in this thread's network namespace. Its socket accepts connections at once."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        # HAProxy pads abstract names to the maximum length.
+        listener.bind(f"\0{checker_socket(directory)}".ljust(108, "\0"))
+        listener.listen(socket.SOMAXCONN)
+        return subprocess.Popen(
+            [sys.executable, "-m", "flota.door.password_checker", str(directory / _CHECKER)],
+            stdin=listener.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True,
+            cwd="/", env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+        )  # fmt: skip
+
+
+def _kill_checkers(directory: Path) -> None:
+    for process in _processes_with(directory / _CHECKER):
+        with suppress(ProcessLookupError):
+            os.kill(process, signal.SIGKILL)
 
 
 def _processes_with(configuration: Path) -> list[int]:

@@ -1,7 +1,7 @@
 """A route's steps → the rules of its backend, in the same order. Pure.
 
 Values go into files (files.py). Only numbers, and names that managers have restricted to letters, digits, `-`, `_` and
-`.`, appear in the rules; users' names and hashes, which HAProxy takes from nowhere else, are restricted likewise.
+`.`, appear in the rules.
 """
 
 import ipaddress
@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
-from flota.door.files import Files, decidable, digest, limited
+from flota.door.files import Files, checker_socket, decidable, digest, limited
 from flota.door.lookup import DOT_SEGMENT
 from flota.v1.front_door import MAX_FORWARDED, MAX_MATCHES
 from flota.v1.route_patterns import Pattern, literal, replacement_parts, translate
@@ -17,8 +17,6 @@ from flota.v1.routes_pb2 import RouteStep
 
 # As the frontend has set it: by the connection, or by a trusted proxy's word.
 SECURE = "{ req.fhdr(x-forwarded-proto) -m str https wss }"
-# Hashes that only passwords.lua can check.
-_OWN_HASHES = ("$apr1$", "{SHA}")
 _COMPRESSED = (
     "text/html text/plain text/css text/javascript text/xml text/csv text/markdown application/javascript "
     "application/json application/ld+json application/manifest+json application/xml application/xhtml+xml "
@@ -30,11 +28,11 @@ _AUTH_BYTES, _HEADER_OVERHEAD = 8192, 16
 
 
 class Steps:
-    """Writes the rules of one backend. `userlists` are sections that they need, by name."""
+    """Writes the rules of one backend."""
 
-    def __init__(self, limiter: str, files: Files, userlists: dict[str, str]) -> None:
+    def __init__(self, service: str, limiter: str, files: Files) -> None:
         """Backends with the same `limiter` count a client's requests together."""
-        self._limiter, self._files, self._userlists = limiter, files, userlists
+        self._service, self._limiter, self._files = service, limiter, files
         self._remembers_logins = False
         self._responses: list[list[str]] = []
         # How many bytes the rules may add to a request, and to a response.
@@ -110,27 +108,26 @@ class Steps:
 
     def _password(self, step: RouteStep.Password) -> Iterator[str]:
         users = {user: hash for user, _, hash in (one.partition(":") for one in step.users)}
-        name = f"users-{digest(str(sorted(users.items())).encode())}"
-        own = {user: [hash] for user, hash in users.items() if hash.startswith(_OWN_HASHES)}
-        admitted = [f"{{ lua.password({self._files.settings('passwords', own)}) eq 1 }}"] if own else []
-        if len(own) < len(users):
-            lines = "".join(f"    user {user} password '{hash}'\n" for user, hash in users.items() if user not in own)
-            self._userlists[name] = f"\nuserlist {name}\n{lines}"
-            admitted.append(f"{{ http_auth({name}) }}")
+        key = self._files.settings("passwords", {user: [hash] for user, hash in sorted(users.items())})
+        checker = f"abns@{checker_socket(self._files.directory)}"
+        route = {"service": [digest(self._service.encode())], "route": [self._limiter], "checker": [checker]}
+        # passwords.lua sets the variable. HAProxy continues after an error in a script, so no verdict is a refusal.
+        correct, wrong = "{ var(txn.password) -m int 1 }", "{ var(txn.password) -m int 2 }"
         yield "deny deny_status 400 if { req.fhdr_cnt(authorization) gt 1 }"
-        # Good hashes are slow on purpose, so logins are remembered for some minutes: those of a first such step.
+        yield "unset-var(txn.password)"
+        # A request has one counter for the table of verdicts. The checker remembers those of further steps.
         remembers, self._remembers_logins = not self._remembers_logins, True
         if remembers:
-            yield f'set-var-fmt(txn.said) "{name} %[req.fhdr(authorization)]"'
+            yield f'set-var-fmt(txn.said) "{key} %[req.fhdr(authorization)]"'
             yield "track-sc1 var(txn.said),digest(sha256),hex table admitted"
-            admitted.insert(0, "{ sc_get_gpt0(1) eq 1 }")
-        challenge = self._files.text(f'Basic realm="{step.realm.replace(chr(34), "") or "flota"}"')
-        refusal = (
-            f'return status 401 content-type text/plain string "401 Unauthorized\\n" hdr WWW-Authenticate {challenge}'
-        )
-        yield f"{refusal} unless {' || '.join(admitted) or 'FALSE'}"
+            yield "set-var(txn.password) sc_get_gpt0(1)"
+        yield f"lua.password {key} {self._files.settings('passwords', route)} unless {correct} || {wrong}"
         if remembers:
-            yield "sc-set-gpt0(1) 1"
+            yield from (f"sc-set-gpt0(1) 1 if {correct}", f"sc-set-gpt0(1) 2 if {wrong}")
+        challenge = self._files.text(f'Basic realm="{step.realm.replace(chr(34), "") or "flota"}"')
+        refusal = 'return status 401 content-type text/plain string "401 Unauthorized\\n"'
+        yield f"{refusal} hdr WWW-Authenticate {challenge} if {wrong}"
+        yield f"deny deny_status 503 unless {correct}"
         if step.user_header:
             self.added[0] += 256
             yield without_header(step.user_header)

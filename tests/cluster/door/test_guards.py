@@ -14,7 +14,7 @@ import pytest
 from flota.door import admin
 from flota.door.sleeping import samples
 from tests.certificates import certificate_for
-from tests.cluster.door.loopback import APR1, SHA256, Door, service, serving, state_of
+from tests.cluster.door.loopback import APR1, SHA1, SHA256, Door, service, serving, state_of
 
 R, M = "traefik.http.routers.", "traefik.http.middlewares."
 
@@ -67,6 +67,25 @@ def test_guards_that_follow_one_another_all_hold(front: Door, program: int) -> N
         ]
     assert front.ask("slow.test/aa").status == 200
     assert front.ask(f"slow.test/{'a' * 60}cb").status == 400, "an expression that takes too long decides nothing"
+
+
+def test_without_the_password_checker_only_remembered_logins_pass(front: Door, program: int) -> None:
+    state = state_of(
+        [service("app", f"a.test,user=ann:{SHA256},user=bob:{APR1},user=eve:{SHA1}", "b.test", port=program)]
+    )
+    front.serve(state)
+    wrong, empty = (f"Basic {base64.b64encode(text).decode()}" for text in (b"ann:old", b"ann:"))
+
+    def statuses(*logins: str) -> list[int]:
+        return [front.ask("a.test", authorization=one).status for one in logins]
+
+    assert statuses(login("ann"), wrong, empty) == [200, 401, 401]
+    front.proxy._checker.kill()
+    front.proxy._checker.wait()
+    assert statuses(login("ann"), wrong, login("bob")) == [200, 401, 503]
+    assert front.ask("b.test").status == 200
+    front.serve(state)
+    assert statuses(login("bob"), login("eve")) == [200, 200]
 
 
 def test_limits_hold_in_http_2(front: Door, program: int) -> None:

@@ -26,6 +26,7 @@ import pytest
 from flota.door import admin
 from flota.door.configuration import configuration
 from flota.door.model import State, Target
+from flota.door.proxy import start_checker
 from flota.specs.rules.routes import check_route
 from flota.specs.syntax.routes import parse_route
 from tests.cluster.door.loopback import free_port
@@ -98,6 +99,8 @@ def door(tmp_path: Path) -> Iterator[Callable[..., Ask]]:
         )
         for name, content in {"haproxy.cfg": text.encode(), **wanted.files}.items():
             (tmp_path / name).write_bytes(content)
+        if wanted.checks_passwords:
+            started.append(start_checker(tmp_path))
         command = [str(HAPROXY / "haproxy"), "-db", "-f", str(tmp_path / "haproxy.cfg")]
         with open(tmp_path / "haproxy.log", "wb") as log:
             started.append(subprocess.Popen(command, stdout=log, stderr=log))
@@ -163,7 +166,7 @@ def test_only_users_with_their_passwords_come_in(door: Callable[..., Ask], hashe
     ask = door(",".join(["*", *(f"user=joe{number}:{hash}" for number, hash in enumerate(hashes))]), "/open")
     assert ask("/open")[0] == 200
     for _ in range(2):
-        # The second time it is remembered, for those who were let in only.
+        # The second time, the verdicts are remembered.
         for number in range(len(hashes)):
             assert ask(authorization=basic(f"joe{number}", "secret"))[0] == 200
             assert ask(authorization=basic(f"joe{number}", "Secret"))[0] == 401
