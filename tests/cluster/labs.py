@@ -29,9 +29,14 @@ def lab_name() -> str:
 def lab_up(managers: int, workers: int, *, heartbeat: float = HEARTBEAT, forked: bool = True, **options: object) -> Lab:
     """Lab.up, with a name of this process."""
     lab = Lab.up(lab_name(), managers, workers, heartbeat=heartbeat, forked=forked, **options)  # type: ignore[arg-type]
+    fork_commands(lab)
+    return lab
+
+
+def fork_commands(lab: Lab) -> None:
+    """Make the lab's nodes fork their `flota` commands from a process that has already imported flota."""
     for node in lab.nodes.values():
         node.run = partial(_run, node, node.run)  # type: ignore[method-assign]
-    return lab
 
 
 def _run(

@@ -1,6 +1,6 @@
 """The rows of the storm's table. Each check is a pure function of the record, and yields (time, what happened).
 
-To add a row, add a function and its line in ROWS, and show in tests/unit/storm that it can fail.
+To add a row, add a function and its line in ROWS, and a seeded bug that it catches (bugs.py).
 """
 
 import itertools
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tests.storm.following import commits_doubled
-from tests.storm.releases import canaries_misjudged, load_not_followed, releases_bypassed
+from tests.storm.releases import calm_steps, calm_versions, canaries_misjudged, load_not_followed, releases_bypassed
 from tests.storm.schedules import notices_repeated, scheduled_times_lost_or_doubled
 from tests.storm.status import failures_unreported, problems_lingering
 from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
@@ -104,6 +104,16 @@ def rows_lost(record):
             yield moment, f"row {row} was acknowledged, and is not in the database"
 
 
+def configs_lost(record):
+    for name, moment in record.acknowledged_configs.items():
+        if name not in record.stored_configs:
+            yield moment, f"config {name} was acknowledged, and the managers do not have it"
+
+
+def acknowledged_lost(record):
+    return [*rows_lost(record), *configs_lost(record)]
+
+
 def jobs_run_twice(record):
     for job in record.jobs:
         runs = sorted(record.runs_of(job), key=lambda run: run.started)
@@ -121,13 +131,15 @@ def jobs_run_twice(record):
 
 def requests_failed(record):
     for request in record.requests:
-        if request.error and not _excused(record, request):
+        if request.error and not is_excused(record, request):
             yield request.began, f"a request to {request.node} failed: {request.error}"
 
 
-def _excused(record, request):
+def is_excused(record, request):
     during = [one for one in record.events if one.began <= request.ended and request.began <= one.ended]
     away = {node for event in during for node in event.away}
+    if any(event.degrades and event.covers(request.began) for event in record.events):
+        return True
     edges = [edge for event in record.events if event.disturbs for edge in (event.began, event.ended)]
     if request.node in away or any(edge <= request.ended and request.began <= edge + FAULT_SECONDS for edge in edges):
         return True
@@ -142,7 +154,7 @@ def updates_without_verdict(record):
         expected = "rollback_completed" if deploy.broken else "completed"
         if not deploy.verdict:
             yield deploy.began, f"{name} never ended"
-        elif deploy.verdict != expected and not _was_crashed_while_watched(record, deploy):
+        elif deploy.verdict != expected and not _had_to_fail(record, deploy):
             yield deploy.ended, f"{name} ended as {deploy.verdict}, not as {expected}"
         elif not any(
             run.version == deploy.version and run.started <= deploy.ended for run in record.runs_of(deploy.service)
@@ -150,8 +162,10 @@ def updates_without_verdict(record):
             yield deploy.ended, f"{name} ended as {deploy.verdict}, although that version never ran"
 
 
-def _was_crashed_while_watched(record, deploy):
-    """Whether the update was rolled back because the storm killed a new container within the monitor time."""
+def _had_to_fail(record, deploy):
+    """Whether the storm killed a new container within the monitor time, or kept a node from starting tasks."""
+    if any(one.broken and one.began <= deploy.ended and deploy.began <= one.ended for one in record.events):
+        return deploy.verdict in ("rollback_completed", "rollback_paused")
     runs = (run for run in record.runs_of(deploy.service) if run.version == deploy.version and run.crashed)
     return deploy.verdict == "rollback_completed" and any(run.ended - run.started < _WATCHED for run in runs)
 
@@ -165,24 +179,28 @@ class Row:
     among: Callable | None = None
 
 
+UNRECOVERED = Row("services and nodes that did not recover", lambda record: record.unrecovered)
+ERRORS = Row("internal errors in the nodes' logs", lambda record: record.defects)
+LEFTOVERS = Row("anything left over", lambda record: record.leftovers)
 ROWS = (
     Row("containers stopped without need", stopped_without_need, lambda record: len(record.runs)),
     Row("moments with two writers", two_writers),
-    Row("acknowledged rows lost", rows_lost, lambda record: len(record.acknowledged)),
+    Row("acknowledged writes lost", acknowledged_lost, lambda record: len(record.acknowledged)),
     Row("jobs run twice", jobs_run_twice, lambda record: len(record.jobs)),
     Row("scheduled runs lost or doubled", scheduled_times_lost_or_doubled, lambda record: len(record.scheduled.ran)),
     Row("commits deployed twice", commits_doubled, lambda record: len(record.pushes.deploys)),
-    Row("notifications repeated", notices_repeated),
+    Row("notifications repeated", notices_repeated, lambda record: len(record.scheduled.notices)),
     Row("release commands doubled or bypassed", releases_bypassed, lambda record: len(record.released.starts)),
-    Row("canaries misjudged", canaries_misjudged, lambda record: len(record.released.versions)),
-    Row("replicas that did not follow the load", load_not_followed, lambda record: len(record.released.steps)),
+    Row("canaries misjudged", canaries_misjudged, lambda record: len(calm_versions(record))),
+    Row("replicas that did not follow the load", load_not_followed, lambda record: len(calm_steps(record))),
     Row("requests failed outside the seconds of a fault", requests_failed, lambda record: len(record.requests)),
     Row("failures of over a minute that status missed", failures_unreported, lambda record: len(record.readings)),
     Row("problems listed two minutes after all was well", problems_lingering),
     Row("updates without a true verdict", updates_without_verdict, lambda record: len(record.deploys)),
-    Row("services and nodes that did not recover", lambda record: record.unrecovered),
-    Row("internal errors in the nodes' logs", lambda record: record.defects),
-    Row("anything left over", lambda record: record.leftovers),
+    Row("features that failed or gave a wrong result", lambda one: one.feature_failures, lambda one: one.feature_uses),
+    UNRECOVERED,
+    ERRORS,
+    LEFTOVERS,
 )
 _MAX_SHOWN = 5
 

@@ -10,7 +10,10 @@ import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.storm import workloads
+import grpc
+
+from flota.v1.control_pb2 import CreateConfigRequest
+from tests.storm import machine_faults, membership, workloads
 from tests.storm.record import Deploy, now
 from tests.storm.workloads import WEB, WORKLOADS
 
@@ -75,21 +78,41 @@ def slow_start(storm):
 def power_loss(storm):
     node, seconds = storm.pick_node(), storm.random.choice(_SECONDS)
     with storm.fault(f"{node} loses power for {seconds} s", [node], powerless=(node,)):
-        storm.lab.kill(node)
+        storm.machines.power_off(node)
         time.sleep(seconds)
-        storm.lab.start(node)
+        storm.machines.power_on(node)
+
+
+def database_loses_power(storm):
+    storm.next_node = next((run.node for run in storm.record.alive("db")), None)
+    power_loss(storm)
+
+
+def blackout(storm):
+    """All managers lose power right after they have acknowledged a write."""
+    request = CreateConfigRequest()
+    name = request.spec.annotations.name = f"written{len(storm.record.events)}"
+    request.spec.data = b"written"
+    with storm.fault("all managers lose power for 5 s", storm.managers, powerless=tuple(storm.managers)) as event:
+        event.silent = tuple(storm.lab.nodes)
+        with suppress(grpc.RpcError):
+            storm.swarm.control("m1").CreateConfig(request, timeout=30)
+            storm.record.acknowledged_configs[name] = now()
+        storm.machines.power_off(*storm.managers)
+        time.sleep(5)
+        for node in storm.managers:
+            storm.machines.power_on(node)
 
 
 def lost_quorum(storm):
     nodes = sorted(storm.random.sample(storm.managers, 2))
     with storm.fault(f"{' and '.join(nodes)} lose power for 25 s", nodes, powerless=tuple(nodes)):
-        for node in nodes:
-            storm.lab.kill(node)
+        storm.machines.power_off(*nodes)
         time.sleep(10)
         crash(storm)
         time.sleep(15)
         for node in nodes:
-            storm.lab.start(node)
+            storm.machines.power_on(node)
 
 
 def crash(storm):
@@ -128,8 +151,9 @@ def deploy(storm):
         return
     version = f"{'broken' if broken else 'v'}{len(storm.record.deploys) + 1}"
     with storm.event(f"{name} is updated to {version}"):
-        storm.record.deploys.append(Deploy(name, version, broken, now()))
+        storm.record.deploys.append(update := Deploy(name, version, broken, now()))
         storm.flota("service", "update", "--detach", f"--env-add=VERSION={version}", name)
+        update.is_accepted = True
 
 
 def job(storm):
@@ -190,5 +214,7 @@ def suspended(storm, node):
 WORK = (deploy, job)
 FAULTS = (
     *(cut, cut, cut_one_way, cut_leader, cut_managers, flap, stall, slow_start),
-    *(power_loss, lost_quorum, crash, reboot, drain, faulty_neighbour),
+    *(power_loss, lost_quorum, crash, reboot, drain, faulty_neighbour, database_loses_power, blackout),
+    *machine_faults.FAULTS,
+    *membership.FAULTS,
 )

@@ -4,6 +4,7 @@ The git server and the registry are on the lab's bridge. Commits and images are 
 """
 
 import itertools
+import math
 import subprocess
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ import grpc
 
 from flota.lab import busybox
 from flota.stacks.records import unpack
+from flota.v1.following_pb2 import ListFollowedStacksRequest
 from flota.v1.stack_pb2 import GetStackRequest
 from tests.addresses import free_address
 from tests.cluster.following.repository import Repository
@@ -33,6 +35,10 @@ services:
 class Pushes:
     # The stack's revisions by number: when each was first seen, and its source.
     deploys: dict[int, tuple[float, str]] = field(default_factory=dict)
+    # A deploy that changes nothing records no revision. So also: each run by its id, with when it was first seen and
+    # its commit; and when each commit was first seen as deployed.
+    runs: dict[str, tuple[float, str]] = field(default_factory=dict)
+    completed: dict[str, float] = field(default_factory=dict)
 
 
 @contextmanager
@@ -57,9 +63,15 @@ def pushing(storm, repeated, control):
         push(number, works=number % 3 != 1)
 
     def poll():
+        pushes = storm.record.pushes
         with suppress(grpc.RpcError):
+            for followed in control().ListFollowedStacks(ListFollowedStacksRequest(), timeout=2).stacks:
+                status, moment = followed.status, now()
+                pushes.completed.setdefault(status.commit, moment)
+                if status.run.commit:
+                    pushes.runs.setdefault(status.run.id, (moment, status.run.commit))
             for one in control().GetStack(GetStackRequest(name="pushed", with_revisions=True), timeout=2).revisions:
-                storm.record.pushes.deploys.setdefault(one.number, (now(), unpack(one.content).source))
+                pushes.deploys.setdefault(one.number, (now(), unpack(one.content).source))
 
     with ExitStack() as stack:
         serve = ["git", "daemon", "--export-all", f"--base-path={storm.folder / 'served'}", "--reuseaddr"]
@@ -91,3 +103,6 @@ def commits_doubled(record):
         if source.startswith("commit") and source in seen:
             yield moment, f"{source} is deployed again"
         seen.add(source)
+    for moment, commit in record.pushes.runs.values():
+        if moment >= record.pushes.completed.get(commit, math.inf):
+            yield moment, f"commit {commit[:12]} runs, and is deployed again"

@@ -61,6 +61,16 @@ class Event:
     drained: tuple[str, ...] = ()
     # Whether requests may fail in the seconds after it begins and ends. Planned work has no such excuse.
     disturbs: bool = False
+    # Whether requests may fail for as long as it lasts, because the load balancers cannot see it.
+    degrades: bool = False
+    # Nodes on which new tasks may fail meanwhile.
+    broken: tuple[str, ...] = ()
+    # Seconds by which a node's wall clock is ahead meanwhile.
+    clock_ahead: float = 0.0
+
+    @property
+    def is_fault(self):
+        return bool(self.silent or self.away or self.drained or self.disturbs or self.broken or self.clock_ahead)
 
     def covers(self, moment, after=0.0):
         return self.began <= moment <= self.ended + after
@@ -77,6 +87,8 @@ class Deploy:
     ended: float = math.inf
     # "completed", "rollback_completed", …; empty while there is none.
     verdict: str = ""
+    # Whether the managers have stored it. Until then they show the verdict of the update before.
+    is_accepted: bool = False
 
 
 @dataclass
@@ -100,6 +112,11 @@ class Record:
     # Rows that the database acknowledged, with the time; and those that it has in the end.
     acknowledged: dict[str, float] = field(default_factory=dict)
     stored: set[str] = field(default_factory=set)
+    # The same for configs that the managers acknowledged just before they all lost power.
+    acknowledged_configs: dict[str, float] = field(default_factory=dict)
+    stored_configs: set[str] = field(default_factory=set)
+    feature_uses: int = 0
+    feature_failures: list[tuple[float, str]] = field(default_factory=list)
     pushes: Pushes = field(default_factory=Pushes)
     scheduled: Observed = field(default_factory=Observed)
     released: Released = field(default_factory=Released)
@@ -108,8 +125,9 @@ class Record:
     well_at: float = math.inf
     # Findings of the last steps, as (time, text).
     unrecovered: list[tuple[float, str]] = field(default_factory=list)
-    # What the services were like when a wait was in vain.
-    states: list[str] = field(default_factory=list)
+    # Evidence that no check reads: files by their path, and further lines of the timeline.
+    files: dict[str, str] = field(default_factory=dict)
+    remarks: list[tuple[float, str]] = field(default_factory=list)
     leftovers: list[tuple[float, str]] = field(default_factory=list)
     defects: list[tuple[float, str]] = field(default_factory=list)
 
@@ -118,6 +136,10 @@ class Record:
 
     def alive(self, service=None):
         return [run for run in list(self.runs.values()) if run.ended == math.inf and service in (None, run.service)]
+
+    def is_calm(self, began, ended):
+        """Whether no fault overlaps this time."""
+        return not any(one.is_fault and one.began <= ended and began <= one.ended for one in list(self.events))
 
     def clock(self, moment):
         """A time for people: minutes and seconds since the storm began."""

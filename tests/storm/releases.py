@@ -7,6 +7,8 @@ containers note their starts in a file. `elastic` gets requests until it has gro
 import http.client
 import itertools
 import math
+import string
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -116,9 +118,24 @@ class Driver:
         self._seen.starts = _starts(self._storm.folder)
 
     def finish(self):
+        """Faults excuse most failures, so go on without them until every kind of version and step has been judged."""
+        record = self._storm.record
+
+        def is_judged():
+            kinds = {version.name.rstrip(string.digits) for version in calm_versions(record)}
+            return len(kinds) == len(_KINDS) and len({step.replicas for step in calm_steps(record)}) == 2
+
+        # A version or a step that never ends is a finding of the waits below.
+        deadline = self._now() + 2 * self._storm.timeout
+        while not is_judged() and self._now() < deadline and not self._is_stuck():
+            time.sleep(1)
         self._is_ending = True
         self._storm.wait(lambda: all(one.ended < math.inf for one in self._seen.versions), "gated has its verdict")
         self._storm.wait(lambda: all(one.reached < math.inf for one in self._seen.steps), "elastic follows its load")
+
+    def _is_stuck(self):
+        began = [one.began for one in (*self._seen.versions[-1:], *self._seen.steps[-1:])]
+        return any(self._now() - moment > self._storm.timeout for moment in began)
 
     def _follow(self, service):
         steps, replicas = self._seen.steps, replicas_of(service)
@@ -169,18 +186,27 @@ def releases_bypassed(record):
         seen.add((version, what))
 
 
+def calm_versions(record):
+    return [one for one in record.released.versions if one.ended < math.inf and record.is_calm(one.began, one.ended)]
+
+
+def calm_steps(record):
+    return [one for one in record.released.steps if one.reached < math.inf and record.is_calm(one.began, one.reached)]
+
+
 def canaries_misjudged(record):
     """A fault may cost a working version its release command or its requests, so only a calm time must complete it."""
     for moment, version, what in record.released.starts:
         if what == "replica" and version.startswith("errors"):
             yield moment, f"a replica got {version}, which answers 500"
     for version in record.released.versions:
-        faults = (one for one in record.events if one.silent or one.disturbs or one.drained)
-        is_calm = not any(one.began <= version.ended and version.began <= one.ended for one in faults)
+        is_calm = record.is_calm(version.began, version.ended)
         if version.ended == math.inf:
             yield version.began, f"the update of gated to {version.name} never ended"
         elif version.name.startswith("good") and version.failure and is_calm:
             yield version.ended, f"{version.name} works, and failed: {version.failure}"
+        elif version.name.startswith("errors") and is_calm and "is worse" not in version.failure:
+            yield version.ended, f"{version.name} was not judged by its answers: {version.failure or 'it completed'}"
 
 
 def load_not_followed(record):
@@ -188,6 +214,6 @@ def load_not_followed(record):
     if record.released.max_replicas > MAX_REPLICAS:
         yield record.began, f"elastic had {record.released.max_replicas} replicas"
     for step in record.released.steps:
-        ends = (min(one.ended, step.reached) for one in record.events if one.silent and one.began <= step.reached)
+        ends = (min(one.ended, step.reached) for one in record.events if one.is_fault and one.began <= step.reached)
         if step.reached == math.inf or step.reached - max([step.began, *ends]) > _TIMEOUT:
             yield step.began, f"elastic did not get {step.replicas} replicas in time"

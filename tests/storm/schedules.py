@@ -16,6 +16,9 @@ import grpc
 from flota.specs.schedules import all_runs, state_word
 
 PERIOD = 10
+# Seconds from a run's last action until the leader knows of its end, and from a fault's end until runs start again.
+_REPORT_LAG, _RECOVERY = 7.0, 15.0
+_TICK = 'read -r time _ </proc/uptime; echo "$time $FLOTA_RUN" >>/storm/ticks'
 _PORT = 8099
 _HOOK = """#!/bin/sh
 read -r time _ </proc/uptime
@@ -29,6 +32,8 @@ class Observed:
     # Planned instants (Unix seconds): what the managers said of each, and one entry for each container that ran.
     states: dict[int, str] = field(default_factory=dict)
     ran: list[int] = field(default_factory=list)
+    # The storm's time at which each of these containers ran.
+    ran_at: list[float] = field(default_factory=list)
     # Lines of notifications, with the storm's time.
     notices: list[tuple[float, str]] = field(default_factory=list)
     # Unix seconds minus the storm's time.
@@ -43,7 +48,7 @@ def begin(storm):
     create = ("service", "create", "--detach", "--init", "--mount", f"type=bind,source={storm.folder},target=/storm")
     storm.flota(
         *(*create, "--name", "tick", "--mode", "replicated-job", "--schedule", f"@every {PERIOD}s"),
-        *("--restart-condition", "none", "busybox:latest", "sh", "-c", "echo $FLOTA_RUN >>/storm/ticks"),
+        *("--restart-condition", "none", "busybox:latest", "sh", "-c", _TICK),
     )
     storm.flota(
         *(*create, "--name", "receiver", "--mode", "global", "--constraint", "node.role==manager", "--network", "host"),
@@ -60,7 +65,9 @@ def poll(storm, services, now):
         for service in services():
             if service.spec.annotations.name == "tick":
                 note_history(observed.states, service.schedule_status)
-    observed.ran = [int(datetime.fromisoformat(line).timestamp()) for line in _lines(storm.folder / "ticks")]
+    ticks = [line.split() for line in _lines(storm.folder / "ticks")]
+    observed.ran = [int(datetime.fromisoformat(name).timestamp()) for _, name in ticks]
+    observed.ran_at = [float(moment) for moment, _ in ticks]
     messages = (line.split(" ", 1) for line in _lines(storm.folder / "messages"))
     observed.notices = [
         (float(moment), line) for moment, body in messages if body for line in json.loads(body)["message"].splitlines()
@@ -83,7 +90,7 @@ def _lines(file):
 
 
 def scheduled_times_lost_or_doubled(record):
-    """Each instant has run once, or the history says why not."""
+    """Each scheduled time has one run. What the history says excuses none: only the storm's own record does."""
     observed = record.scheduled
     counts, before = Counter(observed.ran), ""
     for scheduled_time in range(min(observed.states, default=0), max(observed.states, default=-1) + 1, PERIOD):
@@ -94,7 +101,21 @@ def scheduled_times_lost_or_doubled(record):
             yield moment, "the run of this instant is said to have succeeded, and was not made"
         elif state is None and before not in ("missed", "skipped"):
             yield moment, "this instant is not in the history"
+        elif not counts[scheduled_time] and state != "running" and not _could_not_run(record, scheduled_time):
+            yield moment, f"this instant got no run ({state or before}), and no fault or late run explains that"
         before = state or before
+
+
+def _could_not_run(record, scheduled_time):
+    """Whether a fault was near, or an earlier run had not ended. A leader whose clock was ahead has used up times."""
+    observed = record.scheduled
+    moment = scheduled_time - observed.offset
+    if moment < record.began or not record.is_calm(moment - _RECOVERY, moment + PERIOD):
+        return True
+    if any(event.clock_ahead > 0 and event.covers(moment, event.clock_ahead + PERIOD) for event in record.events):
+        return True
+    runs = zip(observed.ran, observed.ran_at, strict=False)
+    return any(earlier < scheduled_time and at > moment - _REPORT_LAG for earlier, at in runs)
 
 
 _COUNTED = re.compile(r"and (\d+) more; ")

@@ -2,8 +2,9 @@
 
 import itertools
 import json
-import subprocess
 from dataclasses import dataclass
+
+from flota.lab import LabError
 
 # Seconds for which clients may fail before `status` must name a problem, and for which it may outlast its cause.
 REPORT_WITHIN, CLEAR_WITHIN = 60.0, 120.0
@@ -33,7 +34,7 @@ def read(node, now):
     """If the command fails, its error counts as a problem of the swarm: it does not claim that all is well."""
     try:
         done = node.exec(["flota", "status", "--format", "json"], check=False, timeout=30)
-    except subprocess.TimeoutExpired:
+    except LabError:
         return Reading(now(), (Listed("", "swarm", "", "flota status does not answer"),))
     if done.returncode:
         return Reading(now(), (Listed("", "swarm", "", f"flota status fails: {done.stderr.strip()}"),))

@@ -1,6 +1,5 @@
 """One storm: creates the workloads, watches them while faults happen, and collects what the checks need."""
 
-import http.client
 import itertools
 import threading
 import time
@@ -10,26 +9,27 @@ from random import Random
 
 import grpc
 
-from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
+from flota.lab import LabError
+from flota.v1.control_pb2 import ListConfigsRequest, ListServicesRequest, ListTasksRequest
 from flota.v1.local_pb2 import AgentStatusRequest
+from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NODE_STATE_READY, UpdateStatus
-from tests.storm import following, logs, releases, schedules, status, workloads
-from tests.storm.record import Event, Record, Request, now
+from tests.storm import checks, features, following, inventory, logs, releases, requests, schedules, status, workloads
+from tests.storm.record import Event, Record, now
 from tests.storm.witness import Witness
-from tests.storm.workloads import DOOR_PORT, WEB_HOST, WEB_PORT, WORKLOADS
+from tests.storm.workloads import DOOR_PORT, WEB_PORT, WORKLOADS
 
 _REQUESTS_A_SECOND = 10
-_REQUEST_SECONDS = 5.0
-# Seconds for anything that has to come about. A manager that suspects itself waits for a minute.
-_TIMEOUT = 120.0
 _UNFINISHED = (UpdateStatus.STATE_UNSPECIFIED, UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 
 
 class Storm:
     record_kind = Record
+    # Seconds for anything that has to happen. A leader that suspects that it is cut off waits for a minute.
+    timeout = 120.0
 
-    def __init__(self, swarm, folder, seed):
-        self.swarm, self.lab, self.folder = swarm, swarm.lab, folder
+    def __init__(self, swarm, folder, seed, machines=None):
+        self.swarm, self.lab, self.folder, self.machines = swarm, swarm.lab, folder, machines
         self.random = Random(seed)
         self.record = self.record_kind()
         self.witness = Witness(folder, self.record)
@@ -37,6 +37,8 @@ class Storm:
         # The node that the next fault shall hit, if it hits one.
         self.next_node = None
         self._entries = itertools.cycle(itertools.product((WEB_PORT, DOOR_PORT), self.lab.nodes.values()))
+        self._features, self._captures = features.Features(self), requests.Captures(self.lab, self.record)
+        self._inventories = {}
 
     def run(self, seconds, faults, work):
         with repeated(self.witness.poll, 0.1):
@@ -48,8 +50,10 @@ class Storm:
                     repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND),
                     self._releases(clients),
                 ):
-                    self._rounds(now() + seconds, faults, work)
+                    with repeated(self._features.use_next, features.INTERVAL):
+                        self._rounds(now() + seconds, faults, work)
                     self._recover()
+                    self._features.use_all()
                 self._wait_until_status_clears()
                 self._read_rows()
             self._remove_all()
@@ -90,7 +94,7 @@ class Storm:
         errors = []
 
         def attempt():
-            done = self.lab.nodes[on or self._manager()].exec(["flota", *arguments], check=False)
+            done = self.lab.nodes[on or self.manager()].exec(["flota", *arguments], check=False)
             errors.append(done.stderr.strip())
             return done.returncode == 0 or "already exists" in done.stderr
 
@@ -99,47 +103,60 @@ class Storm:
 
     def attempt(self, *arguments, input=None):
         """Run a command that may be refused."""
-        self.lab.nodes[self._manager()].exec(["flota", *arguments], check=False, input=input)
+        with suppress(LabError):
+            self.lab.nodes[self.manager()].exec(["flota", *arguments], check=False, input=input)
 
     def create(self, workload):
         self.flota("service", "create", *workload.arguments(self.folder))
 
     def wait(self, check, what, step=0.25):
         """What `check` returns once that is true. If it never is, that is a finding, and the result is None."""
-        limit = now() + _TIMEOUT
+        limit = now() + self.timeout
         while now() < limit:
             with suppress(grpc.RpcError):
                 if found := check():
                     return found
             time.sleep(step)
-        self.record.unrecovered.append((now(), f"not within {_TIMEOUT:.0f} s: {what}"))
+        self.record.unrecovered.append((now(), f"not within {self.timeout:.0f} s: {what}"))
         self._describe_services(what)
         return None
 
     def _describe_services(self, what):
         """For whoever looks into a finding: the services are gone when the storm has ended."""
-        script = "flota service ls; for one in $(flota service ls -q); do flota service explain $one; done"
-        said = self.lab.nodes[self._manager()].exec(["sh", "-c", script], check=False)
-        self.record.states.append(f"{self.record.clock(now())} not in time: {what}\n{said.stdout}{said.stderr}\n")
+        script = "flota status; flota node ls; flota service ls; for one in $(flota service ls -q); do flota service explain $one; done"
+        said = self.lab.nodes[self.manager()].exec(["sh", "-c", script], check=False)
+        self.record.files[f"timeout-{self.record.clock(now())}"] = f"{what}\n{said.stdout}{said.stderr}"
 
     def wait_until_back(self, nodes):
         def is_back(name):
             has_session = self.swarm.agent(name).Status(AgentStatusRequest(), timeout=2).session
-            return has_session and self._nodes()[name].status.state == NODE_STATE_READY
+            return has_session and self._nodes().get(name, Node()).status.state == NODE_STATE_READY
 
         self.wait(lambda: all(map(is_back, nodes)), f"{', '.join(nodes)} back in the swarm")
 
     def wait_until_serving(self, node):
-        self.wait(lambda: _serves(self.lab.nodes[node]), f"{node} answers requests")
+        self.wait(lambda: requests.serves(self.lab.nodes[node]), f"{node} answers requests")
 
     # The steps.
 
+    def _take_inventory(self):
+        """Use a network on every node first: some of what a node sets up for its first task stays for later ones."""
+        self.flota("network", "create", "--driver", "overlay", "first")
+        job = ("--name", "first", "--mode", "global-job", "--network", "first", "busybox:latest", "true")
+        self.flota("service", "create", "--quiet", *job)
+        self.flota("service", "rm", "first")
+        self.flota("network", "rm", "first")
+        self.wait(lambda: not list(self._leftover_tasks()), "the first job is removed")
+        self._inventories = {node.name: inventory.take(self.lab, node) for node in self.lab.nodes.values()}
+
     def _begin(self):
+        self._take_inventory()
         self.flota("network", "create", "--driver", "overlay", workloads.NETWORK)
         for workload in WORKLOADS.values():
             self.create(workload)
         schedules.begin(self)
         releases.begin(self)
+        self._features.begin()
         self._wait_until_whole()
         if self.record.unrecovered:
             raise RuntimeError(f"the workloads did not start: {self.record.unrecovered[0][1]}")
@@ -189,10 +206,10 @@ class Storm:
 
             def is_whole(name=workload.name, count=count, version=version):
                 versions = [run.version for run in self.record.alive(name) if run.told is None]
-                return versions == [version] * count and self.swarm.running(name, self._manager()).total() == count
+                return versions == [version] * count and self.swarm.running(name, self.manager()).total() == count
 
             self.wait(is_whole, f"{workload.name} has exactly {count} containers, of {version}", step=1.0)
-        self.wait(lambda: all(map(_serves, self.lab.nodes.values())), "every node answers requests")
+        self.wait(lambda: all(map(requests.serves, self.lab.nodes.values())), "every node answers requests")
         since = now()
         self.wait(lambda: max(self._acknowledged().values(), default=0) > since, "the database takes rows")
 
@@ -203,6 +220,8 @@ class Storm:
 
     def _read_rows(self):
         self.record.acknowledged = self._acknowledged()
+        configs = self.swarm.control(self.manager()).ListConfigs(ListConfigsRequest(), timeout=60).configs
+        self.record.stored_configs = {config.spec.annotations.name for config in configs}
         self.create(workloads.dump())
         if self.wait((self.folder / "stored").exists, "the database lists its rows"):
             self.record.stored = set((self.folder / "stored").read_text().split())
@@ -211,14 +230,25 @@ class Storm:
         self.record.ended = now()
         with self.event("the services are removed"):
             self.flota("service", "rm", *(service.spec.annotations.name for service in self._services()))
-            limit = now() + 60
+            self.flota("network", "prune", "--force")
+            # A node keeps a network for a minute after its last task.
+            limit = now() + 30 + self.timeout
             while (left := list(self._leftovers())) and now() < limit:
-                time.sleep(1)
+                time.sleep(5)
         self.record.leftovers = [(now(), one) for one in left]
 
     def _leftovers(self):
+        yield from self._leftover_tasks()
+        for name, before in self._inventories.items():
+            after = inventory.take(self.lab, self.lab.nodes[name])
+            self.record.files[f"{name}.inventory"] = "".join(
+                f"{before[thing]:5} {after[thing]:5} {thing}\n" for thing in sorted(before | after)
+            )
+            yield from (f"{name} has {more}" for more in inventory.growth(before, after))
+
+    def _leftover_tasks(self):
         yield from (f"{run} still runs" for run in self.record.alive())
-        for task in self.swarm.control(self._manager()).ListTasks(ListTasksRequest(), timeout=30).tasks:
+        for task in self.swarm.control(self.manager()).ListTasks(ListTasksRequest(), timeout=30).tasks:
             yield f"the managers still have task {task.id} of {task.service_annotations.name}"
         for node in self.lab.nodes.values():
             run = node.run_directory / "flota"
@@ -236,72 +266,56 @@ class Storm:
     # What goes on all the time.
 
     def _ask(self, clients):
-        away = self._away()
+        away = self.away()
         port, node = next(entry for entry in self._entries if entry[1].name not in away)
-        clients.submit(lambda: self.record.requests.append(_request(node, port)))
+
+        def ask():
+            self.record.requests.append(done := requests.request(node, port))
+            if done.error and not checks.is_excused(self.record, done):
+                self._captures.take(done, clients)
+
+        clients.submit(ask)
 
     @contextmanager
     def _releases(self, clients):
-        driver = releases.Driver(self, lambda: self._services(limit=2), self._away, now)
+        driver = releases.Driver(self, lambda: self._services(limit=2), self.away, now)
         with repeated(driver.poll, 1.0), repeated(lambda: driver.ask(clients), 1 / releases.REQUESTS_A_SECOND):
             yield
             driver.finish()
 
     def _pushing(self):
-        return following.pushing(self, repeated, lambda: self.swarm.control(self._manager()))
+        return following.pushing(self, repeated, lambda: self.swarm.control(self.manager()))
 
     def _read_schedule(self):
         schedules.poll(self, lambda: self._services(limit=2), now())
 
     def _read_status(self):
-        self.record.readings.append(status.read(self.lab.nodes[self._manager()], now))
+        self.record.readings.append(status.read(self.lab.nodes[self.manager()], now))
 
     def _read_verdicts(self):
-        if not (waiting := {one.service: one for one in self.record.deploys if not one.verdict}):
+        if not (waiting := {one.service: one for one in self.record.deploys if one.is_accepted and not one.verdict}):
             return
         with suppress(grpc.RpcError):
             for service in self._services(limit=2):
                 deploy, state = waiting.get(service.spec.annotations.name), service.update_status.state
                 if deploy is None or state in _UNFINISHED:
                     continue
-                # Otherwise it is still the verdict of the update before.
-                if service.update_status.started_at.ToNanoseconds() / 1e9 > time.time() - (now() - deploy.began):
-                    deploy.ended = now()
-                    deploy.verdict = UpdateStatus.State.Name(state).removeprefix("STATE_").lower()
-                    print(
-                        self.record.clock(now()), f"  {deploy.service} {deploy.version}: {deploy.verdict}", flush=True
-                    )
+                deploy.ended = now()
+                deploy.verdict = UpdateStatus.State.Name(state).removeprefix("STATE_").lower()
+                print(self.record.clock(now()), f"  {deploy.service} {deploy.version}: {deploy.verdict}", flush=True)
 
-    def _away(self):
+    def away(self):
         return {node for event in list(self.record.events) if event.covers(now()) for node in event.away}
 
-    def _manager(self):
-        away = self._away()
+    def manager(self):
+        away = self.away()
         return next((name for name in self.managers if name not in away), self.managers[0])
 
     def _nodes(self):
-        return self.swarm.nodes(self._manager(), limit=2)
+        return self.swarm.nodes(self.manager(), limit=2)
 
     def _services(self, limit=30):
-        return self.swarm.control(self._manager()).ListServices(ListServicesRequest(), timeout=limit).services
-
-
-def _serves(node):
-    return not any(_request(node, port).error for port in (WEB_PORT, DOOR_PORT))
-
-
-def _request(node, port):
-    began = now()
-    connection = http.client.HTTPConnection(node.address, port, timeout=_REQUEST_SECONDS)
-    try:
-        connection.request("GET", "/", headers={"Host": WEB_HOST})
-        answer = connection.getresponse()
-        error = "" if answer.read() == b"storm\n" else f"a wrong answer with status {answer.status}"
-    except (OSError, http.client.HTTPException) as failure:
-        error = str(failure) or type(failure).__name__
-    finally:
-        connection.close()
-    return Request(node.name, began, now(), error and f"port {port}: {error}")
+        return self.swarm.control(self.manager()).ListServices(ListServicesRequest(), timeout=limit).services
 
 
 @contextmanager

@@ -11,7 +11,7 @@ import grpc
 from flota.v1.volume_copies_pb2 import ListHomesRequest
 from flota.v1.volume_copies_pb2_grpc import VolumeCopiesStub
 from tests.storm import faults
-from tests.storm.checks import Row
+from tests.storm.checks import ERRORS, LEFTOVERS, UNRECOVERED, Row
 from tests.storm.record import Record, now
 from tests.storm.storm import Storm, repeated
 from tests.storm.workloads import NETWORK, PSQL, Workload
@@ -31,7 +31,7 @@ create table accounts as select id, 0 as balance, repeat('x', 200) as filler fro
 create unique index on accounts (id)
 create index on accounts (balance)
 END
-  mv /data/new /data/cluster
+  sync -f /data/new; mv /data/new /data/cluster; sync /data
 fi
 exec postgres -D /data/cluster -c listen_addresses=* -c shared_buffers=1MB -c jit=off \\
   -c min_wal_size=2MB -c max_wal_size=4MB
@@ -82,6 +82,7 @@ class VolumeStorm(Storm):
     def run(self, seconds, chosen):
         self.on_loss, self._promoted, self._examined = "copy", None, 0
         with repeated(self.witness.poll, 0.1), repeated(self._note_promotion, 0.25):
+            self._take_inventory()
             self.flota("network", "create", "--driver", "overlay", NETWORK)
             self.create(_DB)
             self.create(Workload("client", _CLIENT, _IMAGE, flags=_ON_A_MANAGER))
@@ -108,7 +109,7 @@ class VolumeStorm(Storm):
         return self.wait(self._home, "the volume has a home")
 
     def _home(self):
-        stub = VolumeCopiesStub(self.swarm.channel(self._manager()))
+        stub = VolumeCopiesStub(self.swarm.channel(self.manager()))
         return next(iter(stub.ListHomes(ListHomesRequest(names=["db"]), timeout=2).homes), None)
 
     def _note_promotion(self):
@@ -182,11 +183,9 @@ def _lose(storm, what, outage, back, on_loss="copy"):
 def _off(storm, new_disk=False):
     @contextmanager
     def outage(node):
-        storm.lab.kill(node)
+        storm.machines.power_off(node)
         yield
-        if new_disk:
-            shutil.rmtree(storm.lab.nodes[node].disk / "flota/volumes")
-        storm.lab.start(node)
+        storm.machines.power_on(node, without="volumes" if new_disk else "")
 
     return outage
 
@@ -242,9 +241,9 @@ ROWS = (
     Row("rows lost, but for those after a promoted copy", rows_lost, lambda record: len(record.acknowledged)),
     Row("findings of pg_amcheck, and wrong balances", lambda record: record.damage, lambda record: record.examinations),
     Row("former homes that were not set aside", lambda record: record.not_presumed_lost),
-    Row("services and nodes that did not recover", lambda record: record.unrecovered),
-    Row("internal errors in the nodes' logs", lambda record: record.defects),
-    Row("anything left over", lambda record: record.leftovers),
+    UNRECOVERED,
+    ERRORS,
+    LEFTOVERS,
 )
 
 

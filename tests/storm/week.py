@@ -164,7 +164,7 @@ class WeekStorm(Storm):
 
     def shown(self):
         listed = ["flota", "stack", "ls", "--format", "{{.State}}|{{.Commit}}|{{.Note}}"]
-        return (self.lab.nodes[self._manager()].exec(listed, check=False).stdout.strip() or "||").split("|", 2)
+        return (self.lab.nodes[self.manager()].exec(listed, check=False).stdout.strip() or "||").split("|", 2)
 
     def settle(self, id, expected):
         """Wait for the verdict on a commit, and compare what `stack ls` then says with the containers."""
@@ -201,9 +201,9 @@ def leader_lost_in_a_migration(storm):
         storm.wait(lambda: ("migration", commit.code) in {one[1:3] for one in storm.notes()}, "the migration starts")
     leader = storm.leader()
     with storm.fault(f"the leader {leader} loses power", [leader], powerless=(leader,)):
-        storm.lab.kill(leader)
+        storm.machines.power_off(leader)
         time.sleep(8)
-        storm.lab.start(leader)
+        storm.machines.power_on(leader)
     storm.settle(id, "synced")
 
 
@@ -286,6 +286,6 @@ ROWS = (
     checks.Row("downgrades of the database", database_downgraded),
     checks.Row("starts of a service that was stopped by hand", stopped_service_started),
     checks.Row("states shown that were not true", untrue_states, lambda record: len(record.comparisons)),
-    checks.Row("commits and digests that did not come to run", lambda record: record.unrecovered),
-    checks.Row("internal errors in the nodes' logs", lambda record: record.defects),
+    checks.UNRECOVERED,
+    checks.ERRORS,
 )

@@ -61,7 +61,7 @@ if [ ! -d /data/cluster ]; then
   initdb --pgdata=/data/new --auth=trust --no-locale --no-sync >/dev/null || exit
   echo 'host all all all trust' >>/data/new/pg_hba.conf
   echo 'create table entries (id text primary key)' | postgres --single -D /data/new postgres >/dev/null || exit
-  mv /data/new /data/cluster
+  sync -f /data/new; mv /data/new /data/cluster; sync /data
 fi
 exec postgres -D /data/cluster -c listen_addresses=* -c shared_buffers=8MB -c jit=off -c autovacuum=off
 """
@@ -84,6 +84,7 @@ WEB = Workload(
     flags=(
         *("--publish", f"{WEB_PORT}:80", "--health-cmd", "wget -qO /dev/null 127.0.0.1", "--health-interval", "10s"),
         *("--health-start-period", "60s", "--health-start-interval", "500ms", "--route", WEB_HOST),
+        "--access-log",
     ),
 )
 WORKLOADS = {

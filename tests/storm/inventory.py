@@ -1,0 +1,74 @@
+"""Counts a node's kernel objects and the resources of flota's processes, from outside, to find what was leaked."""
+
+import json
+import os
+import re
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+from flota.lab import cgroups, layout, wire
+
+# How much more of each a process may have after a storm: pools and caches grow to a limit.
+_ALLOWED_GROWTH = {"descriptors": 40, "threads": 30, "MiB of memory": 100}
+_ID = re.compile(r"[0-9a-z]{25,}")
+_PROCESS = re.compile(rb"\0-m\0flota\.(node|worker|manager)\0")
+
+
+def take(lab, node):
+    """A count for each thing, by its description."""
+    pid = node.pid
+    mounts = [line.split()[4] for line in Path(f"/proc/{pid}/mountinfo").read_text().splitlines()]
+    things = Counter(_ID.sub("ID", f"mounts at {path}") for path in mounts if _is_of_flota(path, node))
+    things.update(f"links {link}" for link in _links(pid))
+    things.update(_rules(pid))
+    things.update(_ID.sub("ID", f"cgroups {group}") for group in _cgroups(lab, node))
+    for role, process in _processes(pid):
+        with suppress(OSError, KeyError):
+            status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
+            things[f"descriptors in its {role}"] = len(os.listdir(process / "fd"))
+            things[f"threads in its {role}"] = int(status["Threads"])
+            things[f"MiB of memory in its {role}"] = int(status["RssAnon"].split()[0]) >> 10
+    return things
+
+
+def growth(before, after):
+    """Describe what a node has more of than before the storm."""
+    for thing, count in sorted(after.items()):
+        kind, is_of_process, _ = thing.partition(" in its ")
+        if is_of_process and thing not in before:
+            continue
+        if count > before[thing] + _ALLOWED_GROWTH.get(kind, 0):
+            yield f"{count} {thing} ({before[thing]} before the storm)"
+
+
+def _is_of_flota(path, node):
+    # A worker keeps a few spare namespaces for its next tasks.
+    return path.startswith(("/run/flota/", f"{node.disk}/flota/")) and "/netns/spare" not in path
+
+
+def _links(pid):
+    links = json.loads(wire.inside(pid, ["ip", "-json", "-details", "link"]))
+    return [f"of kind {link.get('linkinfo', {}).get('info_kind', link['link_type'])}" for link in links]
+
+
+def _rules(pid):
+    for entry in json.loads(wire.inside(pid, ["nft", "--json", "list", "ruleset"]))["nftables"]:
+        for kind, thing in entry.items():
+            if "table" in thing:
+                yield f"firewall {kind}s of table {thing['table']}"
+                yield from [f"firewall elements of {kind} {thing.get('name')}"] * len(thing.get("elem", ()))
+
+
+def _cgroups(lab, node):
+    """The cgroups without children. A cgroup that is in several hierarchies counts once."""
+    tops = [tree.path / layout.cgroup(lab.name, node.name) for tree in cgroups.hierarchies()]
+    paths = {os.path.relpath(path, top) for top in tops for path, below, _ in os.walk(top) if not below}
+    return [path for path in paths if _ID.search(path)]
+
+
+def _processes(pid):
+    for process in Path(f"/proc/{pid}/root/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if found := _PROCESS.search((process / "cmdline").read_bytes()):
+                yield found[1].decode(), process

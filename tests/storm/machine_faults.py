@@ -1,0 +1,101 @@
+"""Faults of a node's clock, disk, memory and cable. faults.py explains how a fault is written."""
+
+import sys
+import time
+
+from tests.cluster.problems.rows.conditions import HANGING_SHARE
+
+_SECONDS = (8, 15, 22)
+# After a leader's clock was ahead, scheduled runs pause for as long, so large steps go back first.
+_CLOCK_STEPS = (-86400, -600, -30, 30, 90)
+_SPARE_MEMORY = 300 << 20
+# It asks for more than is spare, and for a fixed amount: it must be harmless without the limit.
+_GREEDY = "while sleep 1; do dd if=/dev/zero of=/dev/null bs=500M count=1; done"
+
+
+def clock_step(storm):
+    _step_clock(storm, storm.pick_node())
+
+
+def leader_clock_step(storm):
+    _step_clock(storm, storm.leader())
+
+
+def _step_clock(storm, node):
+    """The clock steps twice: away, and back. Neither step excuses a failed request or a stopped container."""
+    step, seconds = storm.random.choice(_CLOCK_STEPS), storm.random.choice(_SECONDS)
+    with storm.event(f"the clock of {node} is off by {step:+} s for {seconds} s", clock_ahead=step):
+        with storm.machines.wrong_clock(node, step):
+            time.sleep(seconds)
+        time.sleep(3)
+        storm.wait_until_back(list(storm.lab.nodes))
+
+
+def full_disk(storm):
+    """The node may evict tasks, and programs that write may fail."""
+    node, seconds = storm.pick_node(), storm.random.choice(_SECONDS)
+    with (
+        storm.fault(f"the disk of {node} is full for {seconds} s", [node], broken=(node,), drained=(node,)),
+        storm.machines.disks[node].full(),
+    ):
+        time.sleep(seconds)
+
+
+def hanging_disk(storm):
+    node, seconds = storm.pick_node(), storm.random.choice(_SECONDS)
+    with storm.fault(f"the disk of {node} hangs for {seconds} s", [node]), storm.machines.disks[node].hanging():
+        time.sleep(seconds)
+
+
+def memory_pressure(storm):
+    """A task without a limit takes all memory of its node, again and again. No other task may be killed for it."""
+    node, seconds = storm.pick_node(), storm.random.choice(_SECONDS)
+    name = f"greedy{len(storm.record.events)}"
+    with (
+        storm.fault(f"a task exhausts the memory of {node} for {seconds} s", [node], broken=(node,)),
+        storm.machines.limited_memory(node, _SPARE_MEMORY),
+    ):
+        storm.flota(
+            *("service", "create", "--detach", "--init", "--name", name, "--constraint", f"node.hostname=={node}"),
+            *("busybox:latest", "sh", "-c", _GREEDY),
+        )
+        time.sleep(seconds)
+        storm.flota("service", "rm", name)
+
+
+def packet_loss(storm):
+    node, seconds, percent = storm.pick_node(), storm.random.choice(_SECONDS), storm.random.choice((5, 20, 50))
+    with (
+        storm.fault(f"{node} loses {percent} % of its packets for {seconds} s", [node], degrades=True),
+        storm.machines.losing_packets(node, percent),
+    ):
+        time.sleep(seconds)
+
+
+def unkillable_task(storm):
+    """A task waits for a network share that hangs, so SIGKILL does not end it. An update has to replace it anyway."""
+    node, name = storm.pick_node(), f"stuck{len(storm.record.events)}"
+    share, here = storm.folder / name, f"node.hostname=={node}"
+    share.mkdir()
+
+    def running():
+        return storm.swarm.running(name, storm.manager())
+
+    with storm.event(f"a task on {node} cannot be killed"):
+        server = storm.lab.nodes[node].exec([sys.executable, "-c", HANGING_SHARE, str(share)]).stdout.strip()
+        try:
+            storm.flota(
+                *("service", "create", "--detach", "--name", name, "--constraint", here, "--stop-grace-period", "1s"),
+                *("--init", "--mount", f"type=bind,source={share},target=/share,readonly"),
+                *("busybox:latest", "sh", "-c", "cat /share/file; exec sleep 2147483647"),
+            )
+            storm.wait(running, f"{name} starts", step=1.0)
+            elsewhere = ("--constraint-rm", here, "--constraint-add", f"node.hostname!={node}")
+            storm.flota("service", "update", "--detach", *elsewhere, name)
+            storm.wait(lambda: running().keys() - {node}, f"the task of {name} is replaced", step=1.0)
+        finally:
+            storm.lab.nodes[node].exec(["sh", "-c", f"kill {server}; umount --lazy {share}"])
+        storm.flota("service", "rm", name)
+
+
+FAULTS = (clock_step, leader_clock_step, full_disk, hanging_disk, memory_pressure, packet_loss, unkillable_task)

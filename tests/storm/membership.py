@@ -1,0 +1,62 @@
+"""Nodes that leave, join, change their role and are upgraded. faults.py explains how a fault is written."""
+
+import sys
+from pathlib import Path
+
+from flota.lab import layout
+from flota.v1.objects_pb2 import ManagerStatus
+
+
+def rejoin(storm):
+    """A worker is drained, leaves the swarm, and joins it again as a new node."""
+    node = storm.random.choice(storm.others(storm.managers))
+    with storm.event(f"{node} leaves the swarm and joins it again", drained=(node,)):
+        storm.flota("node", "update", "--availability", "drain", node)
+        agent = storm.swarm.containers
+        if not storm.wait(lambda: not agent(node), f"{node} is drained", step=1.0):
+            storm.flota("node", "update", "--availability", "active", node)
+            return
+        with storm.fault(f"{node} is in no swarm", [node]):
+            storm.flota("swarm", "leave", on=node)
+            storm.flota("node", "rm", node)
+            token = storm.flota("swarm", "join-token", "--quiet", "worker").strip()
+            storm.flota("swarm", "join", "--token", token, storm.lab.nodes[storm.manager()].address, on=node)
+            storm.wait_until_serving(node)
+
+
+def promote_and_demote(storm):
+    """A worker is a manager for a moment. Tasks that are constrained to workers leave it."""
+    node = storm.random.choice(storm.others(storm.managers))
+    with storm.event(f"{node} is promoted and demoted", drained=(node,)):
+        _set_role(storm, node, "promote")
+        _set_role(storm, node, "demote")
+
+
+def demote_leader(storm):
+    node = storm.leader()
+    with storm.event(f"the leader {node} is demoted and promoted", drained=(node,), away=(node,)):
+        _set_role(storm, node, "demote")
+        _set_role(storm, node, "promote")
+
+
+def _set_role(storm, node, command):
+    def has_role():
+        status = storm.swarm.nodes(storm.manager(), limit=2)[node].manager_status
+        return status.reachability == ManagerStatus.REACHABILITY_REACHABLE if command == "promote" else not status.ByteSize()
+
+    storm.flota("node", command, node)
+    storm.wait(has_role, f"{node} is {command}d", step=1.0)
+    storm.wait_until_back([node])
+
+
+def upgrade(storm):
+    """Upgrade the next node that runs the previous release. This excuses nothing but requests to that node."""
+    nodes = storm.lab.nodes
+    outdated = [name for name in nodes if layout.interpreter(nodes[name].disk) not in ("", f"{sys.prefix}/bin/python")]
+    for node in outdated[:1]:
+        with storm.event(f"{node} is upgraded", away=(node,)):
+            storm.lab.upgrade(node, Path(sys.prefix))
+            storm.wait_until_back([node])
+
+
+FAULTS = (rejoin, promote_and_demote, demote_leader)
