@@ -10,7 +10,7 @@ JOBS ?= 3
 SLOW_JOBS ?= 4
 SEEDS ?= 2000
 
-.PHONY: help python runtime setup packaging demo check test test-slow lint types bench soak storm fmt proto docs site deb repository deb-test vm-test machine-test man screenshots clean
+.PHONY: help python runtime setup packaging demo check test test-slow lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test machine-test man screenshots clean
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -65,6 +65,10 @@ soak: setup ## more seeds and repetitions of the same tests: make soak SEEDS=200
 
 storm: setup ## real programs on 3 + 3 nodes under a seeded series of faults: make storm SEED=7 MINUTES=20 PART=volumes
 	@$(PYTHON) -m tests.storm $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(PART),--part $(PART))
+
+storm-bugs: setup ## short storms with seeded bugs; prints which rows of the storm's table caught each bug
+	@failed=0; for name in releases failover outage volumes week; do $(PYTHON) -m tests.storm --bugs $$name || failed=1; done; \
+	  cat build/storm/bugs-*/caught; exit $$failed
 
 deb: packaging ## flota as a package for Debian 12 and 13 and Ubuntu 24.04, in build/ (VERSION=1.2.0+1 names it)
 	@tools/deb/build $(if $(VERSION),--version $(VERSION))

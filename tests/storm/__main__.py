@@ -8,20 +8,22 @@ import shutil
 import signal
 import sys
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 
-from flota.lab import Lab
 from tests.cluster.swarm import Swarm
 from tests.needs import TOOLS
-from tests.storm import checks, faults, image, recovery, volumes, week
+from tests.released import disks
+from tests.storm import bugs, checks, faults, machines, recovery, upgrade, volumes, week
 from tests.storm.storm import Storm
 
-PARTS = {"services": faults.FAULTS, "volumes": volumes.FAULTS, "releases": week.EPISODES}
+PARTS = {"services": faults.FAULTS, "volumes": volumes.FAULTS, "releases": week.EPISODES, "upgrade": upgrade.FAULTS}
 # The class and the checks of each part.
 _KINDS = {
     "services": (Storm, checks.ROWS),
     "volumes": (volumes.VolumeStorm, volumes.ROWS),
     "releases": (week.WeekStorm, week.ROWS),
+    "upgrade": (upgrade.UpgradeStorm, checks.ROWS),
 }
 
 
@@ -32,10 +34,14 @@ def main():
     parser.add_argument("--minutes", type=float, default=5.0, help="how long faults go on, in each part")
     parser.add_argument("--part", choices=[*PARTS, "recovery"], help="only this one")
     parser.add_argument("--only", nargs="+", choices=kinds, metavar="FAULT", help=f"some of: {', '.join(kinds)}")
+    parser.add_argument("--bugs", choices=bugs.STORMS, help="run this storm with seeded bugs: each must be caught")
     options = parser.parse_args()
+    machines.isolate_mounts()
     os.environ["PATH"] += f":{TOOLS['haproxy'].parent}"
     # Take the lab down in any case.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if options.bugs:
+        return 0 if _run_seeded(options.bugs) else 1
     outcomes = []
     for part in [options.part] if options.part else PARTS:
         if chosen := [fault for fault in PARTS.get(part, ()) if fault.__name__ in (options.only or kinds)]:
@@ -48,34 +54,50 @@ def main():
 
 
 def _run(part, chosen, seed, minutes):
-    """Whether all is well."""
-    kind, rows = _KINDS[part]
+    """Whether all counts are 0."""
     evidence = Path(f"build/storm/{seed}{'' if part == 'services' else f'-{part}'}")
-    print(f"{part}: seed {seed}, {minutes:g} minutes", flush=True)
-    with (
+    return checks.report(_storm(part, chosen, seed, minutes, evidence), _KINDS[part][1])[1]
+
+
+def _run_seeded(name):
+    """Whether every seeded bug of this storm is caught by its row."""
+    seeded, evidence = bugs.STORMS[name], Path(f"build/storm/bugs-{name}")
+    record = _storm(seeded.part, seeded.faults, 1, 0, evidence, seeded)
+    text, all_caught = bugs.table(seeded, record, _KINDS[seeded.part][1])
+    (evidence / "caught").write_text(f"{text}\n")
+    print(text)
+    return all_caught
+
+
+def _storm(part, chosen, seed, minutes, evidence, seeded=None):
+    """Run one storm, print its report, and return its record."""
+    kind, rows = _KINDS[part]
+    print(f"{part}: seed {seed}, {f'{len(seeded.bugs)} seeded bugs' if seeded else f'{minutes:g} minutes'}", flush=True)
+    with ExitStack() as stack:
         # The lab's nodes see /var/tmp.
-        tempfile.TemporaryDirectory(prefix="storm-", dir="/var/tmp") as folder,
-        Lab.up(f"storm{os.getpid()}", managers=3, workers=3, load=[image.archive()], forked=True) as lab,
-        Swarm(lab) as swarm,
-    ):
-        storm = kind(swarm, Path(folder), seed)
-        try:
-            storm.run(minutes * 60, chosen, *((faults.WORK,) if part == "services" else ()))
-        finally:
-            _keep_evidence(storm, evidence)
-    text, well = checks.report(storm.record, rows)
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="storm-", dir="/var/tmp")))
+        python = disks.release(folder / "release", disks.THIRD) / "bin/python" if part == "upgrade" else None
+        lab, hardware = stack.enter_context(machines.booted(seeded.replacements() if seeded else {}, python))
+        storm = kind(stack.enter_context(Swarm(lab)), folder, seed, hardware)
+        if seeded:
+            storm.timeout, storm.script = seeded.timeout, chosen
+        stack.callback(_keep_evidence, storm, evidence)
+        storm.run(minutes * 60, chosen)
+    text, _ = checks.report(storm.record, rows)
     text += f"\n\n{volumes.summary(storm.record)}" if part == "volumes" else ""
     (evidence / "report").write_text(f"{text}\n")
     print(f"{text}\n\nseed {seed}; the nodes' logs and every container's times are in {evidence}\n")
-    return well
+    return storm.record
 
 
 def _keep_evidence(storm, folder):
-    folder.mkdir(parents=True, exist_ok=True)
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
     record = storm.record
     for node in storm.lab.nodes.values():
         shutil.copy(node.disk / "log", folder / f"{node.name}.log")
     lines = [(event.began, event.what) for event in record.events]
+    lines += [(moment, f"  {text}") for moment, text in record.remarks]
     lines += [(event.ended, f"over: {event.what}") for event in record.events]
     lines += [(one.began, f"  a request to {one.node} fails: {one.error}") for one in record.requests if one.error]
     for before, reading in itertools.pairwise(record.readings):
@@ -87,7 +109,9 @@ def _keep_evidence(storm, folder):
     happened = sorted(line for line in lines if line[0] is not None and line[0] < float("inf"))
     timeline = "".join(f"{record.clock(moment)} {record.time_of_day(moment)} {text}\n" for moment, text in happened)
     (folder / "timeline").write_text(timeline)
-    (folder / "services").write_text("".join(record.states))
+    for name, text in record.files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
 
 
 if __name__ == "__main__":

@@ -149,11 +149,14 @@ def deploy(storm):
     broken = storm.random.random() < 0.3
     if any(one.service == name and not one.verdict for one in storm.record.deploys):
         return
-    version = f"{'broken' if broken else 'v'}{len(storm.record.deploys) + 1}"
+    update(storm, name, f"{'broken' if broken else 'v'}{len(storm.record.deploys) + 1}")
+
+
+def update(storm, name, version):
     with storm.event(f"{name} is updated to {version}"):
-        storm.record.deploys.append(update := Deploy(name, version, broken, now()))
+        storm.record.deploys.append(begun := Deploy(name, version, version.startswith("broken"), now()))
         storm.flota("service", "update", "--detach", f"--env-add=VERSION={version}", name)
-        update.is_accepted = True
+        begun.is_accepted = True
 
 
 def job(storm):

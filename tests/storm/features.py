@@ -211,7 +211,16 @@ class Features:
         if line not in self._flota("service", "logs", "--raw", "--tail", "5", "keeper"):
             raise Failed(f"the log lacks {line}")
 
-    USES = (https, encrypted_network, built_image, secret_rotation, backup_and_restore, roles, docker_api, exec_and_logs)
+    USES = (
+        https,
+        encrypted_network,
+        built_image,
+        secret_rotation,
+        backup_and_restore,
+        roles,
+        docker_api,
+        exec_and_logs,
+    )
 
 
 @contextmanager

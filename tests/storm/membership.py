@@ -1,9 +1,5 @@
-"""Nodes that leave, join, change their role and are upgraded. faults.py explains how a fault is written."""
+"""Nodes that leave, join and change their role. faults.py explains how a fault is written."""
 
-import sys
-from pathlib import Path
-
-from flota.lab import layout
 from flota.v1.objects_pb2 import ManagerStatus
 
 
@@ -12,8 +8,7 @@ def rejoin(storm):
     node = storm.random.choice(storm.others(storm.managers))
     with storm.event(f"{node} leaves the swarm and joins it again", drained=(node,)):
         storm.flota("node", "update", "--availability", "drain", node)
-        agent = storm.swarm.containers
-        if not storm.wait(lambda: not agent(node), f"{node} is drained", step=1.0):
+        if not storm.wait(lambda: not storm.swarm.containers(node), f"{node} is drained", step=1.0):
             storm.flota("node", "update", "--availability", "active", node)
             return
         with storm.fault(f"{node} is in no swarm", [node]):
@@ -42,21 +37,15 @@ def demote_leader(storm):
 def _set_role(storm, node, command):
     def has_role():
         status = storm.swarm.nodes(storm.manager(), limit=2)[node].manager_status
-        return status.reachability == ManagerStatus.REACHABILITY_REACHABLE if command == "promote" else not status.ByteSize()
+        return (
+            status.reachability == ManagerStatus.REACHABILITY_REACHABLE
+            if command == "promote"
+            else not status.ByteSize()
+        )
 
     storm.flota("node", command, node)
     storm.wait(has_role, f"{node} is {command}d", step=1.0)
     storm.wait_until_back([node])
-
-
-def upgrade(storm):
-    """Upgrade the next node that runs the previous release. This excuses nothing but requests to that node."""
-    nodes = storm.lab.nodes
-    outdated = [name for name in nodes if layout.interpreter(nodes[name].disk) not in ("", f"{sys.prefix}/bin/python")]
-    for node in outdated[:1]:
-        with storm.event(f"{node} is upgraded", away=(node,)):
-            storm.lab.upgrade(node, Path(sys.prefix))
-            storm.wait_until_back([node])
 
 
 FAULTS = (rejoin, promote_and_demote, demote_leader)

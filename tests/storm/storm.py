@@ -15,6 +15,7 @@ from flota.v1.local_pb2 import AgentStatusRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NODE_STATE_READY, UpdateStatus
 from tests.storm import checks, features, following, inventory, logs, releases, requests, schedules, status, workloads
+from tests.storm.faults import WORK
 from tests.storm.record import Event, Record, now
 from tests.storm.witness import Witness
 from tests.storm.workloads import DOOR_PORT, WEB_PORT, WORKLOADS
@@ -27,6 +28,8 @@ class Storm:
     record_kind = Record
     # Seconds for anything that has to happen. A leader that suspects that it is cut off waits for a minute.
     timeout = 120.0
+    # If set, these faults happen once each and in this order, however long that takes.
+    script = None
 
     def __init__(self, swarm, folder, seed, machines=None):
         self.swarm, self.lab, self.folder, self.machines = swarm, swarm.lab, folder, machines
@@ -40,7 +43,7 @@ class Storm:
         self._features, self._captures = features.Features(self), requests.Captures(self.lab, self.record)
         self._inventories = {}
 
-    def run(self, seconds, faults, work):
+    def run(self, seconds, faults):
         with repeated(self.witness.poll, 0.1):
             self._begin()
             with repeated(self._read_verdicts, 1.0), repeated(self._read_schedule, 1.0), self._pushing():
@@ -51,7 +54,7 @@ class Storm:
                     self._releases(clients),
                 ):
                     with repeated(self._features.use_next, features.INTERVAL):
-                        self._rounds(now() + seconds, faults, work)
+                        self._rounds(now() + seconds, faults)
                     self._recover()
                     self._features.use_all()
                 self._wait_until_status_clears()
@@ -91,15 +94,16 @@ class Storm:
 
     def flota(self, *arguments, on=None):
         """Run a command until it succeeds, as a person would while the managers elect a leader."""
-        errors = []
+        results = []
 
         def attempt():
             done = self.lab.nodes[on or self.manager()].exec(["flota", *arguments], check=False)
-            errors.append(done.stderr.strip())
+            results.append(done)
             return done.returncode == 0 or "already exists" in done.stderr
 
         if not self.wait(attempt, f"flota {' '.join(arguments[:2])} succeeds", step=2.0):
-            raise RuntimeError(f"flota {' '.join(arguments)}: {errors[-1]}")
+            raise RuntimeError(f"flota {' '.join(arguments)}: {results[-1].stderr.strip()}")
+        return results[-1].stdout
 
     def attempt(self, *arguments, input=None):
         """Run a command that may be refused."""
@@ -123,7 +127,7 @@ class Storm:
 
     def _describe_services(self, what):
         """For whoever looks into a finding: the services are gone when the storm has ended."""
-        script = "flota status; flota node ls; flota service ls; for one in $(flota service ls -q); do flota service explain $one; done"
+        script = "flota status; flota service ls; flota service ps --no-trunc $(flota service ls -q)"
         said = self.lab.nodes[self.manager()].exec(["sh", "-c", script], check=False)
         self.record.files[f"timeout-{self.record.clock(now())}"] = f"{what}\n{said.stdout}{said.stderr}"
 
@@ -162,15 +166,17 @@ class Storm:
             raise RuntimeError(f"the workloads did not start: {self.record.unrecovered[0][1]}")
         self.record.began = now()
 
-    def _rounds(self, end, faults, work):
-        for fault, piece in zip(self._shuffled(faults), self._shuffled(work), strict=False):
-            if now() >= end:
-                return
+    def _rounds(self, end, faults):
+        for fault, piece in zip(self._series(faults, end), self._shuffled(WORK), strict=False):
             self.next_node = None
-            piece(self)
+            if not self.script:
+                piece(self)
             time.sleep(self.random.uniform(0, 2))
             fault(self)
             time.sleep(self.random.uniform(6, 10))
+
+    def _series(self, faults, end):
+        return self.script or itertools.takewhile(lambda _: now() < end, self._shuffled(faults))
 
     def _shuffled(self, choices):
         """All of them in a random order, again and again: a short storm has as many kinds as it can."""

@@ -90,8 +90,8 @@ class VolumeStorm(Storm):
             if self.record.unrecovered:
                 raise RuntimeError(f"the database did not start: {self.record.unrecovered[0][1]}")
             self.record.began = now()
-            for fault in self._shuffled(chosen):
-                if now() >= self.record.began + seconds or self.record.unrecovered:
+            for fault in self._series(chosen, now() + seconds):
+                if self.record.unrecovered:
                     break
                 self.next_node = self.home().hostname
                 time.sleep(self.random.uniform(0, 3))

@@ -98,7 +98,7 @@ class WeekStorm(Storm):
             first = self.push(self.tip)
             self.flota("stack", "follow", "--detach", "shop", "--git", f"git://{address}/shop", "--every", "2s")
             self.settle(first, "synced")
-            for episode in self.random.sample(episodes, len(episodes)):
+            for episode in self.script or self.random.sample(episodes, len(episodes)):
                 episode(self)
             with self.event("the last commit"):
                 self.settle(self.push(self.next_commit()), "synced")

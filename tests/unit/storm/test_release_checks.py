@@ -19,7 +19,8 @@ def test_release_commands(starts, count):
 @pytest.mark.parametrize(
     ("released", "events", "count"),
     [
-        (Released(starts=[(1, "errors1", "canary")], versions=[Version("errors1", 0, 9, "5xx")]), [], 0),
+        (Released(starts=[(1, "errors1", "canary")], versions=[Version("errors1", 0, 9, "is worse")]), [], 0),
+        (Released(versions=[Version("errors1", 0, 9, "too few")]), [], 1),
         (Released(starts=[(1, "errors1", "replica")]), [FAULT], 1),
         (Released(versions=[Version("good1", 0, 9, "5xx")]), [], 1),
         (Released(versions=[Version("good1", 0, 9, "too few")]), [FAULT], 0),

@@ -1,0 +1,146 @@
+"""Seeded bugs, which prove that the rows of the storm's table can count. `make storm-bugs` runs them.
+
+A bug replaces a piece of a module's source when a node imports it (injection/sitecustomize.py). Independent bugs share
+a storm, so each bug also names the words of the finding that it must cause.
+"""
+
+# ruff: noqa: E501
+import re
+from dataclasses import dataclass
+
+from tests.storm import faults, volumes, week
+
+
+@dataclass(frozen=True)
+class Bug:
+    name: str
+    # The beginnings of the titles of the rows that must catch it, separated by |, and a pattern for their findings.
+    row: str
+    finding: str
+    module: str
+    old: str
+    new: str
+
+
+@dataclass(frozen=True)
+class Seeded:
+    """A storm whose faults happen once each, in this order."""
+
+    part: str
+    faults: tuple
+    bugs: tuple[Bug, ...]
+    timeout: float = 60.0
+
+    def replacements(self):
+        modules = {f"flota.{bug.module}": [] for bug in self.bugs}
+        for bug in self.bugs:
+            modules[f"flota.{bug.module}"].append((bug.old, bug.new))
+        return modules
+
+
+def _before(anchor, code):
+    """The old and the new source of a bug that inserts code."""
+    return anchor, code + anchor
+
+
+_RELEASES = (
+    Bug("a job's first success is forgotten", "jobs run twice", "had succeeded", "manager.orchestrator.jobs",
+        "total = job.total_completions",
+        "total = job.total_completions + service.spec.annotations.name.startswith('job'); job = type(job)(max_concurrent=1)"),
+    Bug("every other scheduled time is skipped", "scheduled runs", r"no run \(skipped", "manager.controllers.schedules.decide",
+        *_before("    if refusal:\n", "    if planned // 10 % 2:\n"
+                 "        return runs.pass_over(service.schedule_status, JobRun.STATE_SKIPPED, planned, 'still going')\n")),
+    Bug("a working commit is deployed at every poll", "commits deployed twice", "runs, and is deployed again",
+        "manager.controllers.git_sync.decisions", "    changed.built.update(status.run.built)\n",
+        "    changed.built.update(status.run.built)\n    changed.outdated = True\n"),
+    Bug("a delivered notice stays in the outbox", "notifications repeated", "reported again",
+        "manager.controllers.notifications.outbox", "_remove(notifier, {notice.number for notice in delivered})", "pass"),
+    Bug("a failed release command counts as a success", "release commands", "had not succeeded",
+        "manager.orchestrator.rollout.release_command", "if task is not None and task.status.state == _COMPLETE:",
+        "if task is not None and is_terminal(task):"),
+    Bug("a canary's errors are ignored", "canaries misjudged", "answers 500", "specs.rollout.canaries",
+        "_error_share(new) - _error_share(old) > allowed", "False"),
+    Bug("autoscaling never scales down", "replicas that did not follow", "did not get 1", "manager.controllers.autoscaling",
+        "if fewer < replicas:", "if False:"),
+    Bug("an encrypted network is not encrypted", "features that failed", "readable on the cable", "v1.network_options",
+        'return spec.driver.options.get(ENCRYPTED_OPTION, "false").lower() in TRUE', "return False"),
+    Bug("a defect is logged when a task stops", "internal errors", "KeyError", "worker.tasks.teardown",
+        *_before("        again = keep and", "        _log.error('cannot clean up', exc_info=KeyError('seeded'))\n")),
+    Bug("a descriptor is leaked for each task", "anything left over", "descriptors in its worker", "worker.tasks.teardown",
+        *_before("        self.is_detached = False\n",
+                 "        [__import__('os').open('/dev/null', 0) for _ in range(20)]\n")),
+)  # fmt: skip
+_FAILOVER = (
+    Bug("the Raft log is not synced", "acknowledged writes lost", "config", "manager.raft.segment",
+        "        os.fdatasync(self._descriptor)\n", "        if b'written' not in payload:\n            os.fdatasync(self._descriptor)\n"),
+    Bug("the order of an update is reversed", "containers stopped|moments with two writers", "web.*was stopped|single.*started while",
+        "manager.orchestrator.update.plan", "start_first=starts_first(spec, config)",
+        "start_first=not starts_first(spec, config) and spec.annotations.name != 'db'"),
+    Bug("a rollback is reported as a completed update", "updates without", "ended as completed",
+        "manager.orchestrator.update.update_status",
+        'changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back',
+        'changed = _in_state(service, UpdateStatus.STATE_UPDATING, f"update rolled back'),
+    Bug("a problem is never dropped from the list", "problems listed", "seeded", "cli.commands.status",
+        '"Attention": list(map(problem_data, problems))',
+        '"Attention": [{"Code": "", "Kind": "service", "Name": "gone", "What": "a seeded problem"}]'),
+)  # fmt: skip
+_OUTAGE = (
+    Bug("new tasks of an update get no traffic", "requests failed|services and nodes", "a request to|every node answers", "manager.dispatcher.networks.peers",
+        *_before("    return runs and task.desired_state", "    runs = runs and 'VERSION=v1' not in task.spec.container.env\n")),
+    Bug("status lists no problem", "failures of over a minute", "named no cause", "cli.commands.status",
+        '"Attention": list(map(problem_data, problems))', '"Attention": []'),
+)  # fmt: skip
+_VOLUMES = (
+    Bug("a lease never ends on its node", "moments with two writers", "started while", "worker.volumes.leases",
+        "watchdogs.lease(task_id, until)", "watchdogs.lease(task_id, until + 3600)"),
+    Bug("a copy is stated younger than it is", "rows lost", "is not in the database", "manager.volumes.copies.plan",
+        "taken_at=timestamp(at),", "taken_at=timestamp(at + 30),"),
+    Bug("a copy lacks the end of large files", "findings of pg_amcheck", ".", "worker.volumes.transfer.applier",
+        "_write_all(file.descriptor, data, offset)", "_write_all(file.descriptor, data if offset < 2 << 20 else bytes(len(data)), offset)"),
+    Bug("a former home is deleted", "former homes", "has no db.diverged", "worker.volumes.copy_store",
+        "if not await asyncio.to_thread(_has_files, self.volumes.mountpoint(volume.name)):", "if True:"),
+)  # fmt: skip
+_WEEK = (
+    Bug("a release has no order", "new code without", "starts with code", "manager.controllers.stacks.accepting",
+        "made = in_release_order(made, plan, live, detach=not needs_verdict)", "made = list(made)"),
+    Bug("a volume's writer is rolled back", "downgrades", "starts on files", "manager.controllers.stacks.members",
+        "    if not written_storage(service.spec):\n        return False", "    if True:\n        return False"),
+    Bug("a commit applies the whole file", "starts of a service", "web starts", "stacks.difference",
+        "return self._restored(new, live) if self.restores else self._released(new, live)",
+        "return self._restored(new, live) if self.restores else (new, None)"),
+    Bug("drift is not shown", "states shown", "not drifted", "manager.controllers.git_sync.decisions",
+        "return lines[:_MAX_DRIFT]", "return []"),
+)  # fmt: skip
+
+
+def _update(name, version):
+    def update(storm):
+        storm.wait(lambda: all(one.verdict for one in storm.record.deploys), "every update ends")
+        faults.update(storm, name, version)
+
+    return update
+
+
+STORMS = {
+    "releases": Seeded("services", (faults.job, faults.power_loss), _RELEASES),
+    "failover": Seeded(
+        "services",
+        (_update("web", "v1"), _update("single", "v2"), _update("agent", "broken3"), faults.blackout),
+        _FAILOVER,
+    ),
+    "outage": Seeded("services", (_update("web", "v1"),), _OUTAGE, timeout=40),
+    "volumes": Seeded("volumes", (volumes.long_cut,), _VOLUMES),
+    "week": Seeded("releases", (week.commits_during_a_repair, week.upgrade_beside_a_mistake), _WEEK),
+}
+
+
+def table(seeded, record, rows):
+    """The table of each bug and the rows that caught it, and whether all were caught."""
+    findings = {row.title: [text for _, text in row.check(record)] for row in rows}
+    lines, all_caught = [], True
+    for bug in seeded.bugs:
+        counts = {title: sum(bool(re.search(bug.finding, text)) for text in texts) for title, texts in findings.items()}
+        caught = [f"{title} ({count})" for title, count in counts.items() if count and re.match(bug.row, title)]
+        all_caught = all_caught and len(caught) == len(bug.row.split("|"))
+        lines.append(f"{bug.name:<52} -> {', '.join(caught) or 'NOT CAUGHT'}")
+    return "\n".join(lines), all_caught

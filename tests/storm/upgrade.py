@@ -1,0 +1,21 @@
+"""The storm's part `upgrade`: the swarm starts on the previous release, and its nodes are upgraded between faults."""
+
+import sys
+from pathlib import Path
+
+from tests.storm import faults
+from tests.storm.storm import Storm
+
+# The previous release is not expected to survive the newer faults.
+FAULTS = (faults.cut, faults.cut_leader, faults.stall, faults.crash, faults.drain, faults.reboot)
+
+
+class UpgradeStorm(Storm):
+    def _series(self, chosen, end):
+        """One node is upgraded before each of the first faults, however long that takes."""
+        for node, fault in zip(self.lab.nodes, self._shuffled(chosen), strict=False):
+            with self.event(f"{node} is upgraded", away=(node,)):
+                self.lab.upgrade(node, Path(sys.prefix))
+                self.wait_until_back([node])
+            yield fault
+        yield from super()._series(chosen, end)
