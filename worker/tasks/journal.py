@@ -158,7 +158,8 @@ def _entries(data: bytes, path: Path) -> Iterator[TaskRecord]:
     while at + _HEAD.size <= len(data):
         length, checksum = _HEAD.unpack_from(data, at)
         body = data[at + _HEAD.size : at + _HEAD.size + length]
-        if length > _MAX_ENTRY or len(body) != length or zlib.crc32(body) != checksum:
+        # After a power loss the file may end in zeros, which look like empty entries with a valid checksum.
+        if not 0 < length <= _MAX_ENTRY or len(body) != length or zlib.crc32(body) != checksum:
             break
         yield parse_message(body, TaskRecord, path)
         at += _HEAD.size + length
