@@ -95,8 +95,9 @@ _VOLUMES = (
         "watchdogs.lease(task_id, until)", "watchdogs.lease(task_id, until + 3600)"),
     Bug("a copy is stated younger than it is", "rows lost", "is not in the database", "manager.volumes.copies.plan",
         "taken_at=timestamp(at),", "taken_at=timestamp(at + 30),"),
-    Bug("a copy lacks the end of large files", "findings of pg_amcheck", ".", "worker.volumes.transfer.applier",
-        "_write_all(file.descriptor, data, offset)", "_write_all(file.descriptor, data if offset < 2 << 20 else bytes(len(data)), offset)"),
+    # Only pg_description has this text, so the database still works.
+    Bug("a copy changes a byte", "findings of pg_amcheck", ".", "worker.volumes.transfer.applier",
+        "os.pwrite(descriptor, data, offset)", "os.pwrite(descriptor, bytes(data).replace(b'deprecated, use', b'deprecated; use'), offset)"),
     Bug("a former home is deleted", "former homes", "has no db.diverged", "worker.volumes.copy_store",
         "if not await asyncio.to_thread(_has_files, self.volumes.mountpoint(volume.name)):", "if True:"),
 )  # fmt: skip
