@@ -11,7 +11,7 @@ from flota.manager.store.schema import Kind, StoreObject
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
-from flota.v1.stack_pb2 import Stack, StackRun
+from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
 
 M = TypeVar("M", bound=StoreObject)
 
@@ -154,3 +154,5 @@ class ReadTables(Protocol):
     def stacks(self) -> Reader[Stack]: ...
     @property
     def stack_runs(self) -> Reader[StackRun]: ...
+    @property
+    def stack_batches(self) -> Reader[StackBatch]: ...

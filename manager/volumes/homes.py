@@ -16,11 +16,11 @@ from flota.manager.availability import availability
 from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes import external_volumes, forgotten_copies, lineages, lost_volumes
+from flota.manager.volumes.planned_targets import backup_targets
 from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
 from flota.specs.order import slot_order
 from flota.specs.services.task_templates import expand
-from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_only_writer, lasting_volumes, on_loss, written_alone
 from flota.v1 import features
@@ -275,21 +275,9 @@ def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, 
             continue
         if any(_has_data(home) or _is_insured(home, tables) for home in tables.volume_homes.by("name", name)):
             continue
-        for target in _backup_targets(name, task, service, tables):
+        for target in backup_targets(name, task, service, tables):
             if (search := results.get((name, target))) is None or search.error or search.HasField("time"):
                 yield name, target, search
-
-
-def _backup_targets(name: str, task: Task, service: Service, tables: ReadTables) -> list[str]:
-    """The targets of the plans for this volume, of the task's service and of the others that mount it."""
-    targets = set()
-    for one in (service, *tables.services.by("volume", name)):
-        first = Task(service_id=one.id, service_annotations=one.spec.annotations, slot=1)
-        for plan in one.spec.backups:
-            mount = mount_of(plan, one.spec)
-            if mount is not None and expand(mount.source, task if one is service else first, None) == name:
-                targets.add(plan.to)
-    return sorted(targets)
 
 
 def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
@@ -305,7 +293,7 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
         if (is_removed and home.node_id in _places(name, service, writers, tables)) or _is_gone(home, rule, tables):
             lost[name] = home, service
     for name, (home, service) in lost.items():
-        targets = {one: _backup_targets(one, task, service, tables) for one in local_volumes(task, tables)}
+        targets = {one: backup_targets(one, task, service, tables) for one in local_volumes(task, tables)}
         sets = {target: {one for one in targets if target in targets[one]} for target in targets[name]}
         # `--set` is refused while a volume of the set exists.
         is_set_lost = {target: len(names) > 1 and names <= lost.keys() for target, names in sets.items()}

@@ -52,7 +52,7 @@ LAYERS = {
         clock steps store raft routing autolock availability task_status watch_loop loop_health keyed_controller
         ca access bootstrap
         scheduler.demand volumes.users volumes.external_volumes volumes.lineages volumes.lost_volumes
-        volumes.forgotten_copies volumes.homes scheduler
+        volumes.forgotten_copies volumes.planned_targets volumes.homes scheduler
         orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
         allocator.addresses allocator.networks
         controllers.acme.dns_command controllers.acme.facts controllers.acme.settings
@@ -66,6 +66,7 @@ LAYERS = {
         runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
         runtime.shares runtime.user_namespace
         images volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.marks volumes.identities
+        volumes.filling volumes.origins
         volumes.store volumes.leases
         runtime disk_use volumes tasks verification building calls standalone
         addresses autonomy container_metrics handover load enrolment process __main__

@@ -23,6 +23,10 @@ class BadContainer(ContainerError):
     """The container cannot be made as the spec or the image define it: a retry will not help."""
 
 
+class WrongStorage(BadContainer):
+    """A volume's device or directory is not the storage that it had before. A task waits until that is back."""
+
+
 @dataclass(frozen=True)
 class PlacedFile:
     """A secret or config: a file in memory only, seen in the container at `path`, read-only."""

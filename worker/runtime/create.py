@@ -41,7 +41,8 @@ from flota.worker.runtime.oci import Program
 from flota.worker.runtime.rootfs import ContainerPaths
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.users import Account
-from flota.worker.volumes.store import Volumes, copy_up
+from flota.worker.volumes.filling import copy_up
+from flota.worker.volumes.store import Volumes
 
 # Containers created at once: enough for each step to be done in batches (base/threads.py).
 AT_ONCE = 16

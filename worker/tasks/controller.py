@@ -33,7 +33,7 @@ from flota.v1.process_pb2 import PreparedTask
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import ContainerHealth, TaskState, TaskStatus
 from flota.worker.images.errors import RateLimited
-from flota.worker.runtime.container import BadContainer, ContainerError, ContainerState, Exit, Phase
+from flota.worker.runtime.container import BadContainer, ContainerError, ContainerState, Exit, Phase, WrongStorage
 from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Unhealthy
@@ -67,6 +67,8 @@ _PAUSE = 1.0
 _ATTEMPTS = 10
 # The pause when a registry asks for a longer one.
 _MAX_PAUSE = 20.0
+# Seconds between attempts of a task that waits for a volume's storage. Their number has no limit.
+_STORAGE_POLL_INTERVAL = 5.0
 # Seconds between checks of a predecessor that has not ended.
 _POLL_INTERVAL = 0.05
 # Faults with a message for users; those that a retry will not mend, with the exceptions that it may.
@@ -294,7 +296,9 @@ class Controller:
                 return failed(str(error), await self._stop())
             except _FAULTS as error:
                 is_permanent = isinstance(error, _PERMANENT) and not isinstance(error, _TRANSIENT)
-                if is_permanent or attempts == _ATTEMPTS or self._parts.again:
+                if isinstance(error, WrongStorage) and not self._parts.again:
+                    pause = _STORAGE_POLL_INTERVAL
+                elif is_permanent or attempts >= _ATTEMPTS or self._parts.again:
                     return failed(str(error))
                 self._observe(self.status.state, f"{_state_name(self.status.state)}: trying again", str(error))
                 if isinstance(error, RateLimited):

@@ -39,7 +39,7 @@ def refusal(name: str, fault: str) -> str:
     """The error for a use of a volume with this fault."""
     return (
         f"the storage of volume {name} {fault}: mount the right one, "
-        f"or run `flota volume create --accept {name}` on its node to use it as it is"
+        f"or use it as it is with `flota volume create --accept {name}` (in a swarm, add --node NODE)"
     )
 
 

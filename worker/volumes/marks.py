@@ -19,6 +19,7 @@ from pathlib import Path
 
 from flota.base.durable_files import write_durably
 from flota.base.stored import Unreadable, existing, json_text, to_dataclass
+from flota.worker.volumes.copy_up import has_data
 
 # Only root may use the trusted namespace (xattr(7)).
 ATTRIBUTE = "trusted.flota.mark" if os.geteuid() == 0 else "user.flota.mark"
@@ -54,10 +55,10 @@ def fault(directory: Path) -> str:
     if known.file_system:
         is_same = _file_system(data) == known.file_system
         return "" if is_same else f"is not mounted: it was on a file system of type {known.file_system}"
-    if _read(directory) is None:
+    if (found := _read(data)) is None and _read(directory) is None and has_data(data):
         # The whole directory was copied by a tool that drops extended attributes, such as rsync without -X.
         return ""
-    if (found := _read(data)) is None or found.token != known.token:
+    if found is None or found.token != known.token:
         return "is not mounted, or was replaced"
     return "is an earlier state of its data" if found.generation < known.generation else ""
 

@@ -15,7 +15,6 @@ import asyncio
 import os
 import re
 import secrets
-import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -32,11 +31,12 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, Mount, OnLoss
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories
-from flota.worker.runtime import mounts, processes, shares
-from flota.worker.runtime.container import BadContainer, ContainerError
+from flota.worker.runtime import mounts, shares
+from flota.worker.runtime.container import BadContainer, ContainerError, WrongStorage
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.volumes import driver_mounts, marks
 from flota.worker.volumes.copy_up import has_data
+from flota.worker.volumes.filling import copy_up, note_seed
 from flota.worker.volumes.identities import Identities, is_marked, refusal
 from flota.worker.volumes.record import BrokenVolume as BrokenVolume
 from flota.worker.volumes.record import Volume as Volume
@@ -44,8 +44,6 @@ from flota.worker.volumes.users import ServiceUsers, no_services
 
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _DRIVERS = ("", "local")
-_COPY_UP = "flota.worker.volumes.copy_up"
-_COPY_LIMIT = 3600.0
 # Seconds by which marking the volumes of an earlier release may delay the worker's start.
 _MARKING_TIMEOUT = 5.0
 _FIRST_FIELDS = ("name", "created", "labels", "options")
@@ -95,7 +93,7 @@ class Volumes:
         async with self.lock(name):
             data = self.directory / name / "_data"
             if volume.options and not await asyncio.to_thread(mounts.is_mounted, data):
-                await driver_mounts.mount(name, volume.options, data)
+                await self._mount(volume, mount)
         if volume.options:
             # Not under the lock: a server that is gone for good must not keep the volume from getting new options.
             await shares.until_it_answers(data, tuple(sorted(volume.options.items())))
@@ -103,9 +101,19 @@ class Volumes:
         if not mount.volume_nocopy:
             async with self.lock(name):
                 if mount.read_only and not volume.options:
-                    await shares.call(data, partial(_note_seed, content, data))
+                    await shares.call(data, partial(note_seed, content, data))
                 await copy_up(content, data, users)
         return data
+
+    async def _mount(self, volume: Volume, mount: Mount) -> None:
+        """Raises WrongStorage if a device that a writer has used before is missing, otherwise ContainerError."""
+        try:
+            await driver_mounts.mount(volume.name, volume.options, self.mountpoint(volume.name))
+        except ContainerError as error:
+            was_used = marks.recorded(self.directory / volume.name) != marks.Mark()
+            if was_used and mount.volume_on_loss != OnLoss.ON_LOSS_EMPTY:
+                raise WrongStorage(str(error)) from None
+            raise
 
     async def check_storage(self, mount: Mount) -> None:
         """Check that a held volume has the storage that it had before, and mark that for a writer.
@@ -127,7 +135,8 @@ class Volumes:
                 await shares.call(directory / "_data", partial(marks.advance, directory, bool(volume.options)))
         self.changed()
         if fault:
-            raise BadContainer(refusal(name, fault))
+            # The task of a volume with a home waits in the scheduler instead, where a promotion can end the wait.
+            raise (WrongStorage if volume.options else BadContainer)(refusal(name, fault))
 
     async def mark_unmarked(self) -> None:
         """Mark the volumes that an earlier release has filled. The others get their mark at their next use."""
@@ -420,47 +429,6 @@ def check_name(name: str) -> None:
         raise BadContainer(
             f"invalid volume name {name!r}: letters, digits, _ . and -, at least two, a letter or digit first"
         )
-
-
-async def copy_up(content: Path, data: Path, users: UserNamespace | None = None) -> None:
-    """Copy an image's directory into an empty one, with owners, modes and all. Raises ContainerError, OSError.
-
-    `users` is the container's user namespace. An interrupted copy is finished, unless others have put files there.
-    """
-    marker = data.parent / "filling"
-    token = await shares.call(data, partial(_begin_filling, content, data, marker))
-    if not token:
-        return
-    command = [sys.executable, "-P", "-m", _COPY_UP, str(content), token, str(data)]
-    if users is not None and (seen := users.inside(data)) != data:
-        command[-1:] = [str(seen), str(users.path)]
-    try:
-        done = await processes.run(command, limit=_COPY_LIMIT)
-    except TimeoutError:
-        raise ContainerError(f"copying the image's content into {data} took more than {_COPY_LIMIT:g} s") from None
-    if done.code != 0:
-        raise ContainerError(f"the image's content could not be copied into {data}: {done.output}")
-    marker.unlink()
-
-
-def _note_seed(content: Path, data: Path) -> None:
-    """The image's files must not be taken for the data of a writer that is deployed later."""
-    if content.is_dir() and has_data(content) and not has_data(data):
-        marks.note_seeded(data.parent)
-
-
-def _begin_filling(content: Path, data: Path, marker: Path) -> str:
-    """The token of the copy that is to be made or finished; empty if there is nothing to do."""
-    if not content.is_dir():
-        return ""
-    # The marker of earlier releases is empty: what their copy left cannot be told from a user's files, and stays.
-    if marker.exists() and (token := marker.read_text()):
-        return token
-    if has_data(data):
-        return ""
-    token = secrets.token_hex(8)
-    write_durably(marker, token.encode())
-    return token
 
 
 def _replace_mount(new: Path, data: Path) -> None:

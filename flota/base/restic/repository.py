@@ -113,6 +113,7 @@ class Repository:
         """
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
         tags += [f"epoch={snapshot.epoch}", f"generation={snapshot.generation}"] if snapshot.generation else []
+        tags += [f"continues={origin}" for origin in snapshot.former_origins]
         tags += [f"holes={snapshot.hole_bytes}"] if snapshot.hole_bytes else []
         tags += [f"plan={scheduled_by}"] if scheduled_by else []
         tags += [f"set={snapshot.set_id}", f"with={'+'.join(snapshot.other_volumes)}"] if snapshot.set_id else []
@@ -141,10 +142,14 @@ class Repository:
     ) -> None:
         """After a backup: if `check`, verify a tenth of the data, or all with `full_check`. Then apply the retention.
 
-        Records the outcome in `made`. Retention applies only to backups of the same swarm, service and origin.
+        Records the outcome in `made`. Retention applies only to backups of the same swarm and service, and of
+        the same origin or one that it continues.
         """
         counts = {period: count for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))}
-        among = ["--host", made.snapshot.cluster_id, "--tag", f"plan={scheduled_by},origin={made.snapshot.origin}"]
+        among = ["--host", made.snapshot.cluster_id]
+        for origin in (made.snapshot.origin, *made.snapshot.former_origins):
+            # restic selects the snapshots that match any --tag.
+            among += ["--tag", f"plan={scheduled_by},origin={origin}"]
         failure = CHECK_FAILED
         try:
             if check:
@@ -223,13 +228,14 @@ class Repository:
 def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
     """The one whose id begins with `id`; without an id the newest. Raises ResticError.
 
-    With several origins the newest may be of an empty volume that took the place of a lost one, so an id is needed.
+    An id is needed unless the newest continues all other origins: it may be of an empty replacement of a lost volume.
     """
     if not snapshots:
         raise ResticError("there is no backup")
     if not id:
-        if (origins := len({one.origin for one in snapshots})) > 1:
-            raise ResticError(f"the backups are of {origins} different origins: choose one with --backup ID")
+        origins, newest = {one.origin for one in snapshots}, snapshots[-1]
+        if origins - {newest.origin, *newest.former_origins}:
+            raise ResticError(f"the backups are of {len(origins)} different origins: choose one with --backup ID")
         return snapshots[-1]
     found = [one for one in snapshots if one.id.startswith(id)]
     if len(found) != 1:
@@ -287,7 +293,9 @@ def _snapshot(listed: Any) -> BackupSnapshot:
         options=dict(parse_qsl(tags.get("options", ""), keep_blank_values=True)),
     )
     for tag in listed.get("tags") or ():
-        if tag.startswith("image="):
+        if tag.startswith("continues="):
+            snapshot.former_origins.append(tag.removeprefix("continues="))
+        elif tag.startswith("image="):
             snapshot_id, _, reference = tag.removeprefix("image=").partition(":")
             snapshot.images.add(snapshot_id=snapshot_id, reference=reference)
     snapshot.time.FromDatetime(datetime.fromisoformat(listed["time"]))

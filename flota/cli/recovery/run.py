@@ -107,7 +107,7 @@ async def _begin(session: Session, request: Request, contents: Contents, own: No
     plan.recovery.drill = request.drill
     if not request.drill and (sign := await signs_of_life(access, contents, plan.state.cluster.id)):
         plan.warnings.append(f"the old swarm may still be running: {sign}. {STOP_OLD_SWARM}")
-    mapping = steps.node_mapping(plan.recovery, request.nodes, [hostname])
+    mapping = steps.planned_mapping(plan.recovery, request.nodes, hostname)
     plan.warnings.extend(obstacles(plan, mapping, own))
     print_plan(plan, mapping)
     if request.dry_run:

@@ -42,6 +42,11 @@ def node_mapping(recovery: Recovery, asked: Sequence[str], hostnames: Sequence[s
     return mapping
 
 
+def planned_mapping(recovery: Recovery, asked: Sequence[str], own: str) -> dict[str, str]:
+    """The result of `node_mapping` once the nodes that `--map` names have joined this machine. Raises BadFlag."""
+    return node_mapping(recovery, asked, sorted({own, *node_mapping(recovery, asked, []).values()}))
+
+
 async def replace_nodes(session: Session, recovery: Recovery, asked: Sequence[str], limit: float | None) -> list[str]:
     """Wait for the nodes that `--map` names, and give nodes their lost nodes' places. Returns the failures."""
     own = (await session.info()).description.hostname

@@ -102,8 +102,11 @@ async def create(session: Session, node: str, request: CreateVolumeRequest) -> s
     from flota.v1.types_pb2 import NodeRole
     from flota.v1.volumes_pb2 import CreateNodeVolumeRequest
 
-    if not node and request.accept and (await session.info()).role == NodeRole.NODE_ROLE_MANAGER:
+    if not node and request.accept and (info := await session.info()).node_id:
         # Only the leader can check where the volume's home is, and change it.
+        if info.role != NodeRole.NODE_ROLE_MANAGER:
+            command = f"flota volume create --accept --node {info.description.hostname} {request.name}"
+            raise CommandFailed(f"a worker cannot check where the data is: on a manager, run `{command}`")
         node = "self"
     if not node:
         session.require_one_node("say which with --node")

@@ -252,13 +252,16 @@ class BackupSnapshot(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     HOLE_BYTES_FIELD_NUMBER: _builtins.int
+    FORMER_ORIGINS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """restic's."""
     cluster_id: _builtins.str
     node: _builtins.str
     """Hostname of the node that made it."""
     origin: _builtins.str
-    """Tells volumes apart that have had one name: when the volume was created. Retention stays within one origin."""
+    """Tells volumes apart that have had one name: when the volume was created. Retention stays within one origin
+    and its `former_origins`.
+    """
     size_bytes: _builtins.int
     """The sum of the files' sizes."""
     scheduled: _builtins.bool
@@ -284,6 +287,10 @@ class BackupSnapshot(_message.Message):
 
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def former_origins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If the volume was restored under its own name: the origins that it continues, the newest first."""
+
     def __init__(
         self,
         *,
@@ -302,10 +309,11 @@ class BackupSnapshot(_message.Message):
         epoch: _builtins.int = ...,
         generation: _builtins.int = ...,
         hole_bytes: _builtins.int = ...,
+        former_origins: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "former_origins", b"former_origins", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

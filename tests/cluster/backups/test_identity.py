@@ -79,3 +79,22 @@ def test_a_first_task_waits_for_an_unreachable_target_and_for_the_restore_of_its
     wait_for_task(m1, "shop", f"restore a backup with `{restore}`")
     m1.exec(restore.split())
     assert in_task(m1, "shop", "cat /data/rows") == "precious"
+
+
+@pytest.mark.slow
+def test_a_task_waits_for_the_share_behind_its_bind_volume(m1, tmp_path):
+    share, place = tmp_path / "share", tmp_path / "mnt"
+    (share / "files").mkdir(parents=True)
+    place.mkdir()
+    m1.exec(["mount", "--bind", str(share), str(place)])
+    mount = f"source=files,target=/data,volume-opt=type=none,volume-opt=o=bind,volume-opt=device={place}/files"
+    m1.flota("service", "create", *QUICK, "--name", "files", "--mount", mount, "busybox", "sleep", "1d")
+    in_task(m1, "files", "echo precious >/data/rows")
+    m1.exec(["umount", str(place)])
+    m1.flota("task", "kill", "files.1")
+    wait_for_task(m1, "files", "could not be mounted for volume files")
+    (place / "files").mkdir()
+    wait_for_task(m1, "files", "the storage of volume files is not mounted")
+    m1.exec(["mount", "--bind", str(share), str(place)])
+    assert in_task(m1, "files", "cat /data/rows") == "precious\n"
+    assert len(m1.flota("service", "ps", "-q", "files").split()) == 2

@@ -8,6 +8,7 @@ import json
 import os
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
 
 from flota.base.restic.access import ResticError
@@ -88,8 +89,10 @@ class Restic:
         return {"snapshot_id": snapshot.id}
 
     def _selected(self, volume, command):
-        host, tags = _option(command, "--host"), set(filter(None, _option(command, "--tag").split(",")))
-        return [one for one in self.kept[volume] if host in ("", one.host) and tags <= set(one.tags)]
+        host = _option(command, "--host")
+        lists = [set(value.split(",")) for option, value in pairwise(command) if option == "--tag"] or [set()]
+        tagged = (one for one in self.kept[volume] if any(tags <= set(one.tags) for tags in lists))
+        return [one for one in tagged if host in ("", one.host)]
 
     def _snapshots(self, volume, command, _):
         return [

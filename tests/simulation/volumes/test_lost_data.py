@@ -8,9 +8,11 @@ from unittest.mock import patch
 import pytest
 
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.ownership import STACK
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.backup_syntax import parse_backup
 from flota.v1.backups_pb2 import RestoreVolumeRequest
+from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
 from flota.worker.volumes.backups import swap
 from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.scenes import in_scene
@@ -235,6 +237,42 @@ async def test_a_volume_that_was_restored_before_needs_no_backup_id(world, machi
         await asyncio.sleep(60)
         assert rows(world.home_of("db"))[: len(newest.rows)] == newest.rows
         assert world.restic.kept["db"][-1] is not newest
+
+
+@with_database()
+async def test_retention_continues_across_a_restore_and_a_move_but_not_across_accepted_storage(world, machine):
+    await world.remove_node(machine)
+    await world.run_command("flota volume backup restore db")
+    before, home = list(world.restic.kept["db"]), world.home_of("db")
+    assert not await begin_move(world, "db", next(one.id for one in world.store.nodes if one.id != home.id))
+    await asyncio.sleep(90)
+    assert len(world.restic.kept["db"]) == 2
+    assert not any(one in before for one in world.restic.kept["db"])
+
+    home = world.home_of("db")
+    earlier = home.image_of("volumes/db/_data")
+    await asyncio.sleep(25)
+    await home.swap("volumes/db/_data", earlier)
+    await asyncio.sleep(10)
+    await world.run_command(f"flota volume create --accept --node {home.hostname} db")
+    await asyncio.sleep(90)
+    assert not any(tag.startswith("continues=") for tag in world.restic.kept["db"][-1].tags)
+
+
+@with_database()
+async def test_an_init_job_waits_for_the_backup_of_a_service_that_its_deploy_has_yet_to_create(world, machine):
+    pending = world.store.services.by_name("db").spec
+    await lose_everything(world, machine)
+    batch = StackBatch(id="batch", run_id="run", changes=[{"kind": "service", "name": "db", "service": pending}])
+    run = StackRun(id="run", stack="shop", batch_ids=["batch"], pending_services=["db"])
+    await world.store.update(
+        lambda tx: [tx.create(one) for one in (batch, run, Stack(id="s", name="shop", run_id="run"))]
+    )
+    spec = world.spec("init")
+    spec.annotations.labels[STACK] = "shop"
+    spec.task.container.mounts.append(parse_mount("source=db,target=/data"))
+    await world.create(spec)
+    assert "only a backup of" in await state(world, "init")
 
 
 @pytest.mark.parametrize("consent", ["rm", "create", "on-loss"])

@@ -65,6 +65,14 @@ def test_the_newest_backup_is_the_default_only_if_all_have_one_origin() -> None:
         choose([full, empty], "")
 
 
+def test_a_restored_volume_continues_only_the_origins_that_it_was_restored_from() -> None:
+    old, restored = BackupSnapshot(id="a", origin="old"), BackupSnapshot(id="b", origin="new", former_origins=["old"])
+    assert choose([old, restored], "").id == "b"
+    for snapshots in ([old, restored, old], [old, BackupSnapshot(origin="other"), restored]):
+        with pytest.raises(ResticError, match="different origins"):
+            choose(snapshots, "")
+
+
 def test_an_ambiguous_backup_id_is_refused() -> None:
     with pytest.raises(ResticError, match="2 backups begin with 'a'"):
         choose([BackupSnapshot(id="a1"), BackupSnapshot(id="a2")], "a")

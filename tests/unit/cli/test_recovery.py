@@ -9,7 +9,7 @@ from flota.cli.recovery import run
 from flota.cli.recovery.choices import Catalog, choose_sources
 from flota.cli.recovery.contents import Contents
 from flota.cli.recovery.plan import obstacles
-from flota.cli.recovery.steps import node_mapping, restore_volumes
+from flota.cli.recovery.steps import node_mapping, planned_mapping, restore_volumes
 from flota.specs.ownership import STACK
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.control_pb2 import ListNodesResponse
@@ -132,6 +132,11 @@ def test_nodes_are_mapped_by_flag_then_by_hostname():
     for bad in ("w9", "w1=", "=w1"):
         with pytest.raises(BadFlag, match="one of m1, w1, w2, w3"):
             node_mapping(recovery, [bad], [])
+
+
+def test_the_plan_knows_that_a_mapped_node_also_replaces_the_lost_node_of_its_hostname():
+    recovery = Recovery(nodes=[{"id": name.upper(), "hostname": name} for name in ("m1", "w1", "w2", "w3")])
+    assert planned_mapping(recovery, ["w2=w1", "w3=w2"], "m1") == {"M1": "m1", "W1": "w1", "W2": "w1", "W3": "w2"}
 
 
 async def test_a_backup_that_arrives_during_the_recovery_is_warned_of(monkeypatch, capsys):

@@ -6,7 +6,7 @@ import pytest
 
 from flota.v1.local_pb2 import CreateVolumeRequest
 from flota.v1.objects_pb2 import Node
-from flota.v1.types_pb2 import Volume
+from flota.v1.types_pb2 import NodeRole, Volume
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -106,6 +106,13 @@ def test_accept_on_a_manager_goes_through_the_leader(volumes: Daemon, flota: Flo
     assert flota("volume", "create", "--accept", "data").out == "data\n"
     [asked] = volumes.node_volumes.asked
     assert (asked.node_id, asked.request.accept) == (volumes.cluster.node("m1").id, True)
+
+
+def test_accept_on_a_worker_is_refused(volumes: Daemon, flota: Flota) -> None:
+    volumes.local.info.role = NodeRole.NODE_ROLE_WORKER
+    done = flota("volume", "create", "--accept", "data")
+    assert (done.status, done.out) == (1, "")
+    assert "on a manager, run `flota volume create --accept --node m1 data`" in done.err
 
 
 def test_rm_says_where_the_others_are(volumes: Daemon, flota: Flota) -> None:

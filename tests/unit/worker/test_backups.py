@@ -59,7 +59,7 @@ async def test_a_restore_does_not_replace_a_volume_that_was_created_during_the_d
     downloaded.mkdir()
     await runtime.volumes.create("data", Driver(), {})
     with pytest.raises(AlreadyExists, match="a restore replaces nothing"):
-        await BackupServicer(tmp_path, "w1", runtime, None)._install("data", downloaded, BackupSnapshot())
+        await BackupServicer(tmp_path, "w1", runtime, None)._install("data", downloaded, BackupSnapshot(), True)
 
 
 async def test_a_backup_that_does_not_fit_on_the_disk_is_not_restored(tmp_path: Path) -> None:

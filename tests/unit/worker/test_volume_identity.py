@@ -57,6 +57,18 @@ async def test_a_state_directory_that_was_copied_without_attributes_is_usable(vo
     assert all_described(volumes)[0].storage_fault
 
 
+@pytest.mark.parametrize("mark", [None, b"other 1"])
+async def test_a_state_directory_without_attributes_accepts_no_empty_or_foreign_storage(volumes, tmp_path, mark):
+    await volumes.use("task", MOUNT, tmp_path)
+    os.removexattr(volumes.directory / "data", marks.ATTRIBUTE)
+    if mark is None:
+        replace_data(volumes)
+    else:
+        os.setxattr(volumes.mountpoint("data"), marks.ATTRIBUTE, mark)
+    with pytest.raises(BadContainer, match="is not mounted, or was replaced"):
+        await volumes.use("next", MOUNT, tmp_path)
+
+
 async def test_storage_without_attributes_is_known_by_its_file_system(volumes, tmp_path, monkeypatch):
     def unsupported(*_):
         raise OSError(errno.ENOTSUP, "not supported")

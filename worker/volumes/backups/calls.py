@@ -41,7 +41,7 @@ from flota.worker import private_directories
 from flota.worker.runtime import mounts, shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
-from flota.worker.volumes import driver_mounts
+from flota.worker.volumes import driver_mounts, origins
 from flota.worker.volumes.backups import external, restored, swap
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
 from flota.worker.volumes.copy_store import Copies
@@ -135,6 +135,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
         repository = Repository(request.repository, self._cache)
         snapshot = BackupSnapshot(cluster_id=request.cluster_id, node=self._hostname, origin=_origin(volume))
+        snapshot.former_origins.extend(await shares.call(data, partial(origins.recorded, data.parent, volume)))
         snapshot.labels.update(volume.labels)
         snapshot.options.update(_options(volume))
         repository_id = await repository.prepare(request.expected.ids, request.lost_hosts)
@@ -194,7 +195,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                     (data := work / "_data").mkdir()
                 else:
                     data = await download(work)
-                await to_the_end(self._install(name, data, snapshot))
+                await to_the_end(self._install(name, data, snapshot, name == request.repository.volume))
         return Empty()
 
     async def RequireFiles(self, request: types_pb2.Volume, context: Any) -> Empty:
@@ -213,7 +214,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         if self._volumes.get(name) is not None:
             raise AlreadyExists(f"volume {name} exists on {self._hostname}, and a restore replaces nothing")
 
-    async def _install(self, name: str, data: Path, snapshot: BackupSnapshot) -> None:
+    async def _install(self, name: str, data: Path, snapshot: BackupSnapshot, has_own_name: bool) -> None:
         volumes, place = self._volumes, self._volumes.mountpoint(name)
         # `volume prune` removes anonymous volumes without being asked for --all.
         labels = {key: value for key, value in snapshot.labels.items() if key != ANONYMOUS}
@@ -222,6 +223,9 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             self._check_free(name)
             place.parent.mkdir(exist_ok=True)
             await asyncio.to_thread(data.rename, place)
+            if has_own_name:
+                former = [snapshot.origin, *snapshot.former_origins]
+                await asyncio.to_thread(origins.record, place.parent, volume, former)
             await asyncio.to_thread(volumes.write, volume)
         volumes.changed()
 

@@ -1,0 +1,38 @@
+"""Finds the backup targets that services name for a volume. Pure."""
+
+from collections.abc import Iterator
+
+from flota.manager.store import ReadTables
+from flota.specs.ownership import STACK
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.backup_rules import mount_of
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.specs_pb2 import ServiceSpec
+
+
+def backup_targets(name: str, task: Task, service: Service, tables: ReadTables) -> list[str]:
+    """The targets of the volume's plans in the task's service, and in the other services that mount the volume.
+
+    Services that a deploy has yet to create count too, because an init job runs before the service that depends on it.
+    """
+    others = [(one.id, one.spec) for one in tables.services.by("volume", name)]
+    others += [("", spec) for spec in _pending_specs(service, tables)]
+    targets = set(_targets_of(name, task, service.spec))
+    for id, spec in others:
+        targets.update(_targets_of(name, Task(service_id=id, service_annotations=spec.annotations, slot=1), spec))
+    return sorted(targets)
+
+
+def _targets_of(name: str, task: Task, spec: ServiceSpec) -> Iterator[str]:
+    for plan in spec.backups:
+        if (mount := mount_of(plan, spec)) is not None and expand(mount.source, task, None) == name:
+            yield plan.to
+
+
+def _pending_specs(service: Service, tables: ReadTables) -> Iterator[ServiceSpec]:
+    """The specs that the running deploy of the service's stack has not written yet."""
+    stack = tables.stacks.by_name(service.spec.annotations.labels.get(STACK, ""))
+    if stack is None or (run := tables.stack_runs.get(stack.run_id)) is None:
+        return
+    for batch in filter(None, map(tables.stack_batches.get, run.batch_ids)):
+        yield from (one.service for one in batch.changes if one.name in run.pending_services)

@@ -1,0 +1,57 @@
+"""Fills an empty volume with the files of an image, by running the program in copy_up.py."""
+
+import secrets
+import sys
+from functools import partial
+from pathlib import Path
+
+from flota.base.durable_files import write_durably
+from flota.worker.runtime import processes, shares
+from flota.worker.runtime.container import ContainerError
+from flota.worker.runtime.user_namespace import UserNamespace
+from flota.worker.volumes import marks
+from flota.worker.volumes.copy_up import has_data
+
+_COPY_UP = "flota.worker.volumes.copy_up"
+_COPY_LIMIT = 3600.0
+
+
+async def copy_up(content: Path, data: Path, users: UserNamespace | None = None) -> None:
+    """Copy an image's directory into an empty one, with owners, modes and all. Raises ContainerError, OSError.
+
+    `users` is the container's user namespace. An interrupted copy is finished, unless others have put files there.
+    """
+    marker = data.parent / "filling"
+    token = await shares.call(data, partial(_begin_filling, content, data, marker))
+    if not token:
+        return
+    command = [sys.executable, "-P", "-m", _COPY_UP, str(content), token, str(data)]
+    if users is not None and (seen := users.inside(data)) != data:
+        command[-1:] = [str(seen), str(users.path)]
+    try:
+        done = await processes.run(command, limit=_COPY_LIMIT)
+    except TimeoutError:
+        raise ContainerError(f"copying the image's content into {data} took more than {_COPY_LIMIT:g} s") from None
+    if done.code != 0:
+        raise ContainerError(f"the image's content could not be copied into {data}: {done.output}")
+    marker.unlink()
+
+
+def note_seed(content: Path, data: Path) -> None:
+    """The image's files must not be taken for the data of a writer that is deployed later."""
+    if content.is_dir() and has_data(content) and not has_data(data):
+        marks.note_seeded(data.parent)
+
+
+def _begin_filling(content: Path, data: Path, marker: Path) -> str:
+    """The token of the copy that is to be made or finished; empty if there is nothing to do."""
+    if not content.is_dir():
+        return ""
+    # The marker of earlier releases is empty: what their copy left cannot be told from a user's files, and stays.
+    if marker.exists() and (token := marker.read_text()):
+        return token
+    if has_data(data):
+        return ""
+    token = secrets.token_hex(8)
+    write_durably(marker, token.encode())
+    return token

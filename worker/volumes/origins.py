@@ -1,0 +1,36 @@
+"""Records which earlier volumes a restored volume continues, so that their backups form one series with its own.
+
+The record is an extended attribute, which moves and copies keep. It begins with the volume's identity, so it is void
+for any other volume that gets the same storage. Without a record, retention keeps the earlier backups.
+"""
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from flota.worker.volumes import marks
+from flota.worker.volumes.record import Volume
+
+_ATTRIBUTE = marks.ATTRIBUTE.replace(".mark", ".origins")
+# On ext4, all extended attributes of a file must fit in one block.
+_MAX_ORIGINS = 20
+
+
+def record(directory: Path, volume: Volume, origins: Sequence[str]) -> None:
+    """`directory` is the volume's, and `origins` begin with the newest. Blocks."""
+    with suppress(OSError):
+        os.setxattr(_place(directory, volume), _ATTRIBUTE, " ".join([volume.created, *origins[:_MAX_ORIGINS]]).encode())
+
+
+def recorded(directory: Path, volume: Volume) -> list[str]:
+    """The origins that `record` has stored for this volume. Blocks."""
+    with suppress(OSError):
+        identity, *origins = os.getxattr(_place(directory, volume), _ATTRIBUTE).decode(errors="replace").split(" ")
+        return origins if identity == volume.created else []
+    return []
+
+
+def _place(directory: Path, volume: Volume) -> Path:
+    # A volume with driver options never moves, and its storage is not always mounted.
+    return directory if volume.options else directory / "_data"
