@@ -110,10 +110,10 @@ async def test_only_what_the_role_allows_is_offered(routed: Site) -> None:
     assert "/services/shop_web/scale" in await offered(routed, "/services/shop_web")
     assert await offered(routed, "/stacks") == {"/stacks/shop/edit"}
     assert await offered(routed, "/services/blog_web") == await offered(routed, "/nodes/w1") == set()
-    for path in ("/", "/services", "/stacks"):
-        # The overview begins with the problems, which have their own order.
-        page = (await routed.get(path)).split("<!--end summary-->")[-1]
-        assert page.index("shop_web") < page.index("blog_web"), path
+    # The overview also names services in its problems and events, which have their own order.
+    for path, heading in (("/", 'id="services-title"'), ("/services", "<main"), ("/stacks", "<main")):
+        _, listed = (await routed.get(path)).split(heading)
+        assert listed.index("shop_web") < listed.index("blog_web"), path
 
 
 async def test_the_job_of_a_stack_is_not_for_others_to_replace(routed: Site) -> None:
