@@ -162,9 +162,15 @@ def reported_conditions(view: View, node: Node) -> Findings:
     for wording, found in by_wording.items():
         if node.status.state == NodeState.NODE_STATE_READY:
             text = f"node {name}: {'; '.join(_sentences(wording, found))}"
-            yield wording.code.problem(node, text, wording.fix.format(node=name, subject=shlex.quote(found[0].subject)))
+            fix = wording.fix.format(node=name, subject=shlex.quote(found[0].subject))
+            yield wording.code.problem(node, text, fix, episode=_episode(wording, found))
         elif node.status.state != NodeState.NODE_STATE_DOWN:
             yield wording.code.undecided(node)
+
+
+def _episode(wording: _Wording, found: Sequence[NodeCondition]) -> str:
+    """Components fail for unrelated reasons, so the notification or acknowledgement of one does not cover another."""
+    return ", ".join(sorted(one.subject for one in found)) if wording.code is COMPONENT_FAILING else ""
 
 
 def _has_other_rule(node: Node, condition: NodeCondition) -> bool:

@@ -52,6 +52,15 @@ async def test_conditions_of_one_code_are_one_problem(swarm):
     ]
 
 
+async def test_another_failing_component_begins_a_new_episode(swarm):
+    episodes = []
+    for subject in ("the dashboard", "saving the manager's snapshot"):
+        await swarm.report("w1", (Code.COMPONENT_FAILING, subject, "why"))
+        episodes += [one.episode for one in await found(swarm.store, time.time(), Code.COMPONENT_FAILING)]
+    first, second = episodes
+    assert first != second
+
+
 async def test_a_code_of_a_newer_release_is_still_shown(swarm):
     await swarm.report("w1", ("fan-stopped", "fan 2", "0 rpm"))
     assert await swarm.said() == [("node-component-failing", "node w1: fan 2 (fan-stopped) keeps failing: 0 rpm")]
