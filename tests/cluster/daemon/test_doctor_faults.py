@@ -125,14 +125,19 @@ def test_the_front_door_is_tried_and_udp_is_said_not_to_be(make_lab: MakeLab, mo
     monkeypatch.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
     m1, w1 = make_lab(1, 1, forked=False).nodes.values()
     m1.flota("service", "create", "-q", "--name", "web", "--route", "shop.example.com", *SERVER)
-    assert m1.flota("network", "doctor").endswith("All is well.\n")
+
+    def wait_for_verdict(verdict):
+        wait_until(lambda: m1.flota("network", "doctor", check=False).endswith(f"{verdict}\n"), verdict, 120)
+
+    wait_for_verdict("All is well.")
     block(w1, "tcp dport 443")
     for node in (m1, w1):
         names(node, "port 443 of the front door on w1 does not answer m1", "let TCP 443 through")
     unblock(w1)
     m1.flota("service", "update", "-q", "--publish-add", "5353:53/udp", "web")
-    assert m1.flota("network", "doctor").endswith("No fault found, but not everything was tried.\n")
-    assert "not tried: 5353 of web (UDP)" in w1.flota("doctor")
+    # The problems that the firewall has caused stay listed until the nodes' probes succeed again.
+    wait_for_verdict("No fault found, but not everything was tried.")
+    assert "not tried: 5353 of web (UDP)" in w1.flota("doctor", check=False)
 
 
 def test_lost_handshakes_are_no_fault(make_lab: MakeLab) -> None:
