@@ -1,6 +1,11 @@
 """Labels that say whose an object is, who else may use it, and which labels are confidential."""
 
-from flota.v1.types_pb2 import Annotations
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from flota.v1.types_pb2 import Annotations
 
 STACK = "com.docker.stack.namespace"
 # Names of stacks, separated by commas, or `*` for all. Only admins set it.
