@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from flota.manager.store import Transaction
+from flota.manager.store import ReadTables, Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import role_word
 from flota.rpc.errors import PermissionDenied
@@ -83,7 +83,7 @@ def may_read_secret(caller: Caller, secret: Secret) -> bool:
     return is_operator(caller) and may_use(caller, annotations)
 
 
-def known_stacks(tx: Transaction) -> frozenset[str]:
+def known_stacks(tx: ReadTables) -> frozenset[str]:
     """Stacks that have a service, a network or an operator."""
     stacks = {stack_of(service.spec.annotations) for service in tx.services}
     stacks |= {stack_of(network.spec.annotations) for network in tx.networks}

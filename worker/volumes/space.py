@@ -47,12 +47,12 @@ def require(place: Path, what: str, size: int, files: int = 0) -> None:
 
 
 @asynccontextmanager
-async def watching(place: Path, what: str) -> AsyncIterator[None]:
+async def watching(place: Path, what: str, interval: float = _POLL_INTERVAL) -> AsyncIterator[None]:
     """Cancel the block and raise NoRoom when only the reserve is left, whoever has used the space."""
 
     async def poll(scope: asyncio.Timeout) -> None:
         while all(room(place)):  # noqa: ASYNC110 - the kernel has no event for this
-            await asyncio.sleep(_POLL_INTERVAL)
+            await asyncio.sleep(interval)
         scope.reschedule(0)
 
     try:

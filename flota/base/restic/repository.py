@@ -68,26 +68,35 @@ class Repository:
         if expected.get(volume, "") not in ("", found):
             raise _unexpected(f"{url} has another repository than the one with the earlier backups")
         if found:
-            is_abandoned = bool(lost_hosts) and await self._is_locked_only_by(lost_hosts)
-            await self._run(["unlock", *(["--remove-all"] if is_abandoned else [])], _OPEN_TIMEOUT)
+            await self._unlock(lost_hosts)
             return found
         if expected and not await self._target_has_any(expected):
             raise _unexpected(f"the repositories of other backups are missing from {url}")
         await self._run(["init"], _OPEN_TIMEOUT)
         return await self.id()
 
-    async def _is_locked_only_by(self, lost_hosts: Collection[str]) -> bool:
-        """Whether there are locks, all of these hosts and none renewed: an unreachable node may still run restic."""
+    async def _unlock(self, lost_hosts: Collection[str] = ()) -> None:
+        """Remove the locks that restic calls stale, and all locks if nodes have abandoned them."""
+        self._check_writable()
         try:
-            locks = await self._locks()
+            if not (locks := await self._locks()):
+                return
+            is_abandoned = await self._are_abandoned(locks, lost_hosts)
         except ResticError:
             # A lock that has vanished meanwhile had a running owner.
-            return False
+            is_abandoned = False
+        await self._run(["unlock", *(["--remove-all"] if is_abandoned else [])], _OPEN_TIMEOUT)
+
+    async def _are_abandoned(self, locks: Sequence[Any], lost_hosts: Collection[str]) -> bool:
+        """Whether no lock is renewed, and each is of a lost node or of one that has written a backup here.
+
+        The leader runs one job at a time for a repository, but an unreachable node may still run restic.
+        """
         renewed_after = datetime.now(UTC) - _LOCK_TIMEOUT
-        return bool(locks) and all(
-            lock.get("hostname") in lost_hosts and datetime.fromisoformat(lock["time"]) < renewed_after
-            for lock in locks
-        )
+        if any(datetime.fromisoformat(lock["time"]) >= renewed_after for lock in locks):
+            return False
+        others = {lock.get("hostname") for lock in locks} - set(lost_hosts)
+        return not others or others <= {one.node for one in await self.snapshots()}
 
     async def is_in_use(self) -> bool:
         """Whether the repository has a lock that its owner still renews."""
@@ -193,8 +202,12 @@ class Repository:
 
     async def forget(self, ids: Iterable[str]) -> None:
         """Remove snapshots, and the data that only they need."""
-        await self._run(["unlock"], _OPEN_TIMEOUT)
+        await self._unlock()
         await self._run(["forget", "--quiet", "--prune", "--", *ids], _LONG_TIMEOUT)
+
+    async def remove_unused_data(self) -> None:
+        """Remove the files that an interrupted backup has left. This repacks nothing, so it needs almost no space."""
+        await self._run(["prune", "--quiet", "--max-repack-size", "0"], _LONG_TIMEOUT)
 
     async def restores_holes(self) -> bool:
         """Whether this restic has `restore --sparse`, which came with 0.15."""
@@ -217,9 +230,13 @@ class Repository:
             output.seek(0)
             return output.read()
 
-    async def _run(self, arguments: Sequence[str], limit: float, **streams: Any) -> bytes:
-        if self._access.read_only and arguments[0] not in ("--no-lock", "version"):
+    def _check_writable(self) -> None:
+        if self._access.read_only:
             raise ResticError("this swarm is a recovery drill, which does not write to backup targets")
+
+    async def _run(self, arguments: Sequence[str], limit: float, **streams: Any) -> bytes:
+        if arguments[0] not in ("--no-lock", "version"):
+            self._check_writable()
         with restic_settings(self._access) as (options, environment):
             command = ["restic", *options, *self._cache, *arguments]
             return await program.run(command, environment, timeout=limit, **streams)

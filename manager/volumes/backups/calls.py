@@ -15,7 +15,7 @@ from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import find_target, remove_target, repository_of, set_target
 from flota.manager.store import ReadTables, Transaction, WatchClosed
 from flota.manager.volumes import homes, lineages
-from flota.manager.volumes.backups import in_place
+from flota.manager.volumes.backups import in_place, ownership
 from flota.manager.volumes.backups.finder import Finder, not_found, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
@@ -137,9 +137,12 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         node = await self._restore_node(location, target)
         async with self._finder.holding(node, target, location.volume, request.snapshot_id, request.whole_set) as found:
             restores = [(volume, name if volume == location.volume else volume, one) for volume, one in found.items()]
-            for _, new_name, _ in restores:
+            for volume, new_name, one in restores:
                 _check_name(new_name)
                 _check_restorable(self._store, new_name)
+                if not request.snapshot_id:
+                    readers = services_of(new_name, self._store)
+                    ownership.check_readers({volume: one}, readers, self._store, ownership.FOR_RESTORE)
             for volume, new_name, one in restores:
                 restore = restore_request(self._store, target, volume, one, new_name)
                 await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)

@@ -17,6 +17,7 @@ from google.protobuf.empty_pb2 import Empty
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store, Transaction, WatchClosed
 from flota.manager.volumes import homes, lineages
+from flota.manager.volumes.backups import ownership
 from flota.manager.volumes.backups.finder import Finder, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.moves.groups import Group, groups_on, is_wanted
@@ -46,6 +47,9 @@ async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolume
     async with Finder(jobs).holding(node, target, volume, request.snapshot_id, request.whole_set) as found:
         if not request.whole_set and (others := ", ".join(found[volume].other_volumes)):
             raise FailedPrecondition(f"this backup is consistent only with those of {others}: add --set to restore all")
+        if not request.snapshot_id:
+            for name, backup in found.items():
+                ownership.check_readers({name: backup}, services_of(name, store), store, ownership.FOR_RESTORE)
         wanted = _plan(found, node, jobs.clock.now())
         if active is not None and [one.restored for one in active.swaps] == [one.restored for one in wanted.swaps]:
             # The command was interrupted, and is run again.

@@ -15,7 +15,7 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes.backups import statuses
+from flota.manager.volumes.backups import ownership, statuses
 from flota.manager.volumes.backups.finder import Finder, services_of
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.series import Series, planned
@@ -75,7 +75,9 @@ class RestoreTests:
             where = find_target(self._store, target)
             async with AsyncExitStack() as repositories:
                 newest = Finder(self._jobs).holding(node, where, series.volume, "", True, status.last.origin)
-                found = await repositories.enter_async_context(newest)
+                backups = await repositories.enter_async_context(newest)
+                ownership.check_readers(backups, [service], self._store, ownership.FOR_TEST)
+                found = backups
                 request = await self._request(service, task, found, command)
                 for name, one in found.items():
                     request.backups.add(repository=repository_of(self._store, where, name), snapshot=one, name=name)

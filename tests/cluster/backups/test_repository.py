@@ -112,3 +112,12 @@ async def test_the_lock_of_a_lost_node_is_removed_when_it_is_no_longer_renewed(r
     assert list(stored.glob("locks/*"))
     await repository.prepare({}, ["lost"])
     assert not list(stored.glob("locks/*"))
+
+
+async def test_the_lock_of_a_node_that_has_returned_or_was_removed_is_removed_too(repository, tmp_path, monkeypatch):
+    stored, snapshot = tmp_path / "target/volumes/db", BackupSnapshot(cluster_id="ours", node="former")
+    await repository.save(tmp_path / "data", snapshot, "db")
+    leave_lock(stored, "former")
+    monkeypatch.setattr(module, "_LOCK_TIMEOUT", timedelta(0))
+    await repository.forget([snapshot.id])
+    assert not list(stored.glob("locks/*"))

@@ -24,7 +24,7 @@ from flota.manager.volumes.homes import bindings
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.simulation.virtual_time import VirtualClock, run
-from flota.specs.ownership import STACK
+from flota.specs.ownership import SHARED, STACK
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.backup_status import state
 from flota.specs.volumes.backup_syntax import parse_backup
@@ -371,11 +371,12 @@ class Restores:
     def __init__(self, swarm: Swarm) -> None:
         self.swarm, swarm.jobs.nodes = swarm, self
         self.tests, self.swaps, self.full = [], 0, set()
+        self.snapshots = [{"id": id, "labels": {STACK: "shop"}} for id in ("older", "newest")]
         self.last, self.swap_error = RunTestMessage(outcome={"duration": {"seconds": 7}}), None
 
     async def ask(self, node_id, method, request, kind):
         if method.endswith("ListSnapshots"):
-            return ListBackupsResponse(snapshots=[{"id": "older"}, {"id": "newest"}])
+            return ListBackupsResponse(snapshots=self.snapshots)
         if method.endswith("SwapVolumes"):
             self.swaps += 1
             if self.swap_error is not None:
@@ -525,3 +526,37 @@ async def test_a_refused_swap_fails_the_restore_and_releases_the_task(swarm: Swa
             await swarm.calls.RestoreVolume(request, None)
     [home] = swarm.store.volume_homes
     assert (home.restore.active, home.epoch) == (False, 1)
+
+
+@in_virtual_time
+async def test_a_stack_with_operators_gets_no_backup_of_an_earlier_volume_of_another_owner(swarm: Swarm) -> None:
+    nodes, location, created = Restores(swarm), {"volume": "data"}, "2026-01-02T00:00:00+00:00"
+    await swarm.holder("w1", "data")
+    node = copy.deepcopy(swarm.node("w1"))
+    node.description.volumes[0].created_at.FromJsonString(created)
+    await swarm.put(node)
+    await swarm.create(plan="to=nas,verify-command=cat rows")
+    await swarm.become_operator("shop")
+    set_caller(Caller(Kind.CALLER_LOCAL))
+    for labels, owner in (({STACK: "blog"}, "the stack blog"), ({}, "no stack")):
+        nodes.snapshots = [{"id": "a", "origin": "2025-01-02T00:00:00+00:00", "labels": labels}]
+        with pytest.raises(FailedPrecondition, match=f"belonged to {owner}.*make a new backup"):
+            await swarm.calls.VerifyBackup(VerifyRequest(location=location), None)
+        with pytest.raises(FailedPrecondition, match=f"belonged to {owner}.*--backup ID"):
+            await swarm.calls.RestoreVolume(RestoreVolumeRequest(location=location, name="data", in_place=True), None)
+    assert not nodes.tests
+    for allowed in ({"origin": created}, {"labels": {STACK: "shop"}}, {"labels": {SHARED: "shop"}}):
+        nodes.snapshots = [{"id": "a", **allowed}]
+        await swarm.calls.VerifyBackup(VerifyRequest(location=location), None)
+    assert len(nodes.tests) == 3
+
+
+@in_virtual_time
+async def test_a_waiting_service_of_another_stack_gets_no_backup_by_default(swarm: Swarm) -> None:
+    Restores(swarm).snapshots = [{"id": "a", "labels": {STACK: "blog"}}]
+    await swarm.holder("w1")
+    await swarm.create()
+    await swarm.become_operator("shop")
+    set_caller(Caller(Kind.CALLER_LOCAL))
+    with pytest.raises(FailedPrecondition, match="the operators of shop could read it through the service shop_db"):
+        await swarm.calls.RestoreVolume(RestoreVolumeRequest(location={"volume": "data"}, name="data"), None)

@@ -4,17 +4,20 @@ import asyncio
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from flota.base.restic.access import ResticError
 from flota.base.restic.program import reason
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
+from flota.specs.volumes.room import Size
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, RestoreSnapshotRequest, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import Driver
 from flota.worker.runtime.processes import Completed
-from flota.worker.volumes.backups import external, restored
+from flota.worker.volumes import space
+from flota.worker.volumes.backups import disk_reserve, external, restored
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.backups.commands import commands_around
 from flota.worker.volumes.store import Volumes
@@ -106,3 +109,19 @@ async def test_storage_that_is_empty_or_partly_restored_has_nothing_to_keep(entr
     await external.require_files("data", {"device": "/srv"}, tmp_path / "mounts/a")
     with pytest.raises(FailedPrecondition, match="/srv has"):
         await external.require_files("unusable", {"device": "/srv"}, tmp_path / "mounts/b")
+
+
+async def test_restic_leaves_the_reserve_of_the_volumes_disk_free(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(space, "room", lambda place: Size(1 << 30, 1000))
+    assert disk_reserve.usable_cache(tmp_path) == tmp_path
+    monkeypatch.setattr(space, "room", lambda place: Size(0, 1000))
+    assert disk_reserve.usable_cache(tmp_path) is None
+    repository = AsyncMock()
+    for elsewhere in ("s3:https://example.test/bucket", "/proc"):
+        async with disk_reserve.kept_free(repository, elsewhere, tmp_path):
+            for _ in range(10):
+                await asyncio.sleep(0)
+    with pytest.raises(space.NoRoom, match="too little room for a backup"):
+        async with disk_reserve.kept_free(repository, str(tmp_path), tmp_path):
+            await asyncio.Event().wait()
+    repository.remove_unused_data.assert_awaited_once()

@@ -42,7 +42,7 @@ from flota.worker.runtime import mounts, shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.volumes import driver_mounts, origins
-from flota.worker.volumes.backups import external, restored, swap
+from flota.worker.volumes.backups import disk_reserve, external, restored, swap
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.space import NoRoom
@@ -118,7 +118,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                     await self._read(jobs)
                 for job in jobs:
                     if not job.request.plan.live:
-                        await job.repository.save(job.source, job.made.snapshot, job.request.scheduled_by)
+                        await self._save(job)
             for job in jobs:
                 asked = job.request
                 await job.repository.tend(asked.plan, job.made, asked.scheduled_by, asked.check, asked.full_check)
@@ -133,7 +133,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             raise VolumeNotFound(f"no such volume on {self._hostname}: {name}")
         # Mounts a volume with driver options.
         data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
-        repository = Repository(request.repository, self._cache)
+        repository = self._open(request.repository)
         snapshot = BackupSnapshot(cluster_id=request.cluster_id, node=self._hostname, origin=_origin(volume))
         snapshot.former_origins.extend(await shares.call(data, partial(origins.recorded, data.parent, volume)))
         snapshot.labels.update(volume.labels)
@@ -169,23 +169,32 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                 made.snapshot.epoch, made.snapshot.generation = lineage.epoch, lineage.generation
             made.snapshot.time.FromDatetime(now)
             if job.request.plan.live:
-                made.warning = await job.repository.save(job.source, made.snapshot, job.request.scheduled_by, live=True)
+                made.warning = await self._save(job)
+
+    async def _save(self, job: _Job) -> str:
+        """Write the backup to its repository, and return a warning."""
+        request = job.request
+        async with disk_reserve.kept_free(job.repository, request.repository.url, self._directory):
+            return await job.repository.save(job.source, job.made.snapshot, request.scheduled_by, request.plan.live)
+
+    def _open(self, access: BackupRepository) -> Repository:
+        return Repository(access, disk_reserve.usable_cache(self._cache))
 
     async def ListSnapshots(self, request: BackupRepository, context: Any) -> ListBackupsResponse:
         """Empty if the target has no such repository."""
         with self._explained():
-            return ListBackupsResponse(snapshots=await Repository(request, self._cache).snapshots())
+            return ListBackupsResponse(snapshots=await self._open(request).snapshots())
 
     async def ForgetSnapshots(self, request: ForgetSnapshotsRequest, context: Any) -> Empty:
         """With the data that only they need."""
         with self._explained():
-            await Repository(request.repository, self._cache).forget(request.ids)
+            await self._open(request.repository).forget(request.ids)
         return Empty()
 
     async def RestoreSnapshot(self, request: RestoreSnapshotRequest, context: Any) -> Empty:
         """The volume appears only when all its data is on the disk. Also raises AlreadyExists."""
         name, snapshot = request.name, request.snapshot
-        download = partial(restored.download, Repository(request.repository, self._cache), snapshot)
+        download = partial(restored.download, self._open(request.repository), snapshot)
         with self._explained():
             check_name(name)
             self._check_free(name)

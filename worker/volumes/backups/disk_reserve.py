@@ -1,0 +1,46 @@
+"""Keeps restic's own writes, to its cache and to a directory target, out of the disk's reserve."""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from flota.base.restic.access import ResticError, parse_url
+from flota.base.restic.repository import Repository
+from flota.worker.runtime import shares
+from flota.worker.volumes import space
+
+# restic cannot limit its cache, which holds a repository's index and directory listings.
+_MIN_ROOM_FOR_CACHE = 1 << 30
+# Seconds. restic writes hundreds of megabytes a second, and the reserve of a small disk is less than that.
+_POLL_INTERVAL = 0.05
+
+
+def usable_cache(cache: Path) -> Path | None:
+    """The cache directory, or None if its disk has little room. Raises OSError."""
+    return cache if space.room(cache).bytes >= _MIN_ROOM_FOR_CACHE else None
+
+
+@asynccontextmanager
+async def kept_free(repository: Repository, url: str, volumes: Path) -> AsyncIterator[None]:
+    """Stop a backup to the disk of `volumes` at the reserve, and remove its data. Raises NoRoom."""
+    address = parse_url(url)
+    target = Path(address.path or "/")
+    if address.kind != "directory" or not await shares.call(target, partial(_is_same_disk, target, volumes)):
+        yield
+        return
+    try:
+        async with space.watching(volumes, f"a backup to {url}", _POLL_INTERVAL):
+            yield
+    except space.NoRoom:
+        with suppress(ResticError):
+            await repository.remove_unused_data()
+        raise
+
+
+def _is_same_disk(one: Path, other: Path) -> bool:
+    # restic reports a target that has vanished.
+    with suppress(OSError):
+        return os.stat(one).st_dev == os.stat(other).st_dev
+    return False
