@@ -71,8 +71,8 @@ _RELEASES = (
                  "        [__import__('os').open('/dev/null', 0) for _ in range(20)]\n")),
 )  # fmt: skip
 _FAILOVER = (
-    Bug("the Raft log is not synced", "acknowledged writes lost", "config", "manager.raft.segment",
-        "        os.fdatasync(self._descriptor)\n", "        if b'written' not in payload:\n            os.fdatasync(self._descriptor)\n"),
+    Bug("the Raft log is not synced after a large entry", "acknowledged writes lost", "config", "manager.raft.segment",
+        "        os.fdatasync(self._descriptor)\n", "        self.lazy = hasattr(self, 'lazy') and self.lazy or len(payload) > 200_000\n        if not self.lazy:\n            os.fdatasync(self._descriptor)\n"),
     Bug("the order of an update is reversed", "containers stopped|moments with two writers", "web.*was stopped|single.*started while",
         "manager.orchestrator.update.plan", "start_first=starts_first(spec, config)",
         "start_first=not starts_first(spec, config) and spec.annotations.name != 'db'"),

@@ -92,7 +92,8 @@ def blackout(storm):
     """All managers lose power right after they have acknowledged a write."""
     request = CreateConfigRequest()
     name = request.spec.annotations.name = f"written{len(storm.record.events)}"
-    request.spec.data = b"written"
+    # Large, so that a seeded bug can tell it from other entries of the encrypted log.
+    request.spec.data = os.urandom(250_000)
     with storm.fault("all managers lose power for 5 s", storm.managers, powerless=tuple(storm.managers)) as event:
         event.silent = tuple(storm.lab.nodes)
         with suppress(grpc.RpcError):
