@@ -70,6 +70,9 @@ def _drained(record, run, moment):
 def _outdated(record, run, moment):
     """Whether an update asked for another version. A working version that was deployed stays wanted."""
     deploys = [one for one in record.deploys if one.service == run.service and one.began <= moment]
+    if deploys and deploys[-1].verdict.startswith("rollback") and deploys[-1].version == run.version:
+        # Whether the rollback was right is the business of the row of verdicts.
+        return True
     return (
         bool(deploys) and deploys[-1].version != run.version and (not deploys[-1].broken or moment <= deploys[-1].ended)
     )

@@ -15,7 +15,7 @@ from flota.v1.local_pb2 import AgentStatusRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NODE_STATE_READY, UpdateStatus
 from tests.storm import checks, features, following, inventory, logs, releases, requests, schedules, status, workloads
-from tests.storm.faults import WORK
+from tests.storm.faults import WORK, update
 from tests.storm.record import Event, Record, now
 from tests.storm.witness import Witness
 from tests.storm.workloads import DOOR_PORT, WEB_PORT, WORKLOADS
@@ -187,8 +187,16 @@ class Storm:
         with self.event("the faults are over"):
             self.wait_until_back(list(self.lab.nodes))
             self.wait(lambda: all(one.verdict for one in self.record.deploys), "every update ends")
+            self._update_paused_services()
             self.wait(lambda: all(map(self._has_succeeded, self.record.jobs)), "every job succeeds")
             self._wait_until_whole()
+
+    def _update_paused_services(self):
+        """A node that cannot start tasks may fail a rollback too. A person would then deploy again."""
+        for name, last in {one.service: one for one in self.record.deploys}.items():
+            if last.verdict == "rollback_paused":
+                update(self, name, f"v{len(self.record.deploys) + 1}")
+                self.wait(lambda: self.record.deploys[-1].verdict, f"the update of {name} ends")
 
     def _wait_until_status_clears(self):
         names = [service.spec.annotations.name for service in self._services()]

@@ -102,7 +102,8 @@ class ReverseCalls:
             if serving.done():
                 serving.result()
             return AnswerMessage.End()
-        except grpc.aio.AioRpcError:
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            # The stream has ended, so nobody receives a status.
             raise
         except Exception as error:  # noqa: BLE001 - one call's problem is not the others'
             if not isinstance(error, FlotaError):
