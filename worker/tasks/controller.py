@@ -16,7 +16,7 @@ The controller never decides the desired state or talks to managers: `observed` 
 import asyncio
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -31,7 +31,7 @@ from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.task_states import short_name
-from flota.v1.types_pb2 import ContainerHealth, TaskState, TaskStatus
+from flota.v1.types_pb2 import ContainerHealth, RestartPolicy, TaskState, TaskStatus
 from flota.worker.images.errors import RateLimited
 from flota.worker.runtime.container import BadContainer, ContainerError, ContainerState, Exit, Phase, WrongStorage
 from flota.worker.tasks.config_renewal import ConfigRenewal
@@ -93,10 +93,12 @@ class Controller:
         prepared: PreparedTask | None = None,
         found: ContainerState | None = None,
         predecessor: "Callable[[Controller], Controller | None]" = lambda controller: None,
+        sync_status: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """`status`, `prepared` and `found`: the task's state and container from an earlier worker.
 
-        `predecessor` gives a task whose program has to end before this one's is started.
+        `predecessor` gives a task whose program has to end before this one's is started. `sync_status` makes the
+        observed status survive a power loss.
         """
         self.task = task
         self.status = status or TaskStatus(state=max(task.status.state, ASSIGNED))
@@ -106,6 +108,7 @@ class Controller:
         self._parts = parts
         self._observed = observed
         self._predecessor = predecessor
+        self._sync_status = sync_status
         # Seconds; 0 = it needs none.
         self._lease = lease_of(task.spec.container.mounts) if task.service_id else 0.0
         self._launched = found is not None and (
@@ -334,6 +337,9 @@ class Controller:
         if not self._launched and self._lease and self._parts.leases is not None:
             self._observe(STARTING, "waiting for its lease")
             await self._parts.leases.acquire(self.id, self._lease)
+        if not self._launched and self._sync_status is not None and _runs_at_most_once(self.task):
+            # The managers may never hear of the start. After a power loss they would then assign the task again.
+            await self._sync_status()
         if not self._launched:
             self._launched = True
             try:
@@ -417,6 +423,12 @@ class Controller:
             status.container.started_at.CopyFrom(known.container.started_at)
         elif self._pid:
             status.container.started_at.CopyFrom(status.timestamp)
+
+
+def _runs_at_most_once(task: Task) -> bool:
+    """Whether it is a job's task or a release command that must not be restarted."""
+    is_job = task.desired_state == TaskState.TASK_STATE_COMPLETE
+    return is_job and task.spec.restart.condition == RestartPolicy.CONDITION_NONE
 
 
 def _state_name(state: State) -> str:

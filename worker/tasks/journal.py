@@ -1,11 +1,12 @@
 """The worker's journal of its tasks, for restarts: an append-only file of TaskRecord entries.
 
 Each entry is its length, the CRC-32 of its bytes, and the bytes. These reveal an entry that was cut off when the
-machine went down; it is dropped with everything after it. Nothing is synced to the disk: a worker that is killed loses
-nothing, and when the machine itself goes down, so do the containers that the journal describes. Secrets and configs are
-never written. The file is compacted when most of it is about removed tasks.
+machine went down; it is dropped with everything after it. Entries are synced only on request (`sync`): a worker that
+is killed loses nothing, and when the machine itself goes down, so do the containers that the journal describes. Secrets
+and configs are never written. The file is compacted when most of it is about removed tasks.
 """
 
+import asyncio
 import errno
 import os
 import struct
@@ -87,6 +88,13 @@ class Journal:
         if task_id in self._tasks:
             self._append(TaskRecord(task_id=task_id, forgotten=True))
 
+    async def sync(self) -> None:
+        """Make the entries so far survive a power loss."""
+        try:
+            await asyncio.to_thread(_sync, self._path, self._path.parent)
+        except OSError as error:
+            self._mark_broken(error)
+
     def _take(self, record: TaskRecord) -> None:
         known = self._tasks.get(record.task_id)
         match record.WhichOneof("entry"):
@@ -131,11 +139,22 @@ class Journal:
         data = b"".join(_entry(record) for known in self._tasks.values() for record in _records(known))
         new = self._path.with_name(f"{self._path.name}.new")
         new.write_bytes(data)
+        # Otherwise a power loss could replace entries that were synced by an empty file.
+        _sync(new)
         new.rename(self._path)
         self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
         self._size = self._live = len(data)
         self._broken = False
         conditions.clear(Code.COMPONENT_FAILING, _SUBJECT)
+
+
+def _sync(*paths: Path) -> None:
+    for path in paths:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
 
 
 def _records(known: Remembered) -> Iterator[TaskRecord]:

@@ -12,7 +12,7 @@ from flota.overlay import BadAddress, UnknownNetwork
 from flota.rpc.errors import Unavailable
 from flota.v1.ids import container_id
 from flota.v1.process_pb2 import PreparedTask
-from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, PortConfig, TaskState, TaskStatus
+from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, PortConfig, RestartPolicy, TaskState, TaskStatus
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import ImageNotFound
 from flota.worker.runtime.container import BadContainer, ContainerError, Phase
@@ -588,3 +588,20 @@ def test_every_step_leads_forward_and_fails_as_its_place_says() -> None:
         assert step.leads_to > state
         assert step.failure == (state_machine.REJECTED if state < state_machine.STARTING else state_machine.FAILED)
     assert state_machine.TRANSITIONS[state_machine.READY].wanted == state_machine.RUNNING
+
+
+@pytest.mark.parametrize(
+    ("condition", "syncs"), [(RestartPolicy.CONDITION_NONE, 1), (RestartPolicy.CONDITION_ON_FAILURE, 0)]
+)
+@virtual
+async def test_the_start_of_a_job_that_runs_at_most_once_is_synced_first(condition: Any, syncs: int) -> None:
+    node, job = Node(), task()
+    job.desired_state, job.spec.restart.condition = TaskState.TASK_STATE_COMPLETE, condition
+
+    async def sync() -> None:
+        node.notes.append(f"sync {one.states[-1]}")
+
+    one = Life(node, job, sync_status=sync)
+    await one.until("RUNNING")
+    assert node.notes == [*PREPARED, *["sync STARTING"] * syncs, "launch"]
+    await one.gone()
