@@ -48,9 +48,11 @@ class Workload:
         ]
 
     def update_flags(self):
+        # Without a health check only the report of an exit fails an update, and a busy node is seconds late with it.
+        monitor = 3 if "--health-cmd" in self.flags else 8
         return [f"--{kind}-order={self.order}" for kind in ("update", "rollback")] + [
             "--update-failure-action=rollback",
-            "--update-monitor=3s",
+            f"--update-monitor={monitor}s",
             "--rollback-monitor=3s",
         ]
 

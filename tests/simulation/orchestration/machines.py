@@ -54,6 +54,9 @@ class _Journal(Journal):
     def open(self):
         return dict(self._tasks)
 
+    async def sync(self):
+        pass
+
     def _append(self, *records):
         for record in records:
             self._take(record)
