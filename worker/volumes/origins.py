@@ -12,7 +12,7 @@ from pathlib import Path
 from flota.worker.volumes import marks
 from flota.worker.volumes.record import Volume
 
-_ATTRIBUTE = marks.ATTRIBUTE.replace(".mark", ".origins")
+ATTRIBUTE = marks.ATTRIBUTE.replace(".mark", ".origins")
 # On ext4, all extended attributes of a file must fit in one block.
 _MAX_ORIGINS = 20
 
@@ -20,13 +20,13 @@ _MAX_ORIGINS = 20
 def record(directory: Path, volume: Volume, origins: Sequence[str]) -> None:
     """`directory` is the volume's, and `origins` begin with the newest. Blocks."""
     with suppress(OSError):
-        os.setxattr(_place(directory, volume), _ATTRIBUTE, " ".join([volume.created, *origins[:_MAX_ORIGINS]]).encode())
+        os.setxattr(_place(directory, volume), ATTRIBUTE, " ".join([volume.created, *origins[:_MAX_ORIGINS]]).encode())
 
 
 def recorded(directory: Path, volume: Volume) -> list[str]:
     """The origins that `record` has stored for this volume. Blocks."""
     with suppress(OSError):
-        identity, *origins = os.getxattr(_place(directory, volume), _ATTRIBUTE).decode(errors="replace").split(" ")
+        identity, *origins = os.getxattr(_place(directory, volume), ATTRIBUTE).decode(errors="replace").split(" ")
         return origins if identity == volume.created else []
     return []
 
