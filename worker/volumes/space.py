@@ -4,20 +4,16 @@ That work never uses the disk's reserve, which is left for the tasks. Call `requ
 writers use the same disk meanwhile, so also charge each write to a `Meter`, or run the work inside `watching`.
 """
 
-import asyncio
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
-from flota.base.background import cancel
+from flota.base.disk_reserve import beyond_reserve, while_room
 from flota.specs.volumes.room import Size, shortage
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.tree import TransferError
 
-# The reserve is a twentieth of the disk's bytes and inodes, up to these limits.
-_RESERVE_SHARE, _MAX_RESERVE = 20, Size(1 << 30, 10_000)
 _BLOCK = 4096
 # The most that a Meter lets pass before it reads the free space again.
 _MAX_UNCHECKED = Size(8 << 20, 2000)
@@ -33,11 +29,7 @@ class NoRoom(TransferError):
 
 def room(place: Path) -> Size:
     """What flota may still use on the file system that has, or will have, `place`. Raises OSError."""
-    disk = os.statvfs(next(path for path in (place, *place.parents) if path.exists()))
-    reserve = min(disk.f_blocks * disk.f_frsize // _RESERVE_SHARE, _MAX_RESERVE.bytes)
-    # btrfs has no fixed number of inodes, and reports none.
-    free_files = disk.f_favail - min(disk.f_files // _RESERVE_SHARE, _MAX_RESERVE.files) if disk.f_files else 1 << 62
-    return Size(max(0, disk.f_bavail * disk.f_frsize - reserve), max(0, free_files))
+    return Size(*beyond_reserve(place))
 
 
 def require(place: Path, what: str, size: int, files: int = 0) -> None:
@@ -46,26 +38,13 @@ def require(place: Path, what: str, size: int, files: int = 0) -> None:
         raise NoRoom(why)
 
 
-@asynccontextmanager
-async def watching(place: Path, what: str, interval: float = _POLL_INTERVAL) -> AsyncIterator[None]:
+def watching(place: Path, what: str, interval: float = _POLL_INTERVAL) -> AbstractAsyncContextManager[None]:
     """Cancel the block and raise NoRoom when only the reserve is left, whoever has used the space."""
 
-    async def poll(scope: asyncio.Timeout) -> None:
-        while all(room(place)):  # noqa: ASYNC110 - the kernel has no event for this
-            await asyncio.sleep(interval)
-        scope.reschedule(0)
+    async def has_room() -> bool:
+        return all(room(place))
 
-    try:
-        async with asyncio.timeout(None) as scope:
-            polling = asyncio.create_task(poll(scope), name=f"free space for {what}")
-            try:
-                yield
-            finally:
-                await cancel(polling)
-    except TimeoutError:
-        if not scope.expired():
-            raise
-        raise NoRoom(_nearly_full(what)) from None
+    return while_room(has_room, interval, NoRoom(_nearly_full(what)))
 
 
 def cost(change: Change) -> Size:

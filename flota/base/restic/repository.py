@@ -6,12 +6,14 @@ import json
 import os
 import re
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
+from flota.base.disk_reserve import beyond_reserve, while_room
 from flota.base.restic import program
 from flota.base.restic.access import ResticError, parse_url, restic_settings
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
@@ -24,6 +26,8 @@ _STALL_TIMEOUT = 900.0
 _LONG_TIMEOUT = 24 * 3600.0
 # restic renews its lock every five minutes, but calls that of another host stale only after thirty.
 _LOCK_TIMEOUT = timedelta(minutes=6)
+# Seconds. restic writes hundreds of megabytes a second, and the reserve of a small disk is less than that.
+ROOM_POLL_INTERVAL = 0.05
 _PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
 _SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
@@ -137,7 +141,9 @@ class Repository:
             command += ["--stdin", "--stdin-filename", self._file]
             streams = {"stdin": source}
         try:
-            summary, warning = await self._run(command, _STALL_TIMEOUT, **streams), ""
+            # The worker guards the backups of volumes, because it knows their disk.
+            async with nullcontext() if isinstance(source, Path) else self._keeping_reserve():
+                summary, warning = await self._run(command, _STALL_TIMEOUT, **streams), ""
         except program.Incomplete as error:
             summary, warning = error.summary, f"some files could not be read: {error}"
         snapshot.id, snapshot.scheduled = _parsed(summary)["snapshot_id"], bool(scheduled_by)
@@ -145,6 +151,38 @@ class Repository:
             await self._run(["forget", "--quiet", snapshot.id], _STALL_TIMEOUT)
             raise ResticError(warning)
         return warning
+
+    @asynccontextmanager
+    async def _keeping_reserve(self) -> AsyncIterator[None]:
+        """Stop writing to a directory at the reserve of its disk, which tasks may use too, and remove the data."""
+
+        async def has_room() -> bool:
+            return await self._room() != 0
+
+        full = ResticError(f"too little room in {self._access.url}: the rest of its disk is reserved for tasks")
+        try:
+            async with nullcontext() if await self._room() is None else while_room(has_room, ROOM_POLL_INTERVAL, full):
+                yield
+        except ResticError as error:
+            if error is full:
+                with suppress(ResticError):
+                    await self.remove_unused_data()
+            raise
+
+    async def _room(self) -> int | None:
+        """The bytes beyond the reserve of a directory target; None for other targets."""
+        address = parse_url(self._access.url)
+        # restic reports a directory that cannot be read.
+        with suppress(OSError):
+            if address.kind == "directory":
+                return (await asyncio.to_thread(beyond_reserve, Path(address.path or "/")))[0]
+        return None
+
+    async def _forget_and_prune(self, *selection: str) -> None:
+        """restic writes repacked data before it deletes the old, so it may repack only what fits."""
+        room = await self._room()
+        limit = [] if room is None else [f"--max-repack-size={room // 2}"]
+        await self._run(["forget", "--quiet", "--prune", *limit, *selection], _LONG_TIMEOUT)
 
     async def tend(
         self, plan: BackupPlan, made: BackUpResponse, scheduled_by: str, check: bool, full_check: bool = False
@@ -170,7 +208,7 @@ class Repository:
                 # After a clock was set back, restic would keep the later dates and remove the new backup.
                 later = await self._count_later(made.snapshot.id, among)
                 keep = [f"--keep-{period}={count + later}" for period, count in counts.items()]
-                await self._run(["forget", "--quiet", "--prune", "--group-by", "host", *among, *keep], _LONG_TIMEOUT)
+                await self._forget_and_prune("--group-by", "host", *among, *keep)
         except ResticError as error:
             made.error = "; ".join(filter(None, [f"the backup is written, but {failure}: {error}", made.error]))
 
@@ -203,7 +241,7 @@ class Repository:
     async def forget(self, ids: Iterable[str]) -> None:
         """Remove snapshots, and the data that only they need."""
         await self._unlock()
-        await self._run(["forget", "--quiet", "--prune", "--", *ids], _LONG_TIMEOUT)
+        await self._forget_and_prune("--", *ids)
 
     async def remove_unused_data(self) -> None:
         """Remove the files that an interrupted backup has left. This repacks nothing, so it needs almost no space."""

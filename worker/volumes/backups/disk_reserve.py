@@ -7,14 +7,12 @@ from functools import partial
 from pathlib import Path
 
 from flota.base.restic.access import ResticError, parse_url
-from flota.base.restic.repository import Repository
+from flota.base.restic.repository import ROOM_POLL_INTERVAL, Repository
 from flota.worker.runtime import shares
 from flota.worker.volumes import space
 
 # restic cannot limit its cache, which holds a repository's index and directory listings.
 _MIN_ROOM_FOR_CACHE = 1 << 30
-# Seconds. restic writes hundreds of megabytes a second, and the reserve of a small disk is less than that.
-_POLL_INTERVAL = 0.05
 
 
 def usable_cache(cache: Path) -> Path | None:
@@ -31,7 +29,7 @@ async def kept_free(repository: Repository, url: str, volumes: Path) -> AsyncIte
         yield
         return
     try:
-        async with space.watching(volumes, f"a backup to {url}", _POLL_INTERVAL):
+        async with space.watching(volumes, f"a backup to {url}", ROOM_POLL_INTERVAL):
             yield
     except space.NoRoom:
         with suppress(ResticError):
