@@ -17,7 +17,7 @@ FIRST = {
     "ForgetsGenericResources": 4,
     "ForgetsConstraints": 1,
     "NeverEvicts": 33,
-    "ForgetsWhatConsensusRefused": 3,
+    "ForgetsWhatConsensusRefused": 15,
     "AnUpdateForgetsTheOneBefore": 11,
 }
 
