@@ -16,6 +16,7 @@ import pytest
 
 from flota.lab import Lab
 from tests.cluster.manager.clients import KEYS, Clients, value_of
+from tests.cluster.waiting import wait_until
 from tests.examples import soak
 from tests.simulation.raft.history import check
 
@@ -61,8 +62,12 @@ class Storm:
         return (await asyncio.to_thread(self._lab.nodes[name].exec, argv, timeout=20)).stdout
 
     async def _signal(self, name: str, signal: str) -> None:
-        """To the manager's process on that machine."""
-        for pid in (await self._on(name, "pgrep", "-f", "flota[.]manager")).split():
+        """Signal the node's manager process. After an earlier fault, the daemon may not have restarted it yet."""
+
+        def processes() -> list[str]:
+            return self._lab.nodes[name].exec(["pgrep", "-f", "flota[.]manager"], check=False).stdout.split()
+
+        for pid in await asyncio.to_thread(wait_until, processes, f"the manager of {name} runs", step=0.2):
             await self._on(name, "kill", f"-{signal}", pid)
 
     @asynccontextmanager
