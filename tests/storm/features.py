@@ -40,7 +40,7 @@ class Wrong(Exception):
 
 
 class Features:
-    """The service `vault` has a route, a secret and an encrypted network. `keeper`, on another node, has a volume."""
+    """The service `vault` has a route, a secret and an encrypted network. `archive`, on another node, has a volume."""
 
     def __init__(self, storm):
         self._storm, self._folder = storm, storm.folder / "features"
@@ -64,7 +64,7 @@ class Features:
             *("busybox:latest", "sh", "-c", _SERVER),
         )
         storm.flota(
-            *(*create, "--name", "keeper", "--mount", "source=kept,target=/data,affinity=node"),
+            *(*create, "--name", "archive", "--mount", "source=kept,target=/data,affinity=node"),
             *("--constraint", "node.role==worker", "busybox:latest", "sleep", "2147483647"),
         )
 
@@ -137,9 +137,9 @@ class Features:
 
     def encrypted_network(self, number):
         """A request from one node to another must not be readable on the cable of the first."""
-        node, marker = self._task("keeper")[1], f"request-{number}-in-clear"
+        node, marker = self._task("archive")[1], f"request-{number}-in-clear"
         with _sniffing(self._node(node), marker.encode()) as packets:
-            page = self._flota("exec", "keeper", "timeout", "10", "wget", "-qO-", f"http://vault:{_PORT}/?{marker}")
+            page = self._flota("exec", "archive", "timeout", "10", "wget", "-qO-", f"http://vault:{_PORT}/?{marker}")
         if packets:
             raise Wrong(f"a request was readable on the cable of {node}")
         _expect(page, _PAGE, "the page")
@@ -172,8 +172,8 @@ class Features:
 
     def backup_and_restore(self, number):
         text, volume = f"written-{number}", f"restored{number}"
-        self._flota("exec", "keeper", "sh", "-c", f"echo {text} >/data/file; sync /data/file /data")
-        self._flota("volume", "backup", "create", "--to", "nas", "--node", self._task("keeper")[1], "kept")
+        self._flota("exec", "archive", "sh", "-c", f"echo {text} >/data/file; sync /data/file /data")
+        self._flota("volume", "backup", "create", "--to", "nas", "--node", self._task("archive")[1], "kept")
         node = self._present(number)[0]
         with self._removing("volume", "rm", "--node", node, volume):
             self._flota("volume", "backup", "restore", "--from", "nas", "--node", node, "kept", volume)
@@ -202,13 +202,13 @@ class Features:
             if answer.status != 200:
                 raise Failed(f"status {answer.status}: {answer.read().decode()}")
             names = {service["Spec"]["Name"] for service in json.load(answer)}
-        _expect(sorted(names & {"keeper", "vault"}), ["keeper", "vault"], "the list of services")
+        _expect(sorted(names & {"archive", "vault"}), ["archive", "vault"], "the list of services")
 
     def exec_and_logs(self, number):
-        line = f"line-{number}-of-keeper"
-        answer = self._flota("exec", "keeper", "sh", "-c", f"echo {line} | tee /proc/1/fd/1")
+        line = f"line-{number}-of-archive"
+        answer = self._flota("exec", "archive", "sh", "-c", f"echo {line} | tee /proc/1/fd/1")
         _expect(answer, line, "the output of exec")
-        if line not in self._flota("service", "logs", "--raw", "--tail", "5", "keeper"):
+        if line not in self._flota("service", "logs", "--raw", "--tail", "5", "archive"):
             raise Failed(f"the log lacks {line}")
 
     USES = (

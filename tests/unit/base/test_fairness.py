@@ -19,9 +19,9 @@ repeatable = settings(deadline=None, derandomize=True, max_examples=60)
 def test_limits_hold_and_cancellation_loses_no_slot(items, capacity, per_owner):
     limiter, held = FairLimiter(capacity, per_owner), Counter()
 
-    async def work(owner, arrival, duration, patience):
+    async def work(owner, arrival, duration, max_seconds):
         await asyncio.sleep(arrival)
-        async with asyncio.timeout(patience), limiter.slot(owner):
+        async with asyncio.timeout(max_seconds), limiter.slot(owner):
             held[owner] += 1
             try:
                 assert held.total() <= capacity
