@@ -28,6 +28,7 @@ HOST = "bank.example"
 _HERE = Path(__file__).resolve().parent
 # Seconds by which a phase is extended until its misbehaviour shows.
 _EVIDENCE_TIMEOUT = 45.0
+_RESOURCES = ("cpu", "memory", "io")
 _DATABASE = """
 if [ ! -e /data/ready ]; then
   initdb --pgdata=/data/cluster --auth=trust --no-locale --no-sync --wal-segsize=1 >/dev/null || exit
@@ -51,6 +52,8 @@ class Row:
     p50_ms: float
     p99_ms: float
     cpu_percent: float
+    # The share of the time in which some process of the machine waited for each of _RESOURCES.
+    stalled_percent: list[float]
     evidence: str
 
 
@@ -124,14 +127,26 @@ def processor_ticks() -> tuple[int, int]:
     return busy, busy + idle + iowait
 
 
+def stalled_seconds() -> list[float]:
+    """The kernel's pressure stall totals (Documentation/accounting/psi.rst); none if it does not keep them."""
+    try:
+        return [
+            int(Path("/proc/pressure", name).read_text().split()[4].removeprefix("total=")) / 1e6 for name in _RESOURCES
+        ]
+    except OSError:
+        return []
+
+
 def run_phase(name: str, misbehaviour: Misbehaviour, operator: Operator, seconds: float, rate: float) -> Row:
     """The load runs from the operator's first command until its services are removed."""
     lab = operator.lab
     tasks, (busy, total) = bank_tasks(operator), processor_ticks()
+    began, stalled = time.monotonic(), stalled_seconds()
     with Load(lab.nodes["m1"].address, HOST, rate) as load, misbehaviour(operator) as observe:
         time.sleep(seconds)
         evidence = until(observe, _EVIDENCE_TIMEOUT)
     busy_after, total_after = processor_ticks()
+    took = time.monotonic() - began
     return Row(
         name,
         load.sent,
@@ -140,6 +155,7 @@ def run_phase(name: str, misbehaviour: Misbehaviour, operator: Operator, seconds
         load.percentile_ms(50),
         load.percentile_ms(99),
         100 * (busy_after - busy) / (total_after - total),
+        [100 * (after - before) / took for before, after in zip(stalled, stalled_seconds(), strict=True)],
         evidence,
     )
 
@@ -179,10 +195,11 @@ def measure(asked: argparse.Namespace) -> Iterator[Row]:
 
 def line(row: Row, quiet: Row) -> str:
     failures = "".join(f"; {count} × {why}" for why, count in row.failed.items())
+    stalled = "/".join(f"{percent:.0f}" for percent in row.stalled_percent)
     return (
         f"{row.phase:<10}{row.requests:>9}{sum(row.failed.values()):>7}{row.restarts:>9}"
         f"{row.p50_ms:>8.1f}{row.p50_ms / quiet.p50_ms:>6.1f}×{row.p99_ms:>8.1f}{row.p99_ms / quiet.p99_ms:>6.1f}×"
-        f"{row.cpu_percent:>5.0f} %  {row.evidence or 'DID NOT TAKE PLACE'}{failures}"
+        f"{row.cpu_percent:>5.0f} %{stalled:>10} %  {row.evidence or 'DID NOT TAKE PLACE'}{failures}"
     )
 
 
@@ -201,7 +218,8 @@ def main() -> None:
     os.environ["PATH"] += f":{_HERE.parent / '.cache/haproxy'}"
     rows: list[Row] = []
     if not asked.json:
-        print(f"{'phase':<10}{'requests':>9}{'failed':>7}{'restarts':>9}{'p50 ms':>8}{'p99 ms':>15}{'CPU':>14}")
+        counts = f"{'phase':<10}{'requests':>9}{'failed':>7}{'restarts':>9}"
+        print(f"{counts}{'p50 ms':>8}{'p99 ms':>15}{'CPU':>14}  stalled: {'/'.join(_RESOURCES)}")
     for row in measure(asked):
         rows.append(row)
         print(json.dumps(asdict(row)) if asked.json else line(row, rows[0]), flush=True)

@@ -15,8 +15,11 @@ _CHUNK = 64 << 10
 
 
 def fingerprint(path: str, name: str, status: os.stat_result) -> bytes:
-    """Cover all that a context's tar has of the regular file at `path`, which is `name` there. Raises OSError."""
-    facts = (os.fsencode(name), stat.S_IMODE(status.st_mode), int(status.st_mtime), capability_of(path))
+    """Cover what a context's tar has of the regular file at `path`, which is `name` there. Raises OSError.
+
+    The modification time is left out, because a new checkout changes that of every file.
+    """
+    facts = (os.fsencode(name), stat.S_IMODE(status.st_mode), capability_of(path))
     digest = hashlib.sha256(repr(facts).encode())
     digest.update(content_digest(path))
     return digest.digest()[:FINGERPRINT_BYTES]

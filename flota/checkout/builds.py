@@ -8,7 +8,7 @@ from pathlib import Path
 
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
-from flota.client.build_context import tar_of
+from flota.client.build_context import digest_of
 from flota.client.building import Options, build, is_address
 from flota.client.session import Session
 from flota.client.stacks.building import images_read_by, run_builds, text_of, use_images
@@ -78,6 +78,8 @@ def _base_images(stack: Stack, request: ReadCommitRequest) -> set[str]:
 async def _build(session: Session, stack: str, one: Build, options: Options, output: BuildOutput) -> str:
     name = f"{namespace_of(stack)}{_as_name(one.service)}:latest"
     options.references[:] = [name]
+    # Not the folder, which is another one for each commit.
+    options.context_key = f"git {stack} {one.service}"
     own = BuildOutput()
     try:
         image = await build(session, Path(one.context), _dockerfile(one), options, text=text_of(one), on_output=own.add)
@@ -134,6 +136,5 @@ def _digest(one: Build, options: Options, top: Path) -> str:
     if dockerfile.is_file():
         digest.update(dockerfile.read_bytes())
     for index, folder in enumerate(_folders(one)):
-        for part in tar_of(folder, "", None if index or one.inline else dockerfile, times=False):
-            digest.update(part)
+        digest.update(digest_of(folder, None if index or one.inline else dockerfile))
     return digest.hexdigest()

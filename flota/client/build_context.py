@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
 import tarfile
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from io import BytesIO
 from itertools import accumulate
 from pathlib import Path
@@ -16,8 +18,10 @@ from flota.client.errors import ClientError
 from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.patterns import IGNORING, Ignored
 from flota.stacks.encodings import decoded
+from flota.v1.local_pb2 import BuildImageRequest
 
 _PART = 1 << 20
+_File = BuildImageRequest.UnchangedFiles.File
 
 
 class Unchanged:
@@ -25,15 +29,15 @@ class Unchanged:
 
     def __init__(self, kept: bytes) -> None:
         self._kept = {kept[at : at + FINGERPRINT_BYTES] for at in range(0, len(kept), FINGERPRINT_BYTES)}
-        # The name and the fingerprint of each file that was left out.
-        self.files: list[tuple[bytes, bytes]] = []
+        # The files that were left out.
+        self.files: list[_File] = []
 
     def leave_out(self, files: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
         """Yield the paths and names of the other files. Raises OSError."""
         for path, name in files:
             is_file = self._kept and stat.S_ISREG((status := os.lstat(path)).st_mode)
             if is_file and (found := fingerprint(path, name, status)) in self._kept:
-                self.files.append((os.fsencode(name), found))
+                self.files.append(_File(name=os.fsencode(name), fingerprint=found, modified=int(status.st_mtime)))
             else:
                 yield path, name
 
@@ -44,41 +48,61 @@ def tar_of(
     elsewhere: Path | None = None,
     paths: Iterable[str] = (EVERYTHING,),
     *,
-    times: bool = True,
     unchanged: Unchanged | None = None,
 ) -> Iterator[bytes]:
-    """Yield a tar of `paths` in chunks, with the files' modification times unless `times` is false.
+    """Yield a tar of `paths` in chunks.
 
     If the Dockerfile is to be included, `dockerfile` is its path in the directory. Otherwise `elsewhere` is its path,
     if it is a file. The files that `unchanged` finds are left out. Raises ClientError.
     """
-    try:
-        # DOCKERFILE.dockerignore takes precedence over .dockerignore.
-        named = directory / dockerfile if dockerfile else elsewhere
-        own = Path(f"{named}{IGNORING}")
-        ignoring = own if named is not None and own.exists() else directory / IGNORING
-        data = ignoring.read_bytes() if ignoring.exists() else b""
-        # File names may be invalid UTF-8.
-        lines = decoded(data, "surrogateescape").split("\n")
-        # The builder needs both files, and excludes them itself from copies.
-        always = {ignoring.relative_to(directory).as_posix(), dockerfile} if dockerfile else set()
-        ignored = Ignored(lines)
+    with _as_client_errors(directory):
         # Each chunk costs a message and a thread switch, so small files are sent together.
         chunk = bytearray()
-        files = _chosen(directory, ignored, Selection(directory, paths, ignored), always)
-        for part in _entries(unchanged.leave_out(files) if unchanged else files, times):
+        files = _files(directory, dockerfile, elsewhere, paths)
+        for part in _entries(unchanged.leave_out(files) if unchanged else files):
             chunk += part
             if len(chunk) >= _PART:
                 yield bytes(chunk)
                 chunk.clear()
         yield bytes(chunk) + bytes(2 * tarfile.BLOCKSIZE)
+
+
+def digest_of(directory: Path, dockerfile: Path | None) -> bytes:
+    """Cover names, modes, links and contents of all files of the context, but not their times. Raises ClientError."""
+    digest = hashlib.sha256()
+    with _as_client_errors(directory):
+        for path, name in _files(directory, "", dockerfile, [EVERYTHING]):
+            status = os.lstat(path)
+            content = fingerprint(path, name, status) if stat.S_ISREG(status.st_mode) else b""
+            target = os.readlink(path) if stat.S_ISLNK(status.st_mode) else ""
+            digest.update(ascii((name, status.st_mode, content, target)).encode())
+    return digest.digest()
+
+
+@contextmanager
+def _as_client_errors(directory: Path) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise ClientError(f"cannot read {error.filename or directory}: {error.strerror}") from None
     except ValueError as error:
         raise ClientError(str(error)) from None
 
 
-def _entries(files: Iterable[tuple[str, str]], times: bool) -> Iterator[bytes]:
+def _files(directory: Path, dockerfile: str, elsewhere: Path | None, paths: Iterable[str]) -> Iterator[tuple[str, str]]:
+    # DOCKERFILE.dockerignore takes precedence over .dockerignore.
+    named = directory / dockerfile if dockerfile else elsewhere
+    own = Path(f"{named}{IGNORING}")
+    ignoring = own if named is not None and own.exists() else directory / IGNORING
+    data = ignoring.read_bytes() if ignoring.exists() else b""
+    # File names may be invalid UTF-8.
+    ignored = Ignored(decoded(data, "surrogateescape").split("\n"))
+    # The builder needs both files, and excludes them itself from copies.
+    always = {ignoring.relative_to(directory).as_posix(), dockerfile} if dockerfile else set()
+    return _chosen(directory, ignored, Selection(directory, paths, ignored), always)
+
+
+def _entries(files: Iterable[tuple[str, str]]) -> Iterator[bytes]:
     with tarfile.open(fileobj=BytesIO(), mode="w") as describing:
         for path, name in files:
             entry = describing.gettarinfo(path, name)
@@ -87,7 +111,7 @@ def _entries(files: Iterable[tuple[str, str]], times: bool) -> Iterator[bytes]:
                 entry, status = tarfile.TarInfo(name), os.lstat(path)
                 entry.mode, entry.mtime = stat.S_IMODE(status.st_mode), status.st_mtime
             entry.uid = entry.gid = 0
-            entry.mtime = int(entry.mtime) if times else 0
+            entry.mtime = int(entry.mtime)
             entry.uname = entry.gname = ""
             if capability := capability_of(path):
                 entry.pax_headers = {f"SCHILY.xattr.{CAPABILITY}": capability.decode("utf-8", "surrogateescape")}

@@ -81,10 +81,8 @@ async def build(
         while (part := await asyncio.to_thread(next, parts, None)) is not None:
             yield BuildImageRequest(data=part)
         for start in range(0, len(unchanged.files), _UNCHANGED_PER_MESSAGE):
-            request = BuildImageRequest()
-            for name, fingerprint in unchanged.files[start : start + _UNCHANGED_PER_MESSAGE]:
-                request.unchanged.files.add(name=name, fingerprint=fingerprint)
-            yield request
+            some = unchanged.files[start : start + _UNCHANGED_PER_MESSAGE]
+            yield BuildImageRequest(unchanged=BuildImageRequest.UnchangedFiles(files=some))
 
     async def requests() -> AsyncIterator[BuildImageRequest]:
         yield BuildImageRequest(options=options)

@@ -119,7 +119,7 @@ class Contexts:
     def _restore(self, name: str, unchanged: BuildImageRequest.UnchangedFiles) -> None:
         try:
             self._sizes[name] += self._kept[name].restore(unchanged.files, self.directories[name])
-        except (OSError, ValueError) as error:
+        except (OSError, ValueError, OverflowError) as error:
             if isinstance(error, OSError) and error.errno in FULL:
                 raise
             raise InvalidArgument(f"an unchanged file of the context cannot be restored ({error})") from None

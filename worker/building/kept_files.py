@@ -54,6 +54,7 @@ class KeptFiles:
                     # An earlier request of this build had the file too.
                     os.unlink(path)
                     os.link(source, path, src_dir_fd=kept, follow_symlinks=False)
+                set_time(path, file.modified * 10**9)
                 size += os.lstat(path).st_size
                 self._used.add(file.fingerprint)
             for folder, time in times.items():

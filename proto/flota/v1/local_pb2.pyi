@@ -1016,18 +1016,22 @@ class BuildImageRequest(_message.Message):
 
             NAME_FIELD_NUMBER: _builtins.int
             FINGERPRINT_FIELD_NUMBER: _builtins.int
+            MODIFIED_FIELD_NUMBER: _builtins.int
             name: _builtins.bytes
             """The path in the context. The tar has its directories."""
             fingerprint: _builtins.bytes
+            modified: _builtins.int
+            """The modification time, in seconds since 1970."""
             def __init__(
                 self,
                 *,
                 name: _builtins.bytes = ...,
                 fingerprint: _builtins.bytes = ...,
+                modified: _builtins.int = ...,
             ) -> None: ...
             _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
             def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-            _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "name", b"name"]  # noqa: Y015
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "modified", b"modified", "name", b"name"]  # noqa: Y015
             def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
             def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,8 +32,8 @@ async def build_on_request(node, directory, dockerfile, claimed=(), **given):
             with tarfile.open(fileobj=io.BytesIO(data)) as tar:
                 sent.update(entry.name for entry in tar if entry.isfile())
             replies.put_nowait(BuildImageRequest(data=data))
-            for name, fingerprint in (*unchanged.files, *claimed):
-                replies.put_nowait(BuildImageRequest(unchanged={"files": [{"name": name, "fingerprint": fingerprint}]}))
+            for file in (*unchanged.files, *claimed):
+                replies.put_nowait(BuildImageRequest(unchanged={"files": [file]}))
             replies.put_nowait(BuildImageRequest(answer={}))
     return message.image.id, sent
 
@@ -110,11 +110,11 @@ def test_the_next_build_sends_only_what_has_changed_and_makes_the_same_image(nod
     assert node.build(dockerfile, b"".join(tar_of(context, ""))).id == image_id
 
 
-def test_unchanged_files_and_their_directories_keep_their_times(node, context):
-    for name in ("dir/c", "dir"):
-        os.utime(context / name, (1000, 1000))
+def test_unchanged_files_and_their_directories_have_the_times_that_they_have_at_the_client(node, context):
     dockerfile = "FROM busybox\nCOPY . /x\nRUN stat -c %Y /x/dir /x/dir/c >/times"
-    for _ in range(2):
+    for time in (2000, 1000):
+        for name in ("dir/c", "dir"):
+            os.utime(context / name, (time, time))
         image_id, sent = node.run(build_on_request(node, context, dockerfile, context_key="times", no_cache=True))
     assert (sent, node.build(f"FROM {image_id.removeprefix('sha256:')}").text("/times")) == (set(), "1000\n1000")
 
@@ -131,4 +131,8 @@ def test_kept_files_belong_to_one_stack_and_are_pruned_with_the_cache(node, cont
 
 def test_a_file_that_the_node_has_not_kept_fails_the_build(node, context):
     with pytest.raises(InvalidArgument, match="cannot be restored"):
-        node.run(build_on_request(node, context, "FROM busybox\nCOPY a /", [(b"a", bytes(16))], context_key="none"))
+        node.run(
+            build_on_request(
+                node, context, "FROM busybox\nCOPY a /", [{"name": b"a", "fingerprint": bytes(16)}], context_key="none"
+            )
+        )

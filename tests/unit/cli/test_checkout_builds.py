@@ -37,6 +37,23 @@ def test_the_digest_covers_what_the_list_of_a_dockerfile_elsewhere_lets_in(tmp_p
     assert _digest(one, Options(), tmp_path) != before
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda top: (top / "f").chmod(0o755),
+        lambda top: (top / "f").rename(top / "g"),
+        lambda top: (top / "empty").mkdir(),
+        lambda top: ((top / "link").unlink(), (top / "link").symlink_to("elsewhere")),
+    ],
+)
+def test_the_digest_covers_modes_names_and_links(tmp_path: Path, change) -> None:
+    (tmp_path / "f").write_text("1")
+    (tmp_path / "link").symlink_to("f")
+    before = _digest(build_of(tmp_path), Options(), tmp_path)
+    change(tmp_path)
+    assert _digest(build_of(tmp_path), Options(), tmp_path) != before
+
+
 def test_the_output_of_a_build_is_bounded_plain_and_without_secrets() -> None:
     output = BuildOutput()
     output.hide(b"sesame\n")
