@@ -105,13 +105,15 @@ def leave_lock(stored: Path, hostname: str) -> None:
 
 async def test_the_lock_of_a_lost_node_is_removed_when_it_is_no_longer_renewed(repository, tmp_path, monkeypatch):
     stored = tmp_path / "target/volumes/db"
-    leave_lock(stored, "lost")
-    await repository.prepare({}, ["lost"])
-    monkeypatch.setattr(module, "_LOCK_TIMEOUT", timedelta(0))
-    await repository.prepare({}, ["another"])
-    assert list(stored.glob("locks/*"))
-    await repository.prepare({}, ["lost"])
-    assert not list(stored.glob("locks/*"))
+    for host in ("lost", "lost-later"):
+        leave_lock(stored, host)
+        await repository.prepare({}, [host])
+        with monkeypatch.context() as later:
+            later.setattr(module, "_LOCK_TIMEOUT", timedelta(0))
+            await repository.prepare({}, ["another"])
+            assert list(stored.glob("locks/*"))
+            await repository.prepare({}, [host])
+        assert not list(stored.glob("locks/*"))
 
 
 async def test_the_lock_of_a_node_that_has_returned_or_was_removed_is_removed_too(repository, tmp_path, monkeypatch):

@@ -118,18 +118,21 @@ async def test_credentials_that_have_run_out_are_made_anew_by_a_helper_of_the_ma
 ) -> None:
     helper = tmp_path / "docker-credential-cloud"
     answer = json.dumps({"Username": USER, "Secret": PASSWORD})
-    helper.write_text(f"#!/bin/sh\ncat >'{tmp_path}/asked'\necho '{answer}'\n")
+    helper.write_text(f"#!/bin/sh\ncat >>'{tmp_path}/asked'\necho '{answer}'\n")
     helper.chmod(0o755)
+    # Each answer has expired by the next pull.
+    monkeypatch.setattr("flota.manager.dispatcher.images.registry_auth._FRESH", 0.0)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     cluster.swarm.dispatcher._helpers = Helpers({registry.address: "cloud"})
     await cluster.boot(insecure_registries=[registry.address])
-    task = cluster.task("fresh")
-    task.spec.container.image = f"{registry.address}/shop/web:1"
-    # What a person gave when the service was made.
-    task.spec.container.registry_auth = registry_auth(password="of yesterday")
-    await cluster.swarm.create(task)
-    await cluster.until(task, COMPLETE)
-    assert (tmp_path / "asked").read_text() == registry.address
+    for pulls in (1, 2, 3):
+        task = cluster.task(f"fresh{pulls}")
+        task.spec.container.image = f"{registry.address}/shop/web:1"
+        # What a person gave when the service was made.
+        task.spec.container.registry_auth = registry_auth(password="of yesterday")
+        await cluster.swarm.create(task)
+        await cluster.until(task, COMPLETE)
+        assert (tmp_path / "asked").read_text() == registry.address * pulls
     # A helper that fails is no worse than none.
     helper.write_text("#!/bin/sh\nexit 1\n")
     cluster.swarm.dispatcher._helpers = Helpers({registry.address: "cloud"})

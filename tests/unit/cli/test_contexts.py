@@ -196,12 +196,15 @@ def test_an_invitation_expires_and_admits_to_nothing_else(flota: Flota, port: Po
 
     with pytest.raises(grpc.aio.AioRpcError, match="invited may not call"):
         asyncio.run(ask())
-    cluster = deepcopy(port.cluster)
-    cluster.users["ann"].invitation.expires_at.seconds -= 3601
-    port.daemon.run(port.daemon.cluster.put(cluster))
-    assert "the invitation has expired" in flota("context", "add", "prod", line).err
+    for _ in range(2):
+        cluster = deepcopy(port.cluster)
+        cluster.users["ann"].invitation.expires_at.seconds -= 3601
+        port.daemon.run(port.daemon.cluster.put(cluster))
+        assert "the invitation has expired" in flota("context", "add", "prod", line).err
+        line = invited(flota, port)
     assert flota("context", "add", "prod", line[:40]).status == 125
     assert contexts.names() == []
+    assert flota("context", "add", "prod", line).status == 0
 
 
 def test_rights_change_with_the_same_certificate(flota: Flota, port: Port) -> None:

@@ -37,12 +37,16 @@ async def sign_on(sessions: Sessions, issuer: str = ISSUER) -> GetSessionRequest
 @on_virtual_time
 async def test_a_session_from_single_sign_on_expires_after_twelve_hours():
     _, sessions = await with_provider()
-    session = await sign_on(sessions)
-    await asyncio.sleep(12 * 3600 - 1)
-    await sessions.GetSession(session, None)
-    await asyncio.sleep(2)
-    with pytest.raises(NotFound, match="has ended"):
+    ended = []
+    for _ in range(3):
+        session = await sign_on(sessions)
+        await asyncio.sleep(12 * 3600 - 1)
         await sessions.GetSession(session, None)
+        await asyncio.sleep(2)
+        ended.append(session)
+        for one in ended:
+            with pytest.raises(NotFound, match="has ended"):
+                await sessions.GetSession(one, None)
 
 
 @on_virtual_time

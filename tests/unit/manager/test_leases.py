@@ -26,6 +26,10 @@ async def test_a_lease_expires_after_its_margin_and_is_never_granted_again():
     task = await swarm.add_task("a", holds_lease=True)
     assert grants.grant(task, swarm.store, 100)
     expiry = 120 + margin(20)
+    for _ in range(2):
+        assert grants.withdraw_expired([task], swarm.store, expiry - 0.1) == []
+        assert grants.grant(task, swarm.store, expiry - 0.1)
+        expiry = expiry - 0.1 + 20 + margin(20)
     assert grants.withdraw_expired([task], swarm.store, expiry - 0.1) == []
     assert grants.withdraw_expired([task], swarm.store, expiry) == [task]
     assert not grants.grant(task, swarm.store, expiry)

@@ -193,15 +193,16 @@ async def test_a_broken_connection_is_no_reason_for_a_new_session(swarm: Swarm) 
 async def test_a_session_that_ran_out_is_replaced(swarm: Swarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
-        before = one.words.last
-        assert before is not None
-        # The managers take it for gone.
         agent = swarm.agent("w1")
-        agent.sessions.append(before)
-        await agent.end_session()
-        await one.taken.until(lambda: one.taken.completes == 2)
-        assert one.words.last is not None
-        assert one.words.last.session_id != before.session_id
+        for sessions in (2, 3):
+            before = one.words.last
+            assert before is not None
+            # The managers take it for gone.
+            agent.sessions.append(before)
+            await agent.end_session()
+            await one.taken.until(lambda sessions=sessions: one.taken.completes == sessions)
+            assert one.words.last is not None
+            assert one.words.last.session_id != before.session_id
 
 
 async def test_a_node_that_was_removed_ends_its_tasks(swarm: Swarm) -> None:
