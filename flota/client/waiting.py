@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import NotConverged
 from flota.client.logs import last_lines
+from flota.client.reconnect import until_answered
 from flota.client.watch import Selector, View, watch_until
 from flota.specs.services.convergence import Convergence, Goal, Progress, update_mark
 from flota.specs.services.stability import Stability, Stuck
+from flota.v1.control_pb2 import ConfirmTasksRequest, ConfirmTasksResponse
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.store_pb2 import StoreAction
 
@@ -26,6 +29,20 @@ async def failure_report(session: Session, reason: str, task_id: str, advice: Se
     lines = await last_lines(session, task_id, _LOG_LINES) if task_id else []
     logs = [f"Last log lines of task {task_id[:12]}:", *(f"  {line}" for line in lines)] if lines else []
     return "\n".join([reason, *logs, *advice])
+
+
+async def are_confirmed(session: Session, waits: Collection[Stability]) -> bool:
+    """Whether the nodes confirm the tasks of waits that are over. If not, those waits have to continue."""
+    request = ConfirmTasksRequest(task_ids=[id for wait in waits for id in wait.to_confirm()])
+    if not request.task_ids:
+        return True
+    answer = await until_answered(
+        session, lambda: unless_unimplemented(session.control.ConfirmTasks(request), ConfirmTasksResponse())
+    )
+    unconfirmed = set(answer.unconfirmed_ids)
+    for wait in waits:
+        wait.doubt(unconfirmed)
+    return not unconfirmed
 
 
 class Waiter:
@@ -69,7 +86,10 @@ class Waiter:
         ids = list(self._services)
         selectors = [Selector(kind="service", ids=ids), Selector(kind="task", service_ids=ids), Selector(kind="node")]
         try:
-            await watch_until(self._session, selectors, self._is_stable, self._next_check)
+            while True:
+                await watch_until(self._session, selectors, self._is_stable, self._next_check)
+                if await are_confirmed(self._session, [self._stability]):
+                    return
         except Stuck as stuck:
             raise NotConverged(await failure_report(self._session, str(stuck), stuck.task_id, stuck.advice)) from None
         finally:

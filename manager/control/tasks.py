@@ -1,4 +1,4 @@
-"""Tasks: read only; they are made, changed and deleted by the managers' loops.
+"""Tasks: clients only ask about them; they are made, changed and deleted by the managers' loops.
 
 A cluster may have very many: a list of 100,000 takes a second or two, in which a leader that does nothing else sends
 no heartbeats, and is replaced. So it is made and encoded in parts.
@@ -12,10 +12,13 @@ from typing import Any
 from flota.manager.access.redaction import shown_task
 from flota.manager.control.base import ControlBase
 from flota.manager.operations.lookup import find, matching
+from flota.manager.orchestrator.confirming import unconfirmed
 from flota.manager.orchestrator.lost_nodes.replacing import waiting_in_words
 from flota.manager.store import Store
 from flota.rpc.answering import Encoded
 from flota.v1.control_pb2 import (
+    ConfirmTasksRequest,
+    ConfirmTasksResponse,
     GetTaskRequest,
     GetTaskResponse,
     ListFilters,
@@ -51,6 +54,11 @@ class Tasks(ControlBase):
             await asyncio.sleep(0)
         # Encoded one after the other they are one list: protobuf.dev/programming-guides/encoding/#last-one-wins
         return Encoded(b"".join(parts))
+
+    async def ConfirmTasks(self, request: ConfirmTasksRequest, context: Any) -> ConfirmTasksResponse:
+        """Ask the tasks' nodes whether the tasks still run."""
+        await self._store.catch_up()
+        return ConfirmTasksResponse(unconfirmed_ids=await unconfirmed(self._store, request.task_ids, self._clock.now()))
 
 
 def _answer(tasks: Iterable[Task], filters: ListFilters, store: Store) -> ListTasksResponse:

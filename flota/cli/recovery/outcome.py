@@ -4,6 +4,7 @@ import time
 from collections.abc import Mapping
 
 from flota.client.session import Session
+from flota.client.waiting import are_confirmed
 from flota.client.watch import Selector, View, watch_until
 from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
@@ -34,7 +35,11 @@ class Outcome:
     async def wait(self, session: Session) -> None:
         """Return when every service has a verdict."""
         selectors = [Selector(kind=kind) for kind in ("service", "task", "node")]
-        await watch_until(session, selectors, self._is_decided, lambda: _POLL_INTERVAL)
+        while True:
+            await watch_until(session, selectors, self._is_decided, lambda: _POLL_INTERVAL)
+            running = [wait for one, wait in self._waits.values() if one.service.spec.annotations.name in self.running]
+            if await are_confirmed(session, running):
+                return
 
     def _is_decided(self, view: View) -> bool:
         now = time.monotonic()

@@ -22,7 +22,7 @@ Control/ListUses Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeM
 VolumeCopies/ListHomes Sessions/CreateLink
 Backups/ListBackupTargets Backups/ListBackupStatuses
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
-NetworkChecks/ListRefusals Control/ListProblems Users/GetCaller Users/RenewCertificate
+NetworkChecks/ListRefusals Control/ListProblems Users/GetCaller Users/RenewCertificate Control/ConfirmTasks
 """
 # The handler of each must check the stacks of its caller: manager/access/permissions.py.
 _OPERATOR = """

@@ -105,6 +105,8 @@ class Convergence:
     goal: Goal = Goal.STABLE
     tasks: dict[str, Task] = field(default_factory=dict)
     nodes: dict[str, Node] = field(default_factory=dict)
+    # Tasks that were not confirmed in time. Each counts again when its node has answered.
+    doubted: set[str] = field(default_factory=set)
     _failures: dict[str, dict[str, Task]] = field(default_factory=dict)
 
     def remember_history(self, tasks: Iterable[Task]) -> None:
@@ -188,6 +190,13 @@ class Convergence:
             failure, task_id = self._task_failure()
         return Progress(done, wanted, word, told, converged and not failure, failure, self._message(), task_id)
 
+    def to_confirm(self) -> list[str]:
+        """The running tasks on which the result rests. A stored RUNNING only says that no end has been reported."""
+        if self.is_job or not self.monitor:
+            return []
+        running = (task for task in self._current().values() if task.status.state == TaskState.TASK_STATE_RUNNING)
+        return [task.id for task in running if self._counts(task) and task.id not in self.doubted]
+
     def advice(self) -> list[str]:
         """What the user can do about a failed update: lines that end with a command."""
         service, status = self.service, self.service.update_status
@@ -237,8 +246,12 @@ class Convergence:
 
     def _counts(self, task: Task, states: set[int] | None = None) -> bool:
         there = task.status.state in (states or self._states()) and not self._is_unreachable(task)
-        there = there or has_done_its_work(self.service, task)
+        there = (there and not self._is_unconfirmed(task)) or has_done_its_work(self.service, task)
         return there and not is_outdated(self.service, task, self.nodes.get(task.node_id))
+
+    def _is_unconfirmed(self, task: Task) -> bool:
+        is_open = task.id in self.doubted and task.HasField("confirmation_asked_at")
+        return is_open and task.status.state == TaskState.TASK_STATE_RUNNING
 
     def _is_unreachable(self, task: Task) -> bool:
         """Whether the task has not ended, and its node is down: what it last reported does not count."""
@@ -359,8 +372,11 @@ class Convergence:
             note = f"{len(failed)} failed: {reason(last)}"
         if awaits_restart(task):
             state = "restarting"
+        tenths = _STEPS.get(task.status.state, 0)
+        if self._is_unconfirmed(task):
+            state, tenths, note = "unconfirmed", tenths - 1, "its node has not confirmed that it still runs"
         name = str(task.slot) if task.slot else self._hostname(task)
-        return TaskLine(name, state, _STEPS.get(task.status.state, 0), self._hostname(task) if task.slot else "", note)
+        return TaskLine(name, state, tenths, self._hostname(task) if task.slot else "", note)
 
 
 def reason(task: Task) -> str:

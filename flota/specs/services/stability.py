@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
 from flota.specs.services.convergence import Convergence, Progress
@@ -64,7 +64,7 @@ class Stability:
         return max(0.0, min(dues) - now) if dues else None
 
     def check(self, now: float, observer: Observer | None = None) -> bool:
-        """True when all services are stable. Raises Stuck."""
+        """True when all services are stable by their last reports; then see `to_confirm`. Raises Stuck."""
         stable = True
         left: list[tuple[Convergence, Progress]] = []
         self._dues.clear()
@@ -93,6 +93,17 @@ class Stability:
         if not stable:
             self._check_stalled(left, now)
         return stable
+
+    def to_confirm(self) -> list[str]:
+        """The tasks that their nodes have to confirm as running before the wait reports success."""
+        return [id for convergence in self._services.values() for id in convergence.to_confirm()]
+
+    def doubt(self, task_ids: Collection[str]) -> None:
+        """These tasks were not confirmed. Their services wait for an answer or a replacement, and are watched again."""
+        for service_id, convergence in self._services.items():
+            if own := convergence.tasks.keys() & task_ids:
+                convergence.doubted |= own
+                self._since.pop(service_id, None)
 
     def _has_no_node(self, convergence: Convergence, progress: Progress, now: float) -> bool:
         waiting = not (progress.converged or progress.failure or progress.wanted or is_idle(convergence.service))

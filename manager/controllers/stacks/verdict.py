@@ -63,7 +63,7 @@ class Judge:
         """The wait fails after `timeout` seconds without progress."""
         self._tables, self._wait, self._services, self._timeout = tables, wait, services, timeout
         self._awaited = {id: services[id] for id in wait.goals}
-        self._stability = Stability(self._awaited, now, timeout)
+        self.stability = Stability(self._awaited, now, timeout)
         self._is_held = False
         self._snapshot: object = None
         self._moved_at = self._stuck_at = now
@@ -73,7 +73,7 @@ class Judge:
         if self._is_held:
             return None
         limits = [self._stuck_at, *([self._moved_at + self._timeout] if self._timeout and self._wait.gates else [])]
-        delays = [self._stability.next_check(now), *(at - now for at in limits if at > now)]
+        delays = [self.stability.next_check(now), *(at - now for at in limits if at > now)]
         return min((delay for delay in delays if delay is not None), default=None)
 
     def check(self, now: float) -> Observation | None:
@@ -83,7 +83,7 @@ class Judge:
         hold = next(filter(None, map(self._hold_by, self._services.values())), None)
         if self._is_held and hold is None:
             # The time of a hold counts towards no timeout.
-            self._stability, self._snapshot = Stability(self._awaited, now, self._timeout), None
+            self.stability, self._snapshot = Stability(self._awaited, now, self._timeout), None
         self._is_held = hold is not None
         if hold is None and self._is_stable(now) and all(map(self._has_passed, self._wait.gates)):
             return None
@@ -123,7 +123,7 @@ class Judge:
 
     def _is_stable(self, now: float) -> bool:
         try:
-            return self._stability.check(now)
+            return self.stability.check(now)
         except Stuck as stuck:
             progress = {id: each.progress(lines=False) for id, each in self._awaited.items()}
             worst = max(progress, key=lambda id: (bool(progress[id].failure), not progress[id].converged))
@@ -162,7 +162,7 @@ class Judge:
             # The gate of a service that has begun its update has deadlines of its own.
             if not self._has_passed(id) and not update_status.is_under_way(service):
                 raise Failure(Stuck(f"service {service.spec.annotations.name} waits for {service.waits_for}"), id)
-        return now >= self._stuck_at and not self._stability.counting_down
+        return now >= self._stuck_at and not self.stability.counting_down
 
 
 def _is_on_a_node(task: Task) -> bool:

@@ -6,10 +6,13 @@ from contextlib import suppress
 
 from flota.manager.clock import Clock
 from flota.manager.controllers.stacks.verdict import Failure, Judge, Observation, Wait
+from flota.manager.orchestrator.confirming import unconfirmed
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import Event, Store, WatchClosed
+from flota.manager.watch_loop import RETRY_DELAY
+from flota.rpc.errors import Unavailable
 from flota.specs.services.convergence import Convergence, Goal, update_mark
-from flota.specs.services.stability import Stuck
+from flota.specs.services.stability import Stability, Stuck
 from flota.specs.stack_releases import is_active
 from flota.specs.syntax.units import NANO, nanoseconds_of
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -45,15 +48,28 @@ async def until_over(
             services = await _services_of(store, run, wait)
             judge = Judge(store, wait, services, clock.now(), timeout)
             _observe(services, changes.drain())
-            while (seen := judge.check(clock.now())) is not None:
-                await report(seen)
-                await asyncio.sleep(_REST + _REST_PER_TASK * sum(len(each.tasks) for each in services.values()))
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(judge.next_check(clock.now())):
-                        while not _observe(services, await changes.next()):
-                            pass
+            while True:
+                if (seen := judge.check(clock.now())) is not None:
+                    await report(seen)
+                    await asyncio.sleep(_REST + _REST_PER_TASK * sum(len(each.tasks) for each in services.values()))
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(judge.next_check(clock.now())):
+                            while not _observe(services, await changes.next()):
+                                pass
+                elif await _is_confirmed(store, clock, judge.stability):
+                    return
                 _observe(services, changes.drain())
-            return
+
+
+async def _is_confirmed(store: Store, clock: Clock, stability: Stability) -> bool:
+    """Whether the nodes confirm the tasks of a wait that is over. If not, the wait has to continue."""
+    try:
+        task_ids = await unconfirmed(store, stability.to_confirm(), clock.now())
+    except Unavailable:
+        await asyncio.sleep(RETRY_DELAY)
+        return False
+    stability.doubt(task_ids)
+    return not task_ids
 
 
 async def _services_of(store: Store, run: StackRun, wait: Wait) -> dict[str, Convergence]:

@@ -10,11 +10,11 @@ from itertools import chain, count, islice
 
 from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
+from flota.manager.confirmations import is_asked
 from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.restart import ended_by_itself, why_ended
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, World, drop, fresh, has_ended
-from flota.manager.orchestrator.started import started_at
 from flota.manager.orchestrator.tasks import is_heard, serves, trusted
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
@@ -99,10 +99,8 @@ def _start(service: Service, live: list[Task], needed: int, world: World, decisi
     for task in live:
         if task.node_id and not is_heard(world.node(task.node_id)):
             decision.wake(world.now + _RECHECK_INTERVAL)
-        if task.on_trial and (at := started_at(task, Plan.of(service).trial)) is not None:
-            if at <= world.now:
-                decision.groups.append(Group(service.id, update=[trusted(task, world.now)]))
-            decision.wake(at)
+        if task.on_trial and decision.has_started(task, Plan.of(service).trial, world):
+            decision.groups.append(Group(service.id, update=[trusted(task, world.now)]))
 
 
 def _wait_for_tasks(service: Service, starting: list[Task], world: World, decision: Decision) -> Service:
@@ -116,7 +114,7 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     since = max(seconds(gate.since), seconds(last.meta.created_at))
     if not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service
-    note = last.status.error or last.status.message
+    note = "its node has not confirmed that it runs" if is_asked(last) else last.status.error or last.status.message
     return _fail(service, f"task {_name(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)
 
 

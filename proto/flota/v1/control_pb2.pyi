@@ -352,6 +352,50 @@ class ListTasksResponse(_message.Message):
 Global___ListTasksResponse: _TypeAlias = ListTasksResponse  # noqa: Y015
 
 @_typing.final
+class ConfirmTasksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        task_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["task_ids", b"task_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmTasksRequest: _TypeAlias = ConfirmTasksRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmTasksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNCONFIRMED_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def unconfirmed_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The tasks that do not run, or whose nodes have not answered yet. Their question stays open until the node answers
+        (Task.confirmation_asked_at). Tasks of nodes that are too old to be asked count as confirmed.
+        """
+
+    def __init__(
+        self,
+        *,
+        unconfirmed_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unconfirmed_ids", b"unconfirmed_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmTasksResponse: _TypeAlias = ConfirmTasksResponse  # noqa: Y015
+
+@_typing.final
 class GetServiceRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -70,6 +70,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_control__pb2.ListTasksRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.ListTasksResponse.FromString,
                 _registered_method=True)
+        self.ConfirmTasks = channel.unary_unary(
+                '/flota.v1.Control/ConfirmTasks',
+                request_serializer=flota_dot_v1_dot_control__pb2.ConfirmTasksRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.ConfirmTasksResponse.FromString,
+                _registered_method=True)
         self.GetService = channel.unary_unary(
                 '/flota.v1.Control/GetService',
                 request_serializer=flota_dot_v1_dot_control__pb2.GetServiceRequest.SerializeToString,
@@ -392,6 +397,13 @@ class ControlServicer:
 
     def ListTasks(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfirmTasks(self, request, context):
+        """Asks the tasks' nodes whether the tasks still run, and waits up to five seconds for the answers.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -779,6 +791,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListTasks,
                     request_deserializer=flota_dot_v1_dot_control__pb2.ListTasksRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.ListTasksResponse.SerializeToString,
+            ),
+            'ConfirmTasks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmTasks,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.ConfirmTasksRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.ConfirmTasksResponse.SerializeToString,
             ),
             'GetService': grpc.unary_unary_rpc_method_handler(
                     servicer.GetService,
@@ -1228,6 +1245,33 @@ class Control:
             '/flota.v1.Control/ListTasks',
             flota_dot_v1_dot_control__pb2.ListTasksRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.ListTasksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmTasks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/ConfirmTasks',
+            flota_dot_v1_dot_control__pb2.ConfirmTasksRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.ConfirmTasksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -43,6 +43,8 @@ class ControlStub:
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveNodeRequest, _control_pb2.RemoveNodeResponse]
     GetTask: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]
     ListTasks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]
+    ConfirmTasks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ConfirmTasksRequest, _control_pb2.ConfirmTasksResponse]
+    """Asks the tasks' nodes whether the tasks still run, and waits up to five seconds for the answers."""
     GetService: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetServiceRequest, _control_pb2.GetServiceResponse]
     ListServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListServicesRequest, _control_pb2.ListServicesResponse]
     CreateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]
@@ -119,6 +121,8 @@ class ControlAsyncStub(ControlStub):
     RemoveNode: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveNodeRequest, _control_pb2.RemoveNodeResponse]  # type: ignore[assignment]
     GetTask: _aio.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]  # type: ignore[assignment]
     ListTasks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]  # type: ignore[assignment]
+    ConfirmTasks: _aio.UnaryUnaryMultiCallable[_control_pb2.ConfirmTasksRequest, _control_pb2.ConfirmTasksResponse]  # type: ignore[assignment]
+    """Asks the tasks' nodes whether the tasks still run, and waits up to five seconds for the answers."""
     GetService: _aio.UnaryUnaryMultiCallable[_control_pb2.GetServiceRequest, _control_pb2.GetServiceResponse]  # type: ignore[assignment]
     ListServices: _aio.UnaryUnaryMultiCallable[_control_pb2.ListServicesRequest, _control_pb2.ListServicesResponse]  # type: ignore[assignment]
     CreateService: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]  # type: ignore[assignment]
@@ -228,6 +232,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListTasksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListTasksResponse, _abc.Awaitable[_control_pb2.ListTasksResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ConfirmTasks(
+        self,
+        request: _control_pb2.ConfirmTasksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ConfirmTasksResponse, _abc.Awaitable[_control_pb2.ConfirmTasksResponse]]:
+        """Asks the tasks' nodes whether the tasks still run, and waits up to five seconds for the answers."""
 
     @_abc_1.abstractmethod
     def GetService(

@@ -1,6 +1,8 @@
 """What a user sees of updates that fail, wait or are held, and of crash loops; real containers, one lab for all."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
@@ -55,14 +57,42 @@ def test_an_update_waits_for_a_node_that_is_late_to_notice_an_exit(make_lab, tmp
             wait_until(lambda node=node: service.status(node).get("State") == "completed", f"{node} is updated")
             assert all(task.HasField("confirmed_until") for task in swarm.tasks(node) if is_running(task))
         unnoticed_exit(service, "m1")
+        unnoticed_exit_after_create(service)
 
 
 def is_running(task):
     return task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING
 
 
-def unnoticed_exit(service, name):
+@contextmanager
+def killed_unnoticed(node, task):
     """The worker learns of an exit from the container's monitor, which is stopped here."""
+    pid = task.status.container.pid
+    monitor = node.exec(["sh", "-c", f"sed -n 's/^PPid:\\s*//p' /proc/{pid}/status"]).stdout.strip()
+    node.exec(["sh", "-c", f"kill -STOP {monitor}; kill -KILL {pid}"])
+    try:
+        yield
+    finally:
+        node.exec(["sh", "-c", f"kill -CONT {monitor}"])
+
+
+def unnoticed_exit_after_create(service):
+    flags = ("-q", "--name", "new", "--constraint", "node.hostname==m1", "--restart-condition", "none")
+
+    def tasks():
+        return list(filter(is_running, service.swarm.tasks("new")))
+
+    with ThreadPoolExecutor(1) as thread:
+        creating = thread.submit(service.attempt, "create", *flags, *PROGRAM)
+        wait_until(tasks, "the task runs")
+        with killed_unnoticed(service.node, tasks()[0]):
+            wait_until(lambda: creating.done() or tasks()[0].HasField("confirmation_asked_at"), "the node is asked")
+            assert not creating.done()
+    assert creating.result().returncode == 1
+    assert "task new.1 failed once" in creating.result().stderr
+
+
+def unnoticed_exit(service, name):
     old = {task.id for task in service.swarm.tasks(name)}
     service("update", "-d", "--update-monitor", "5s", "--env-add", "V=3", name)
 
@@ -70,14 +100,9 @@ def unnoticed_exit(service, name):
         return [task for task in service.swarm.tasks(name) if task.id not in old and is_running(task)]
 
     wait_until(new, "the new task runs")
-    pid = new()[0].status.container.pid
-    monitor = service.node.exec(["sh", "-c", f"sed -n 's/^PPid:\\s*//p' /proc/{pid}/status"]).stdout.strip()
-    service.node.exec(["sh", "-c", f"kill -STOP {monitor}; kill -KILL {pid}"])
-    try:
+    with killed_unnoticed(service.node, new()[0]):
         wait_until(lambda: new()[0].HasField("confirmation_asked_at"), "the node is asked")
         assert service.status(name)["State"] == "updating"
-    finally:
-        service.node.exec(["sh", "-c", f"kill -CONT {monitor}"])
     wait_until(lambda: service.status(name)["State"] != "updating", "the update has a verdict")
     assert service.status(name)["State"] == "paused"
 

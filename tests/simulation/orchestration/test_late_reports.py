@@ -4,7 +4,12 @@ import asyncio
 
 import pytest
 
+from flota.manager.controllers.stacks.verdict import Failure, Wait
+from flota.manager.controllers.stacks.waits import until_over
+from flota.specs.services.convergence import Goal
+from flota.v1.stack_pb2 import StackRun
 from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateConfig
+from tests.simulation.orchestration.rollouts import running
 from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.verdicts import COMPLETED, ROLLBACK, ROLLED_BACK, new_image, status, verdict
 from tests.simulation.orchestration.weather import JOB_SECONDS, Weather
@@ -94,3 +99,49 @@ async def test_a_job_that_succeeded_just_before_a_drain_does_not_run_again(world
     await asyncio.sleep(30)
     assert world.runs(service_id) == [run]
     assert world.store.tasks.get(run.task.id).status.state == TaskState.TASK_STATE_COMPLETE
+
+
+@pytest.mark.parametrize("delay", ["report_delay", "exit_delay"])
+@story(1)
+async def test_a_canary_that_exited_unnoticed_gets_no_requests(world: Weather, delay) -> None:
+    web = await running(world, 1, canary="50%:1s", canary_too_few="continue")
+    await web.update(image="app:crashes")
+    await world.until(lambda: any(task.on_trial for task in world.up(web.id)))
+    setattr(world.machines[0], delay, _LATE)
+    await world.until(lambda: web.service.gate.percent or web.service.update_status.failure)
+    assert web.service.update_status.failure.startswith("task web.canary-1 failed")
+    assert not web.service.gate.percent
+
+
+async def create_and_wait(world: Weather, image: str, prepare) -> None:
+    """The wait of a stack's release for a new service. `prepare` changes the machine once the task runs."""
+    world.crashing = lambda task: 0.5 if task.spec.container.image == "bad" else None
+    spec = world.spec("web")
+    spec.task.container.image, spec.update.monitor.seconds = image, _MONITOR
+    spec.task.restart.condition = spec.task.restart.CONDITION_NONE
+    service_id = await world.create(spec)
+    await world.until(lambda: world.up(service_id))
+    prepare(world.machines[0])
+    run = StackRun(stall_timeout={"seconds": 60})
+    await until_over(world.store, world.clock, run, Wait({service_id: Goal.STABLE}), lambda _: asyncio.sleep(0))
+
+
+@pytest.mark.parametrize("delay", ["report_delay", "exit_delay"])
+@story(1)
+async def test_the_wait_for_a_new_service_fails_however_late_its_node_is(world: Weather, delay) -> None:
+    with pytest.raises(Failure, match=r"task web\.1 failed once"):
+        await create_and_wait(world, "bad", lambda machine: setattr(machine, delay, _LATE))
+
+
+@pytest.mark.parametrize(("late", "seconds"), [(0.0, _MONITOR), (_LATE, 2 * _MONITOR + _LATE)])
+@story(1)
+async def test_the_wait_for_a_working_service_accepts_a_late_answer(world: Weather, late, seconds) -> None:
+    began = world.clock.now()
+    await create_and_wait(world, "app:1", lambda machine: setattr(machine, "report_delay", late))
+    assert seconds < world.clock.now() - began < seconds + 2
+
+
+@story(1)
+async def test_the_wait_for_a_new_service_ends_if_its_node_never_answers(world: Weather) -> None:
+    with pytest.raises(Failure, match=r"web\.1 is unconfirmed: its node has not confirmed that it still runs"):
+        await create_and_wait(world, "app:1", lambda machine: setattr(machine.kernel, "is_alive", lambda id: False))

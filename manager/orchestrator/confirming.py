@@ -1,0 +1,48 @@
+"""Asks nodes whether tasks still run, for a wait that is about to report success (manager/confirmations.py)."""
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from flota.manager.changes import Group, commit
+from flota.manager.confirmations import asked, is_asked, is_confirmed
+from flota.manager.store import Store, WatchClosed
+from flota.rpc.errors import Unavailable
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import TaskState
+
+# Seconds that the nodes get after the last question.
+_TIMEOUT = 5.0
+# A large service must not occupy the event loop: questions in one pass, and seconds of rest for each open one.
+_AT_ONCE, _REST_PER_TASK = 300, 0.0001
+
+
+async def unconfirmed(store: Store, task_ids: Sequence[str], now: float) -> list[str]:
+    """The tasks that their nodes have not seen running since `now`. Raises Unavailable if they cannot be asked.
+
+    Each of these tasks has stopped, or keeps an open question.
+    """
+    loop, waiting = asyncio.get_running_loop(), list(dict.fromkeys(task_ids))
+    deadline = loop.time() + _TIMEOUT
+    while True:
+        with suppress(WatchClosed), store.watch("task") as changes:
+            tasks = [task for task in _running(store, waiting) if not is_confirmed(task, now, store)]
+            waiting = [task.id for task in tasks]
+            if to_ask := [task for task in tasks if not is_asked(task)][:_AT_ONCE]:
+                _, failed = await commit(store, [Group(task.id, update=[asked(task, now)]) for task in to_ask])
+                if failed:
+                    raise Unavailable("the leader cannot store its questions to the nodes")
+                deadline = loop.time() + _TIMEOUT
+            elif waiting and loop.time() < deadline:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(deadline):
+                        await changes.next()
+            else:
+                confirmed = {task.id for task in _running(store, task_ids)}.difference(waiting)
+                return [id for id in task_ids if id not in confirmed]
+        await asyncio.sleep(_REST_PER_TASK * len(waiting))
+
+
+def _running(store: Store, task_ids: Iterable[str]) -> list[Task]:
+    tasks = filter(None, map(store.tasks.get, task_ids))
+    return [task for task in tasks if task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING]
