@@ -64,10 +64,12 @@ soak: setup ## more seeds and repetitions of the same tests: make soak SEEDS=200
 	@FLOTA_SEEDS=$(SEEDS) $(PYTHON) -m pytest -n $(JOBS) -m soak --timeout 0
 
 storm: setup ## real programs on 3 + 3 nodes under a seeded series of faults: make storm SEED=7 MINUTES=20 PART=volumes
+	@$(if $(filter year,$(PART)),tools/setup/packages.sh tools/setup/debian-packages-year.txt)
 	@$(PYTHON) -m tests.storm $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(PART),--part $(PART))
 
 storm-bugs: setup ## short storms with seeded bugs; prints which rows of the storm's table caught each bug
-	@failed=0; for name in releases failover outage volumes week; do $(PYTHON) -m tests.storm --bugs $$name || failed=1; done; \
+	@tools/setup/packages.sh tools/setup/debian-packages-year.txt
+	@failed=0; for name in releases failover outage volumes week year; do $(PYTHON) -m tests.storm --bugs $$name || failed=1; done; \
 	  cat build/storm/bugs-*/caught; exit $$failed
 
 deb: packaging ## flota as a package for Debian 12 and 13 and Ubuntu 24.04, in build/ (VERSION=1.2.0+1 names it)

@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.cluster.swarm import Swarm
 from tests.needs import TOOLS
 from tests.released import disks
-from tests.storm import bugs, checks, faults, machines, recovery, upgrade, volumes, week
+from tests.storm import bugs, checks, faults, growth, machines, recovery, upgrade, volumes, week, year
 from tests.storm.storm import Storm
 
 PARTS = {"services": faults.FAULTS, "volumes": volumes.FAULTS, "releases": week.EPISODES, "upgrade": upgrade.FAULTS}
@@ -24,15 +24,17 @@ _KINDS = {
     "volumes": (volumes.VolumeStorm, volumes.ROWS),
     "releases": (week.WeekStorm, week.ROWS),
     "upgrade": (upgrade.UpgradeStorm, checks.ROWS),
+    "year": (year.YearStorm, year.ROWS),
 }
+_MINUTES = 5.0
 
 
 def main():
     kinds = list(dict.fromkeys(fault.__name__ for some in PARTS.values() for fault in some))
     parser = argparse.ArgumentParser(prog="python -m tests.storm")
     parser.add_argument("--seed", type=int, default=random.randrange(100_000))
-    parser.add_argument("--minutes", type=float, default=5.0, help="how long faults go on, in each part")
-    parser.add_argument("--part", choices=[*PARTS, "recovery"], help="only this one")
+    parser.add_argument("--minutes", type=float, help="how long faults go on in each part, or how long the year takes")
+    parser.add_argument("--part", choices=[*PARTS, "recovery", "year"], help="only this one; year runs only so")
     parser.add_argument("--only", nargs="+", choices=kinds, metavar="FAULT", help=f"some of: {', '.join(kinds)}")
     parser.add_argument("--bugs", choices=bugs.STORMS, help="run this storm with seeded bugs: each must be caught")
     options = parser.parse_args()
@@ -42,10 +44,12 @@ def main():
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if options.bugs:
         return 0 if _run_seeded(options.bugs) else 1
+    if options.part == "year":
+        return 0 if _run("year", (), options.seed, year.MINUTES if options.minutes is None else options.minutes) else 1
     outcomes = []
     for part in [options.part] if options.part else PARTS:
         if chosen := [fault for fault in PARTS.get(part, ()) if fault.__name__ in (options.only or kinds)]:
-            outcomes.append(_run(part, chosen, options.seed, options.minutes))
+            outcomes.append(_run(part, chosen, options.seed, _MINUTES if options.minutes is None else options.minutes))
     if options.part in (None, "recovery") and not options.only:
         outcomes.append(recovery.run(Path("build/storm/recovery")))
     if not outcomes:
@@ -77,7 +81,8 @@ def _storm(part, chosen, seed, minutes, evidence, seeded=None):
         # The lab's nodes see /var/tmp.
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="storm-", dir="/var/tmp")))
         python = disks.release(folder / "release", disks.THIRD) / "bin/python" if part == "upgrade" else None
-        lab, hardware = stack.enter_context(machines.booted(seeded.replacements() if seeded else {}, python))
+        replacements = seeded.replacements() if seeded else {}
+        lab, hardware = stack.enter_context(machines.booted(replacements, python, tls_clocks=part == "year"))
         storm = kind(stack.enter_context(Swarm(lab)), folder, seed, hardware)
         if seeded:
             storm.timeout, storm.script = seeded.timeout, chosen
@@ -85,6 +90,7 @@ def _storm(part, chosen, seed, minutes, evidence, seeded=None):
         storm.run(minutes * 60, chosen)
     text, _ = checks.report(storm.record, rows)
     text += f"\n\n{volumes.summary(storm.record)}" if part == "volumes" else ""
+    text += f"\n\n{growth.table(storm.record.samples)}" if part == "year" else ""
     (evidence / "report").write_text(f"{text}\n")
     print(f"{text}\n\nseed {seed}; the nodes' logs and every container's times are in {evidence}\n")
     return storm.record

@@ -43,6 +43,13 @@ def _before(anchor, code):
     return anchor, code + anchor
 
 
+def _left_over(thing, finding, command):
+    """A bug that runs a command in the node's namespaces when a task has ended. $ID is the task's id."""
+    code = f"        __import__('os').system('ID=' + self._id + {'; ' + command!r})\n"
+    return Bug(f"{thing} is left for each task", "anything left over", finding, "worker.tasks.teardown",
+               *_before("        again = keep and", code))  # fmt: skip
+
+
 _RELEASES = (
     Bug("a job's first success is forgotten", "jobs run twice", "had succeeded", "manager.orchestrator.jobs",
         "total = job.total_completions",
@@ -112,6 +119,20 @@ _WEEK = (
     Bug("drift is not shown", "states shown", "not drifted", "manager.controllers.git_sync.decisions",
         "return lines[:_MAX_DRIFT]", "return []"),
 )  # fmt: skip
+_YEAR = (
+    Bug("descriptors are leaked for each task", "growth that", "descriptors in its worker", "worker.tasks.teardown",
+        *_before("        self.is_detached = False\n", "        [__import__('os').open('/dev/null', 0) for _ in range(5)]\n")),
+    Bug("a manager keeps memory at each step of its clock", "growth that", "memory in its manager", "manager.clock_steps",
+        *_before("            self._clock.follow()\n", "            self.kept = [*getattr(self, 'kept', ()), b'x' * 2**21]\n")),
+    Bug("a worker exits after a month", "daemons that restarted", "w1: its worker", "worker.agent.session",
+        *_before("            sent_at = wall_time()\n", "            import os; self.first = getattr(self, 'first', os.stat('/proc/self').st_mtime)\n"
+                 "            if os.uname().nodename == 'w1' and wall_time() > self.first + 30 * 86400 and not os.path.exists('/run/seeded'):\n"
+                 "                os.mkdir('/run/seeded'); os._exit(1)\n")),
+    _left_over("a link", "links of kind bridge", "ip link add s$(echo $ID | head -c 9) type bridge"),
+    _left_over("a mount", "mounts at /run/flota/left", "mkdir -p /run/flota/left/$ID; mount -t tmpfs none /run/flota/left/$ID"),
+    _left_over("a cgroup", "cgroups left/ID", "cd /sys/fs/cgroup; [ ! -d pids ] || cd pids; mkdir -p left/$ID"),
+    _left_over("a firewall rule", "rules of table left", "nft 'add table left; add chain left rules; add rule left rules counter'"),
+)  # fmt: skip
 
 
 def _update(name, version):
@@ -132,6 +153,7 @@ STORMS = {
     "outage": Seeded("services", (_update("web", "v1"),), _OUTAGE, timeout=40),
     "volumes": Seeded("volumes", (volumes.long_cut,), _VOLUMES),
     "week": Seeded("releases", (week.commits_during_a_repair, week.upgrade_beside_a_mistake), _WEEK),
+    "year": Seeded("year", (), _YEAR),
 }
 
 

@@ -182,6 +182,9 @@ class Row:
     among: Callable | None = None
 
 
+FEATURES = Row(
+    "features that failed or gave a wrong result", lambda one: one.feature_failures, lambda one: one.feature_uses
+)
 UNRECOVERED = Row("services and nodes that did not recover", lambda record: record.unrecovered)
 ERRORS = Row("internal errors in the nodes' logs", lambda record: record.defects)
 LEFTOVERS = Row("anything left over", lambda record: record.leftovers)
@@ -200,7 +203,7 @@ ROWS = (
     Row("failures of over a minute that status missed", failures_unreported, lambda record: len(record.readings)),
     Row("problems listed two minutes after all was well", problems_lingering),
     Row("updates without a true verdict", updates_without_verdict, lambda record: len(record.deploys)),
-    Row("features that failed or gave a wrong result", lambda one: one.feature_failures, lambda one: one.feature_uses),
+    FEATURES,
     UNRECOVERED,
     ERRORS,
     LEFTOVERS,

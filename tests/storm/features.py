@@ -29,6 +29,8 @@ _SERVER = f"mkdir -p /www; echo {_PAGE} >/www/index.html; exec httpd -f -p {_POR
 _NETWORK = "encrypted"
 # ETH_P_ALL of linux/if_ether.h.
 _ALL_PROTOCOLS = 3
+# X509_V_FLAG_NO_CHECK_TIME of openssl/x509_vfy.h.
+_NO_CHECK_TIME = 0x200000
 
 
 class Failed(Exception):
@@ -76,11 +78,16 @@ class Features:
     def use_all(self):
         """Each feature has to work once the faults are over."""
         for use in self.USES:
-            deadline = now() + self._storm.timeout
-            while (error := self._try(use)) and now() < deadline:
-                time.sleep(2)
-            if error:
-                self._storm.record.feature_failures.append((now(), f"{use.__name__} does not work: {error}"))
+            self.require(use)
+
+    def require(self, use):
+        """Repeat a use until it works. If it never does, that is a finding."""
+        deadline = now() + self._storm.timeout
+        while (error := self._try(use)) and now() < deadline:
+            self._storm.record.remarks.append((now(), f"{use.__name__} fails: {error}"))
+            time.sleep(2)
+        if error:
+            self._storm.record.feature_failures.append((now(), f"{use.__name__} does not work: {error}"))
 
     def _try(self, use):
         """Returns the error of a use that may be repeated."""
@@ -128,12 +135,18 @@ class Features:
         with closing(http.client.HTTPConnection(_HOST)) as connection:
             connection.sock = socket.create_connection((self._node(self._present(number)[0]).address, 443), 10)
             context = ssl.create_default_context(cadata=root)
+            # The dates have to be valid by the nodes' clocks, which this process does not share.
+            context.verify_flags |= _NO_CHECK_TIME
             connection.sock = context.wrap_socket(connection.sock, server_hostname=_HOST)
+            dates = [connection.sock.getpeercert()[field] for field in ("notBefore", "notAfter")]
+            begin, end = map(ssl.cert_time_to_seconds, dates)
+            if not begin <= self._storm.machines.date() <= end:
+                raise Failed(f"the certificate is valid from {dates[0]} to {dates[1]}")
             connection.request("GET", "/")
             answer = connection.getresponse()
             if answer.status != 200:
                 raise Failed(f"status {answer.status}")
-            _expect(answer.read().decode().strip(), _PAGE, "the page")
+            expect(answer.read().decode().strip(), _PAGE, "the page")
 
     def encrypted_network(self, number):
         """A request from one node to another must not be readable on the cable of the first."""
@@ -142,7 +155,7 @@ class Features:
             page = self._flota("exec", "archive", "timeout", "10", "wget", "-qO-", f"http://vault:{_PORT}/?{marker}")
         if packets:
             raise Wrong(f"a request was readable on the cable of {node}")
-        _expect(page, _PAGE, "the page")
+        expect(page, _PAGE, "the page")
 
     def built_image(self, number):
         """An image that one node has built runs on another."""
@@ -158,7 +171,7 @@ class Features:
                 *(f"{name}:1", "cp", "/version", "/out"),
             )
         result = context / "version"
-        _expect(result.read_text().strip() if result.exists() else "", name, f"the file that the job on {runner} wrote")
+        expect(result.read_text().strip() if result.exists() else "", name, f"the file that the job on {runner} wrote")
 
     def secret_rotation(self, number):
         name = f"secret{number}"
@@ -168,7 +181,7 @@ class Features:
         self._flota(
             *("service", "update", "--quiet", "--secret-rm", old, "--secret-add", f"source={name},target=key", "vault")
         )
-        _expect(self._flota("exec", "vault", "cat", "/run/secrets/key"), name, "the secret after the update")
+        expect(self._flota("exec", "vault", "cat", "/run/secrets/key"), name, "the secret after the update")
 
     def backup_and_restore(self, number):
         text, volume = f"written-{number}", f"restored{number}"
@@ -179,12 +192,15 @@ class Features:
             self._flota("volume", "backup", "restore", "--from", "nas", "--node", node, "kept", volume)
             data = self._node(node).disk / f"flota/volumes/{volume}/_data"
             restored = self._run("find", str(data), "-type", "f", "-exec", "cat", "{}", "+", on=node)
-            _expect(restored, text, f"the file that was restored on {node}")
+            expect(restored, text, f"the file that was restored on {node}")
+
+    def _as_viewer(self, *arguments):
+        host = f"tcp://{self._node().address}"
+        return self._run("env", f"FLOTA_CERT_PATH={self._folder}/viewer", "flota", "--host", host, *arguments)
 
     def roles(self, number):
-        viewer = ("env", f"FLOTA_CERT_PATH={self._folder}/viewer", "flota", "--host", f"tcp://{self._node().address}")
         try:
-            self._run(*viewer, "network", "create", f"forbidden{number}")
+            self._as_viewer("network", "create", f"forbidden{number}")
         except LabError as error:
             if "needs the role operator" not in str(error):
                 raise
@@ -202,12 +218,12 @@ class Features:
             if answer.status != 200:
                 raise Failed(f"status {answer.status}: {answer.read().decode()}")
             names = {service["Spec"]["Name"] for service in json.load(answer)}
-        _expect(sorted(names & {"archive", "vault"}), ["archive", "vault"], "the list of services")
+        expect(sorted(names & {"archive", "vault"}), ["archive", "vault"], "the list of services")
 
     def exec_and_logs(self, number):
         line = f"line-{number}-of-archive"
         answer = self._flota("exec", "archive", "sh", "-c", f"echo {line} | tee /proc/1/fd/1")
-        _expect(answer, line, "the output of exec")
+        expect(answer, line, "the output of exec")
         if line not in self._flota("service", "logs", "--raw", "--tail", "5", "archive"):
             raise Failed(f"the log lacks {line}")
 
@@ -250,6 +266,6 @@ def _sniffing(node, marker):
             reading.result()
 
 
-def _expect(found, expected, what):
+def expect(found, expected, what):
     if found != expected:
         raise Wrong(f"{what} is {found!r}, not {expected!r}")

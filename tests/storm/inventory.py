@@ -25,11 +25,30 @@ def take(lab, node):
     things.update(_ID.sub("ID", f"cgroups {group}") for group in _cgroups(lab, node))
     for role, process in _processes(pid):
         with suppress(OSError, KeyError):
-            status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
-            things[f"descriptors in its {role}"] = len(os.listdir(process / "fd"))
-            things[f"threads in its {role}"] = int(status["Threads"])
-            things[f"MiB of memory in its {role}"] = int(status["RssAnon"].split()[0]) >> 10
+            things.update({f"{kind} in its {role}": count for kind, count in resources(process).items()})
     return things
+
+
+def resources(process):
+    """What a process uses, given its folder in /proc. Raises OSError or KeyError if it has ended."""
+    status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
+    return {
+        "descriptors": len(os.listdir(process / "fd")),
+        "threads": int(status["Threads"]),
+        "MiB of memory": int(status["RssAnon"].split()[0]) >> 10,
+    }
+
+
+def daemons(node):
+    """The process ids of a node's daemon, worker and manager."""
+    return {(role, process.name) for role, process in _processes(node.pid) if _is_child_of_daemon(process, node)}
+
+
+def _is_child_of_daemon(process, node):
+    """Or the daemon itself. A child that a worker has just forked still has the worker's command line."""
+    with suppress(OSError):
+        return node.daemon in (process.name, (process / "stat").read_text().rpartition(")")[2].split()[1])
+    return False
 
 
 def growth(before, after):

@@ -11,6 +11,7 @@ import shutil
 import struct
 import subprocess
 import tempfile
+import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from unittest import mock
@@ -21,6 +22,7 @@ from tests.cluster.waiting import wait_until
 from tests.storm import image
 
 NODES = ("m1", "m2", "m3", "w1", "w2", "w3")
+_INJECTION = Path(__file__).with_name("injection")
 # The file behind a disk is sparse.
 _DISK_SIZE = 24 << 30
 # linux/fs.h and linux/ext4.h. A shutdown without a flush of the journal drops everything that was not synced.
@@ -96,6 +98,18 @@ class Machines:
 
     def __init__(self, lab, folder, disks):
         self._lab, self._clocks, self.disks = lab, folder / "clocks", disks
+        # Seconds by which all clocks have advanced.
+        self._ahead = 0
+
+    def date(self):
+        """The Unix time on the nodes whose clocks are right."""
+        return time.time() + self._ahead
+
+    def advance_clocks(self, seconds):
+        self._ahead += seconds
+        for node in NODES:
+            (self._clocks / "next").symlink_to(str(self._ahead))
+            (self._clocks / "next").replace(self._clocks / node)
 
     def power_off(self, *nodes):
         """The nodes lose power at the same time, and their disks lose the writes that were not synced."""
@@ -155,17 +169,21 @@ class Machines:
 
 
 @contextmanager
-def booted(replacements, python=None):
+def booted(replacements, python=None, tls_clocks=False):
     """A swarm of three managers and three workers, as (lab, machines).
 
     `replacements` are the seeded bugs, by module. `python` is the interpreter of another release for the nodes.
+    With `tls_clocks`, the TLS libraries also read their node's clock; that needs a C compiler.
     """
     with ExitStack() as stack:
         # The lab's nodes see /var/tmp.
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="storm-nodes-", dir="/var/tmp")))
         (folder / "clocks").mkdir()
         (folder / "bugs.json").write_text(json.dumps(replacements))
-        variables = {"PYTHONPATH": str(Path(__file__).with_name("injection")), "FLOTA_STORM_NODES": str(folder)}
+        variables = {"PYTHONPATH": str(_INJECTION), "FLOTA_STORM_NODES": str(folder)}
+        if tls_clocks:
+            library = variables["LD_PRELOAD"] = str(folder / "time.so")
+            subprocess.run(["cc", "-shared", "-fPIC", "-o", library, _INJECTION / "time.c"], check=True)
         stack.enter_context(mock.patch.dict(os.environ, variables))
         disks = {}
 

@@ -3,7 +3,7 @@
 from flota.v1.objects_pb2 import ManagerStatus
 
 
-def rejoin(storm):
+def rejoin(storm, while_outside=lambda node: None):
     """A worker is drained, leaves the swarm, and joins it again as a new node."""
     node = storm.random.choice(storm.others(storm.managers))
     with storm.event(f"{node} leaves the swarm and joins it again", drained=(node,)):
@@ -14,6 +14,7 @@ def rejoin(storm):
         with storm.fault(f"{node} is in no swarm", [node]):
             storm.flota("swarm", "leave", on=node)
             storm.flota("node", "rm", node)
+            while_outside(node)
             token = storm.flota("swarm", "join-token", "--quiet", "worker").strip()
             storm.flota("swarm", "join", "--token", token, storm.lab.nodes[storm.manager()].address, on=node)
             storm.wait_until_serving(node)

@@ -25,7 +25,7 @@ _UNFINISHED = (UpdateStatus.STATE_UNSPECIFIED, UpdateStatus.STATE_UPDATING, Upda
 
 
 class Storm:
-    record_kind = Record
+    record_kind, features_kind = Record, features.Features
     # Seconds for anything that has to happen. A leader that suspects that it is cut off waits for a minute.
     timeout = 120.0
     # If set, these faults happen once each and in this order, however long that takes.
@@ -40,7 +40,7 @@ class Storm:
         # The node that the next fault shall hit, if it hits one.
         self.next_node = None
         self._entries = itertools.cycle(itertools.product((WEB_PORT, DOOR_PORT), self.lab.nodes.values()))
-        self._features, self._captures = features.Features(self), requests.Captures(self.lab, self.record)
+        self._features, self._captures = self.features_kind(self), requests.Captures(self.lab, self.record)
         self._inventories = {}
 
     def run(self, seconds, faults):
@@ -49,8 +49,7 @@ class Storm:
             with repeated(self._read_verdicts, 1.0), repeated(self._read_schedule, 1.0), self._pushing():
                 with (
                     repeated(self._read_status, status.POLL_INTERVAL),
-                    ThreadPoolExecutor(64) as clients,
-                    repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND),
+                    self._requests() as clients,
                     self._releases(clients),
                 ):
                     with repeated(self._features.use_next, features.INTERVAL):
@@ -158,13 +157,16 @@ class Storm:
         self.flota("network", "create", "--driver", "overlay", workloads.NETWORK)
         for workload in WORKLOADS.values():
             self.create(workload)
-        schedules.begin(self)
-        releases.begin(self)
+        self._begin_others()
         self._features.begin()
         self._wait_until_whole()
         if self.record.unrecovered:
             raise RuntimeError(f"the workloads did not start: {self.record.unrecovered[0][1]}")
         self.record.began = now()
+
+    def _begin_others(self):
+        schedules.begin(self)
+        releases.begin(self)
 
     def _rounds(self, end, faults):
         for fault, piece in zip(self._series(faults, end), self._shuffled(WORK), strict=False):
@@ -272,12 +274,20 @@ class Storm:
                 yield f"{node.name} still has {path}"
 
     def _read_logs(self):
-        booted = time.time() - now()
         for node in self.lab.nodes.values():
             for at, summary in logs.exceptions((node.disk / "log").read_text(errors="replace")):
-                self.record.defects.append((now() if at is None else at - booted, f"{node.name}: {summary}"))
+                self.record.defects.append((now() if at is None else self._moment_of(at), f"{node.name}: {summary}"))
+
+    def _moment_of(self, unix_time):
+        """The storm's time for a time in a node's log."""
+        return unix_time - time.time() + now()
 
     # What goes on all the time.
+
+    @contextmanager
+    def _requests(self):
+        with ThreadPoolExecutor(64) as clients, repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND):
+            yield clients
 
     def _ask(self, clients):
         away = self.away()

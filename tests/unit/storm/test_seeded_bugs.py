@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.storm import checks, volumes, week
+from tests.storm import checks, volumes, week, year
 from tests.storm.bugs import STORMS
 
 BUGS = [(seeded.part, bug) for seeded in STORMS.values() for bug in seeded.bugs]
-TABLES = {"services": checks.ROWS, "volumes": volumes.ROWS, "releases": week.ROWS}
+TABLES = {"services": checks.ROWS, "volumes": volumes.ROWS, "releases": week.ROWS, "year": year.ROWS}
 
 
 def test_every_row_has_a_seeded_bug():
