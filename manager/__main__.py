@@ -18,7 +18,7 @@ from flota.base import child
 from flota.base.background import essential, lasting, reason
 from flota.base.logging import configure
 from flota.base.own_memory import disable_core_dumps, shorten_garbage_collection
-from flota.base.unused_memory import give_back_memory
+from flota.base.unused_memory import collect_cycles, give_back_memory
 from flota.manager.process import Manager
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 from flota.rpc.errors import FlotaError
@@ -69,6 +69,8 @@ async def _serve(config: ManagerConfig) -> int:
         child.ready()
         giving_back = asyncio.create_task(lasting(give_back_memory, "unused memory"))
         stack.callback(giving_back.cancel)
+        collecting = asyncio.create_task(lasting(collect_cycles, "garbage collection"))
+        stack.callback(collecting.cancel)
         try:
             await manager.run(stopping)
         except Exception as error:  # noqa: BLE001 - whatever it is, the daemon is told

@@ -28,7 +28,7 @@ _MAX_GRACE = 10.0
 # Some heartbeats: a leader that hands over its work is not silent for so long before.
 _IDLE_TIMEOUT = 0.45
 # Seconds without a call after which a channel disconnects. A call that failed keeps its channel in a reference cycle,
-# and a manager collects old garbage rarely.
+# and the manager of a large swarm collects old garbage rarely.
 _UNUSED_TIMEOUT = 60
 
 

@@ -1,15 +1,23 @@
-"""Returns free pages of this process's heap to the kernel.
+"""Frees what a process no longer uses: reference cycles, and free pages of its heap.
 
-Without it a worker that has started 50 containers keeps 7 MiB of heap that it no longer uses.
+Without the latter a worker that has started 50 containers keeps 7 MiB of heap that it no longer uses.
 """
 
 import asyncio
 import ctypes
+import gc
 import mmap
+import sys
+import time
 from pathlib import Path
 
 # The heap is trimmed once the process has grown by this many bytes, and as many are free.
 _MAX_GROWTH = 2 << 20
+# In blocks of Python's allocator: the growth after which cycles are collected, and the size from which a
+# collection would stop the event loop for too long.
+_MIN_NEW_BLOCKS, _MAX_BLOCKS = 2000, 1_000_000
+# The share of a processor that collections may take.
+_MAX_SHARE = 0.001
 
 
 class _Heap(ctypes.Structure):
@@ -29,6 +37,24 @@ async def give_back_memory(interval: float = 5.0) -> None:
             # By itself malloc returns only the pages at the heap's end.
             await asyncio.to_thread(ctypes.CDLL(None).malloc_trim, 0)
             lowest = _anonymous_bytes()
+
+
+async def collect_cycles(interval: float = 5.0) -> None:
+    """For a process that rarely collects old garbage by itself (`shorten_garbage_collection`). Run until cancelled.
+
+    Cancelled task groups and failed gRPC streams are in cycles with their exceptions. They hold the state of former
+    terms, and connections that gRPC closes only when their calls are freed.
+    """
+    lowest = sys.getallocatedblocks()
+    while True:
+        await asyncio.sleep(interval)
+        blocks = sys.getallocatedblocks()
+        lowest = min(lowest, blocks)
+        if lowest + _MIN_NEW_BLOCKS < blocks < _MAX_BLOCKS:
+            began = time.thread_time()
+            gc.collect()
+            lowest = sys.getallocatedblocks()
+            await asyncio.sleep((time.thread_time() - began) / _MAX_SHARE)
 
 
 def _anonymous_bytes() -> int:

@@ -75,3 +75,5 @@ class AcceptingServer(Server):
             handling = cygrpc._handle_rpc(path, resolver, self._interceptors, call, loop, False)
             # It keeps a reference to itself until the call ends.
             loop.create_task(cygrpc._schedule_rpc_coro(handling, call, loop, path))  # noqa: RUF006
+            # The next call may be months away. A failed one holds its handler's frames, and all that those refer to.
+            del call, handling

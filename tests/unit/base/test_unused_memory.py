@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 FREED = """
 import asyncio, ctypes, re
 from pathlib import Path
@@ -30,3 +32,34 @@ HEAP = """
 
 def test_free_pages_in_the_middle_of_the_heap_are_returned() -> None:
     subprocess.run([sys.executable, "-c", FREED % HEAP], timeout=60, check=True)
+
+
+CYCLES = """
+import asyncio, sys, weakref
+from flota.base import unused_memory
+from flota.base.own_memory import shorten_garbage_collection
+
+class Term:
+    pass
+
+async def main() -> None:
+    shorten_garbage_collection()
+    unused_memory._MAX_BLOCKS = sys.getallocatedblocks() + int(sys.argv[1])
+    task = asyncio.create_task(unused_memory.collect_cycles(0))
+    await asyncio.sleep(0)
+    term = Term()
+    term.itself, term.tasks = term, [[] for _ in range(5000)]
+    alive = weakref.ref(term)
+    del term
+    for _ in range(10):
+        await asyncio.sleep(0)
+    print("kept" if alive() else "freed")
+    task.cancel()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(("room", "fate"), [(100_000, "freed"), (3000, "kept")])
+def test_cycles_are_collected_unless_that_would_take_too_long(room: int, fate: str) -> None:
+    assert subprocess.check_output([sys.executable, "-c", CYCLES, str(room)], text=True, timeout=60).strip() == fate

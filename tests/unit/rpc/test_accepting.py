@@ -1,7 +1,9 @@
 """A busy manager accepts the streams of many workers at a time."""
 
 import asyncio
+import gc
 import time
+from weakref import WeakSet
 
 import grpc.aio
 import pytest
@@ -53,3 +55,28 @@ def test_more_than_one_call_is_accepted_in_a_round(monkeypatch: pytest.MonkeyPat
         # gRPC by itself needs four for each.
         assert runner.run(asyncio.wait_for(rounds_for_calls(), 60)) < CALLS
     assert Echo.passed == CALLS
+
+
+async def test_calls_that_have_failed_are_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accepting, "_STREAMS", frozenset({"/a.B/C"}))
+    held: WeakSet[asyncio.Event] = WeakSet()
+
+    async def refuse(request: bytes, context: grpc.aio.ServicerContext) -> None:
+        state = asyncio.Event()
+        held.add(state)
+        await context.abort(grpc.StatusCode.UNAVAILABLE, "the leader has changed")
+
+    server = accepting.AcceptingServer([Echo()], [])
+    server.add_registered_method_handlers("a.B", {"C": grpc.unary_unary_rpc_method_handler(refuse)})
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            for _ in range(20):
+                with pytest.raises(grpc.aio.AioRpcError, match="the leader has changed"):
+                    await channel.unary_unary("/a.B/C")(b"x", timeout=60)
+        gc.collect()
+        # gRPC's own loop keeps its last call, and the handlers of the newest ones may still be ending.
+        assert len(held) <= 4
+    finally:
+        await server.stop(None)
