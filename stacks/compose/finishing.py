@@ -68,7 +68,8 @@ def _select(services: Map, profiles: Sequence[str]) -> set[str]:
     would: set[str] = set()
     for name in list(services):
         own = services[name].get("profiles", [])
-        if own and "*" not in profiles and not set(own) & set(profiles):
+        # As in Compose, the profile with the empty name is active unless another one is.
+        if own and "*" not in profiles and set(own).isdisjoint(profiles or [""]):
             services.drop(name)
             would |= set(own)
         else:

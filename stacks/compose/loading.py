@@ -326,6 +326,8 @@ _FREE = frozenset({"environment", "labels", "annotations", "sysctls", "options",
 _NAMES = frozenset({"networks", "depends_on"})
 # In a later file, these without a value mean the image's again.
 _OF_IMAGE = ("command", "entrypoint")
+# Keys under `deploy` whose empty text Docker reads as the default.
+_DEFAULT_IF_EMPTY = frozenset({"mode", "endpoint_mode", "condition", "failure_action"})
 
 
 def drop_empty_keys(tree: Map) -> None:
@@ -335,7 +337,18 @@ def drop_empty_keys(tree: Map) -> None:
         for entry in entries.values() if isinstance(entries, Map) else ():
             if section == "services" and isinstance(entry, Map):
                 entry.resets |= {key for key in _OF_IMAGE if key in entry and entry[key] is None}
+                _drop_empty_choices(entry.get("deploy"))
             _forget(entry)
+
+
+def _drop_empty_choices(value: object) -> None:
+    if not isinstance(value, Map):
+        return
+    for key in list(value):
+        if key in _DEFAULT_IF_EMPTY and value[key] == "":
+            value.drop(key)
+        elif key in ("restart_policy", "update_config", "rollback_config"):
+            _drop_empty_choices(value[key])
 
 
 def _forget(value: object) -> None:

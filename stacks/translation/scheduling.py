@@ -97,6 +97,7 @@ def _without_covered(ports: Sequence[Map]) -> list[Map]:
         return (*map(port.get, keys), *port.get(ALLOW, ()))
 
     everywhere = {identity(port): port for port in ports if not host_address(port.get("host_ip", ""))}
+    everywhere |= {identity(port): port for port in ports if not port.get("host_ip")}
     return [
         port
         for port in ports

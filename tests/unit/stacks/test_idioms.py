@@ -11,6 +11,8 @@ from tests.unit.stacks.help import refusal, spec, stack
         ('"127.0.0.1:80:80", "[::1]:80:80"', ["127.0.0.1", "::1"]),
         ('"0.0.0.0:80:80", "[::]:80:80"', [""]),
         ('"[::1]:80:80", "0.0.0.0:80:80"', [""]),
+        ('"80:80", "[::]:80:80"', [""]),
+        ('"[::]:80:80", "80:80"', [""]),
     ],
 )
 def test_a_port_on_an_ipv4_and_an_ipv6_address(ports, addresses):
@@ -53,3 +55,9 @@ def test_a_bridge_becomes_an_overlay_network_with_a_warning():
 @pytest.mark.parametrize("option", ["name: br0", "enable_icc: 'false'", "host_binding_ipv4: 127.0.0.1"])
 def test_an_option_that_needs_a_bridge_is_refused(option):
     assert "this option needs a bridge" in refusal(bridge(f"com.docker.network.bridge.{option}"))
+
+
+def test_an_empty_choice_under_deploy_is_the_default():
+    deploy = "deploy: {{{0}restart_policy: {{{1}delay: 1s}}, update_config: {{{2}delay: 1s}}}}"
+    empty = deploy.format("mode: '', endpoint_mode: '', ", "condition: '', ", "failure_action: '', ")
+    assert spec(empty) == spec(deploy.format("", "", ""))

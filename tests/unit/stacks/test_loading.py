@@ -193,6 +193,12 @@ def test_profiles_choose_services(profiles: list[str], variable: str, services: 
         assert "depends_on" not in tree["services"]["needs"]
 
 
+def test_the_empty_profile_is_enabled_when_no_other_one_is() -> None:
+    text = "services: {web: {image: x, profiles: ['']}, db: {image: x, profiles: ['', data]}}"
+    assert list(project(text).tree["services"]) == ["web", "db"]
+    assert list(project(text, profiles=["data"]).tree["services"]) == ["db"]
+
+
 def test_variables_come_from_the_environment_then_from_env_files(tmp_path: Path) -> None:
     text = "services: {web: {image: 'i:$A-$B-$C'}}"
     write(tmp_path, c__yml=text, __env="A=dot\nB=dot\n", one__env="A=one\nC=one\n", two__env="C=two\n")
