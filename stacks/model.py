@@ -37,6 +37,8 @@ class Stack:
     # The images to build first, if images are built.
     builds: list[Build] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    # Image names that services give to different builds.
+    ambiguous_images: set[str] = field(default_factory=set)
 
     @property
     def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:

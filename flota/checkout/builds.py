@@ -9,10 +9,10 @@ from pathlib import Path
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
 from flota.client.build_context import digest_of
-from flota.client.building import Options, build, is_address
+from flota.client.building import Options, build, default_dockerfile, is_address
 from flota.client.session import Session
-from flota.client.stacks.building import images_read_by, run_builds, text_of, use_images
-from flota.specs.image_ownership import BUILT_FOR, namespace_of
+from flota.client.stacks.building import dockerfile_of, images_read_by, run_builds, text_of, use_images
+from flota.specs.image_ownership import namespace_of
 from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack
 from flota.stacks.translation.builds import Build
@@ -49,13 +49,12 @@ async def build_all(
         if key not in request.built and not request.socket:
             raise NeedsBuild(base_images)
         options.confined_to = "" if request.is_admin else stack.name
-        options.labels[BUILT_FOR] = stack.name
         options.image_stacks.extend(request.image_stacks)
         options.shared_images.update(request.shared_images)
         built[key] = request.built.get(key) or await _build(session, stack.name, one, options, output)
         return built[key]
 
-    use_images(stack, await run_builds(stack.builds, run))
+    use_images(stack, await run_builds(stack, run))
     for spec in stack.services:
         if stack.build_of(spec) is not None:
             spec.annotations.labels[IMAGE] = spec.task.container.image
@@ -95,7 +94,7 @@ def _as_name(service: str) -> str:
 
 
 def _dockerfile(one: Build) -> Path:
-    return Path(one.context, one.dockerfile or "Dockerfile")
+    return dockerfile_of(one) or default_dockerfile(Path(one.context))
 
 
 def _folders(one: Build) -> list[Path]:

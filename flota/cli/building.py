@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from flota.cli.failures import CommandFailed
 from flota.client.building import Options, build
 from flota.client.stacks.building import dockerfile_of, run_builds, text_of, use_images
-from flota.specs.image_ownership import BUILT_FOR
 from flota.stacks.errors import ComposeError
 from flota.v1.image_references import ImageReference
 
@@ -26,7 +25,6 @@ async def build_stack(session: Session, stack: Stack, *, quiet: bool = False) ->
 
     async def run(one: Build, options: Options) -> str:
         print_output(f"Building {one.names[0]}\n".encode())
-        options.labels[BUILT_FOR] = stack.name
         output = _PrefixedOutput(one.service) if len(stack.builds) > 1 else print_output
         try:
             image = await build(
@@ -47,7 +45,7 @@ async def build_stack(session: Session, stack: Stack, *, quiet: bool = False) ->
         return reference
 
     try:
-        use_images(stack, await run_builds(stack.builds, run))
+        use_images(stack, await run_builds(stack, run))
     except ComposeError as error:
         raise CommandFailed(str(error)) from None
     for spec in stack.services:

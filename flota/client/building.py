@@ -49,7 +49,7 @@ async def build(
     this directory sends only those that have changed. Raises ClientError.
     """
     if text is None:
-        dockerfile = dockerfile or _default_dockerfile(directory)
+        dockerfile = dockerfile or default_dockerfile(directory)
         inside, text = _found(directory, dockerfile)
     else:
         inside, dockerfile = "", None
@@ -131,7 +131,7 @@ def images_used(dockerfile: bytes, options: Options) -> list[str]:
 
 def read_dockerfile(directory: Path, path: Path | None) -> bytes:
     """Read the Dockerfile at `path`, or the directory's default one. Raises ClientError."""
-    return _found(directory, path or _default_dockerfile(directory))[1]
+    return _found(directory, path or default_dockerfile(directory))[1]
 
 
 def _ssh_agent(session: Session, name: str, given: str) -> str:
@@ -146,9 +146,10 @@ def _ssh_agent(session: Session, name: str, given: str) -> str:
     return os.path.abspath(path)
 
 
-def _default_dockerfile(directory: Path) -> Path:
+def default_dockerfile(directory: Path) -> Path:
+    """Return the path of the Dockerfile that a directory is built with unless another one is named."""
     usual, lower = directory / "Dockerfile", directory / "dockerfile"
-    return lower if not usual.exists() and lower.exists() else usual
+    return lower if not os.path.exists(usual) and os.path.exists(lower) else usual
 
 
 def _found(directory: Path, path: Path) -> tuple[str, bytes]:

@@ -9,7 +9,7 @@ with Docker's warning if the image is from a registry.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from flota.client.compat.calls import is_unimplemented
@@ -36,6 +36,8 @@ class _Pinned(NamedTuple):
     warning: str = ""
     # For an image that only nodes have: when it got its name, in nanoseconds since 1970. 0 if unknown.
     named_at: int = 0
+    # For such an image: the stack that it was built for, if any.
+    built_for: str = ""
 
 
 class _NotPinned(Exception):
@@ -61,13 +63,18 @@ def _set(spec: ServiceSpec, found: _Pinned) -> None:
 
 
 async def pin_all(
-    session: Session, specs: Iterable[ServiceSpec], there: Mapping[str, Service], resolve_image: str
+    session: Session,
+    specs: Iterable[ServiceSpec],
+    there: Mapping[str, Service],
+    resolve_image: str,
+    ambiguous: Collection[str],
 ) -> list[str]:
     """The same for a stack's services; `there` are the existing ones. `resolve_image` is always, changed or never;
     warnings.
 
     If the file still names the same image, a service keeps its digest when the name cannot be resolved now, or when it
-    leads to a node's image that is older than the service's.
+    leads to a node's image that is older than the service's, or another stack's, or one of several builds with an
+    `ambiguous` name. A service that is new to the name then gets the image of one that keeps it.
     """
     from flota.stacks.translation.names import IMAGE
 
@@ -86,24 +93,21 @@ async def pin_all(
     turns = asyncio.Semaphore(_AT_ONCE)
 
     async def one(image: str) -> list[str]:
+        known = (running[spec.annotations.name] for spec in wanted[image] if spec.annotations.name in running)
+        fallback = next(known, _Pinned(image))
         async with turns:
             try:
                 found = await _pinned(session, image)
             except _NotPinned as failure:
-                known = (running[spec.annotations.name] for spec in wanted[image] if spec.annotations.name in running)
-                fallback = next(known, _Pinned(image))
                 for spec in wanted[image]:
                     _set(spec, running.get(spec.annotations.name, fallback))
                 return [str(failure)]
             warnings = [found.warning]
             for spec in wanted[image]:
-                current = running.get(spec.annotations.name)
-                if current is not None and await _is_newer(session, current.image, found):
+                current = running.get(spec.annotations.name, fallback)
+                if why := await _why_kept(session, spec, current.image, found, image in ambiguous):
                     _set(spec, current)
-                    warnings.append(
-                        f"service {spec.annotations.name} keeps its image, which is newer than the node's {image} "
-                        f"(to go back to the older one: image: {found.image})"
-                    )
+                    warnings.append(f"service {spec.annotations.name} {why} (to run that one: image: {found.image})")
                 else:
                     _set(spec, found)
             return warnings
@@ -111,20 +115,27 @@ async def pin_all(
     return [warning for warnings in await asyncio.gather(*map(one, wanted)) for warning in warnings if warning]
 
 
-async def _is_newer(session: Session, image: str, found: _Pinned) -> bool:
-    """Whether `image` (NAME@ID) got its name later than `found`. Only images that nodes have are compared."""
+async def _why_kept(session: Session, spec: ServiceSpec, image: str, found: _Pinned, is_ambiguous: bool) -> str:
+    """Why `found` must not replace `image` (NAME@ID); empty if it may. Only images that nodes have are compared."""
     import grpc
 
+    from flota.specs.ownership import STACK
     from flota.v1.local_pb2 import ResolveImageRequest
 
     if not found.named_at or "@" not in image or image == found.image:
-        return False
+        return ""
     try:
         current = await _resolve(session, ResolveImageRequest(reference=image))
     except grpc.aio.AioRpcError:
         # No node has that image any longer, or its digest is a registry's.
-        return False
-    return current.named_at.ToNanoseconds() > found.named_at
+        return ""
+    name, stack = spec.task.container.image, spec.annotations.labels.get(STACK)
+    if current.built_for == stack and found.built_for not in ("", stack):
+        return f"keeps the image of its own stack: the node's {name} was built for stack {found.built_for}"
+    if is_ambiguous and current.built_for == found.built_for == stack:
+        return f"keeps its image: the node's {name} may have been built for another service"
+    is_newer = current.named_at.ToNanoseconds() > found.named_at
+    return f"keeps its image, which is newer than the node's {name}" if is_newer else ""
 
 
 async def _pinned(session: Session, image: str) -> _Pinned:
@@ -156,7 +167,8 @@ async def _pinned(session: Session, image: str) -> _Pinned:
         ) from None
     # An architecture may have several variants, which managers do not distinguish.
     platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
-    return _Pinned(f"{name.familiar}@{found.digest}", tuple(platforms), found.warning, found.named_at.ToNanoseconds())
+    named_at = found.named_at.ToNanoseconds()
+    return _Pinned(f"{name.familiar}@{found.digest}", tuple(platforms), found.warning, named_at, found.built_for)
 
 
 async def _resolve(session: Session, request: ResolveImageRequest) -> ResolveImageResponse:
@@ -189,3 +201,18 @@ def _reason(error: object) -> str:
     if is_unimplemented(error):
         return "the managers' release resolves no tags: upgrade flota"
     return error.details() or error.code().name
+
+
+def keep_mounts_pinned(specs: Sequence[ServiceSpec], there: Mapping[str, Service]) -> None:
+    """Where a build has pinned the mount of a service's image, give the mount the image that this service gets now."""
+    from flota.specs.image_ownership import image_key
+    from flota.stacks.translation.names import IMAGE
+
+    images = {image_key(spec.annotations.labels.get(IMAGE, "")): spec.task.container.image for spec in specs}
+    for spec in specs:
+        stored = there.get(spec.annotations.name)
+        mounts = stored.spec.task.container.mounts if stored is not None else ()
+        pinned = {image_key(one.source.partition("@")[0]): one.source for one in mounts if "@" in one.source}
+        for mount in spec.task.container.mounts:
+            if mount.type == mount.TYPE_IMAGE and (key := image_key(mount.source)) in pinned.keys() & images.keys():
+                mount.source = images[key] if "@" in images[key] else pinned[key]

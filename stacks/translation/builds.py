@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -17,17 +18,18 @@ from flota.stacks.translation.objects import data_of
 # Keys that are passed to the builder.
 _KNOWN = frozenset(
     {"args", "context", "dockerfile", "dockerfile_inline", "labels", "no_cache", "platforms", "pull", "secrets"}
-    | {"additional_contexts", "extra_hosts", "no_cache_filter", "shm_size", "ssh", "tags", "target", "ulimits"}
+    | {"additional_contexts", "extra_hosts", "network", "no_cache_filter", "shm_size", "ssh", "tags", "target"}
+    | {"ulimits"}
 )
 # Key → the only values that are allowed.
 _HARMLESS: Mapping[str, tuple[Any, ...]] = {
     "entitlements": ([], ["network.host"]),
     "isolation": ("", "default"),
-    "network": ("", "default", "host", "none"),
     "privileged": (False,),
-    "provenance": (False, "false"),
-    "sbom": (False, "false"),
+    "provenance": (False, "false", ""),
+    "sbom": (False, "false", ""),
 }
+_NETWORKS = ("default", "host", "none")
 # Every node has its own build cache, which is used automatically.
 _CACHES = ("cache_from", "cache_to")
 
@@ -97,6 +99,12 @@ def take_builds(project: Project, stack: str, *, building: bool, preview: bool) 
     return project, builds
 
 
+def ambiguous_images(services: Map) -> set[str]:
+    """Return the image names that services give to different builds."""
+    builds = {(one["image"], repr(one["build"])) for one in services.values() if "build" in one and one.get("image")}
+    return {image for image, count in Counter(image for image, _ in builds).items() if count > 1}
+
+
 def _groups(services: Map, used: list[str]) -> list[list[str]]:
     """Return the services of each build. The first of each has the `build`."""
     groups: dict[tuple[str, str], list[str]] = {}
@@ -121,7 +129,9 @@ def _build(group: list[str], spot: Spot, project: Project, built: set[str]) -> B
         spot.of(given, key).fail(f"builds have no {key}: leave it out")
     if is_remote(given["context"]):
         spot.of(given, "context").fail("only a folder of this machine can be built")
-    if "dockerfile" in given and "dockerfile_inline" in given:
+    if (network := given.get("network")) and network not in _NETWORKS:
+        spot.of(given, "network").fail(f"{network!r} is not allowed; one of {', '.join(_NETWORKS)} is needed")
+    if given.get("dockerfile") and given.get("dockerfile_inline"):
         spot.of(given, "dockerfile_inline").fail("dockerfile: and dockerfile_inline: cannot both be given")
     contexts, service_contexts = dict(given.get("additional_contexts", {})), {}
     for name, value in list(contexts.items()):
@@ -135,8 +145,6 @@ def _build(group: list[str], spot: Spot, project: Project, built: set[str]) -> B
         else:
             contexts[name] = IMAGE_CONTEXT + services[other]["image"]
     platforms = given.get("platforms", [])
-    if len(platforms) > 1:
-        spot.of(given, "platforms").fail("a node builds for itself only: name one platform, or none")
     arguments = {
         key: project.environment.get(key) if value is None else value for key, value in given.get("args", {}).items()
     }
@@ -147,7 +155,8 @@ def _build(group: list[str], spot: Spot, project: Project, built: set[str]) -> B
         given.get("dockerfile", ""),
         given.get("dockerfile_inline", ""),
         given.get("target", ""),
-        next(iter(platforms), ""),
+        # Of several platforms, `docker compose up` also builds only the machine's own.
+        platforms[0] if len(platforms) == 1 else "",
         given.get("pull", False),
         given.get("no_cache", False),
         {key: value for key, value in arguments.items() if value is not None},

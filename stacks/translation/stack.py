@@ -20,7 +20,7 @@ from flota.stacks.errors import ComposeError
 from flota.stacks.extension import LABELS, set_extension
 from flota.stacks.fields import EXTENSION, fill
 from flota.stacks.model import Stack
-from flota.stacks.translation.builds import take_builds
+from flota.stacks.translation.builds import ambiguous_images, take_builds
 from flota.stacks.translation.containers import Containers, platform_of, set_health_test
 from flota.stacks.translation.ignored import ignored_keys
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
@@ -38,11 +38,12 @@ from flota.v1.types_pb2 import Annotations, NetworkAttachmentConfig, RestartPoli
 def translate(project: Project, name: str, *, building: bool = False, preview: bool = False) -> Stack:
     """Convert a finished project to the stack `name`. For the flags, see `take_builds`. Raises ComposeError."""
     try:
+        ambiguous = ambiguous_images(project.tree["services"])
         project, builds = take_builds(project, name, building=building, preview=preview)
         with collecting() as notes:
             stack = _translate(project, name)
         stack.warnings += notes
-        stack.builds = builds
+        stack.builds, stack.ambiguous_images = builds, ambiguous
         return stack
     except ComposeError as error:
         raise explained(error, project.unset) from None

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 from flota.base.background import cancel, to_the_end
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unavailable, Unsupported
@@ -30,6 +31,7 @@ from flota.worker.building import contexts, remote
 from flota.worker.building.cache_mounts import CacheMounts
 from flota.worker.building.client import Client
 from flota.worker.building.executor import Executor
+from flota.worker.building.groups import Group
 from flota.worker.building.run_step import NETWORKS
 from flota.worker.building.steps import Build, Networks, in_thread
 from flota.worker.images.errors import FULL, as_api_errors
@@ -123,6 +125,7 @@ class Builder:
         self._mounts = CacheMounts(self._cache / "mounts")
         self._cleaning: asyncio.Task[None] | None = None
         self._builds: set[asyncio.Task[Image]] = set()
+        self._groups: WeakValueDictionary[str, Group] = WeakValueDictionary()
 
     async def start(self) -> None:
         """Delete, in the background, what interrupted builds and earlier releases left. Raises OSError."""
@@ -187,7 +190,9 @@ class Builder:
     async def _build(self, spec: BuildSpec, client: Client) -> Image:
         place = self._directory / f"build-{secrets.token_hex(6)}"
         layers = self._images.build_steps()
-        build = Build(place, client, layers, self._runtime, self._networks, self._mounts, self._images.make_room)
+        group = self._groups.setdefault(spec.options.group or place.name, Group())
+        group.running.add(layers)
+        build = Build(place, client, layers, self._runtime, self._networks, self._mounts, self._images.make_room, group)
         sent = contexts.Contexts(client, place, self._largest, partial(self._with_room, client), self._mounts)
         try:
             with as_api_errors():
@@ -238,7 +243,10 @@ async def _end(build: Build, sent: contexts.Contexts) -> None:
     build.pins.close()
     await sent.close()
     await in_thread(_delete, build.place)
-    await build.layers.close()
+    try:
+        await build.layers.close()
+    finally:
+        build.group.running.remove(build.layers)
 
 
 def _delete(path: Path) -> None:

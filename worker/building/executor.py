@@ -126,6 +126,7 @@ class Executor:
         base = stages.base(stage)
         with _failing(stage.start):
             self._begin(stage)
+            self._build.begin(stage.start.source)
             parent = self._done[base.index] if isinstance(base, Stage) else await self._base(base)
         if stages.is_replaced(stage):
             return parent
@@ -141,6 +142,7 @@ class Executor:
         for number, one in enumerate(instructions, 2):
             await self._announce(stage, number, len(instructions) + 1, one)
             before = draft.snapshot.id
+            self._build.begin(one.source)
             with _failing(one):
                 await self._execute(stage, draft, one)
             if draft.snapshot.id != before:
@@ -206,11 +208,12 @@ class Executor:
         build, draft = self._build, Draft.empty(self._platform)
         files = [await in_thread(sources.source, directory, "/")]
         key = build.key(draft, "FROM", await in_thread(sources.digest_of, files))
-        if not await build.cached(draft, key):
-            async with build.workspace() as space:
-                root = space.directory()
-                await in_thread(Copier(root, None).copy, files, "/")
-                await build.commit(draft, [key], root)
+        async with build.group.turn(key):
+            if not await build.cached(draft, key):
+                async with build.workspace() as space:
+                    root = space.directory()
+                    await in_thread(Copier(root, None).copy, files, "/")
+                    await build.commit(draft, [key], root)
         draft.record("COPY / /", layer=True)
         return draft
 

@@ -38,11 +38,12 @@ async def workdir(build: Build, draft: Draft, one: Instruction) -> None:
     """WORKDIR: missing directories belong to the current user."""
     path = draft.config["WorkingDir"] = absolute(draft.expand(one.text), draft.directory)
     key = build.key(draft, "WORKDIR", path, draft.user, build.epoch)
-    if path != "/" and not await build.cached(draft, key):
-        async with build.workspace() as space:
-            root = await space.writable(Tree(draft.snapshot.directories))
-            await in_thread(lambda: make_directories(root, path, owner_in(root, draft.user), time=build.epoch))
-            await build.commit(draft, [key], space.upper)
+    async with build.group.turn(key):
+        if path != "/" and not await build.cached(draft, key):
+            async with build.workspace() as space:
+                root = await space.writable(Tree(draft.snapshot.directories))
+                await in_thread(lambda: make_directories(root, path, owner_in(root, draft.user), time=build.epoch))
+                await build.commit(draft, [key], space.upper)
     draft.record(f"WORKDIR {path}", layer=path != "/")
 
 
@@ -57,8 +58,9 @@ async def copy(build: Build, draft: Draft, one: Instruction, origins: Origins) -
         async with build.workspace() as space:
             selected = await _select(build, space, wanted, await space.readable(origin.tree))
             key = build.key(draft, "COPY", replace(wanted, checksum=""), await in_thread(sources.digest_of, selected))
-            if not await build.cached(draft, key, quick):
-                await build.commit(draft, [key, *quick], await _write(space, draft, wanted, selected))
+            async with build.group.turn(key):
+                if not await build.cached(draft, key, quick):
+                    await build.commit(draft, [key, *quick], await _write(space, draft, wanted, selected))
     flags = [f"--{name}={value}" for name, value in (("chown", wanted.owner), ("chmod", wanted.mode)) if value]
     names = [*map(remote.shown, wanted.paths), *(f"<<{name}" for name, _ in wanted.inline)]
     said = [one.keyword, *["--parents"] * wanted.parents, *flags, *names, draft.expand(one.arguments[-1])]

@@ -82,9 +82,11 @@ async def run(build: Build, draft: Draft, one: Instruction, origins: Origins, se
         async with build.workspace() as space:
             read = [await in_thread(sources.source, await space.readable(it.tree), at.source) for at, it in bound]
             key = build.key(draft, described, await in_thread(sources.digest_of, read))
-            if not await build.cached(draft, key, keys):
-                await _execute(build, space, draft, wanted, origins, settings)
-                await build.commit(draft, [key, *keys] if bound else keys, space.upper)
+            async with build.group.turn(key):
+                # Without bind mounts, another build of the group has cached the step under the first key only.
+                if not await build.cached(draft, key if bound else keys[0], keys):
+                    await _execute(build, space, draft, wanted, origins, settings)
+                    await build.commit(draft, [key, *keys] if bound else keys, space.upper)
     arguments = [f"{name}={draft.variables[name]}" for name in draft.arguments]
     draft.record(" ".join(["RUN", *[f"|{len(arguments)}"] * bool(arguments), *arguments, *wanted.command]), layer=True)
 

@@ -7,6 +7,7 @@ step describes itself with the very values that it then works with.
 import asyncio
 import hashlib
 import secrets
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ from flota.v1.objects_pb2 import Task
 from flota.worker.building.cache_mounts import CacheMounts
 from flota.worker.building.client import Client
 from flota.worker.building.configuration import Draft, timestamp
+from flota.worker.building.groups import Group
 from flota.worker.building.layer_tar import write_layer
 from flota.worker.images.build_steps import BuildSteps, Snapshot
 from flota.worker.runtime import mounts
@@ -80,6 +82,7 @@ class Build:
     cache_mounts: CacheMounts
     # Frees disk space if it is short.
     make_room: Callable[[], Awaitable[None]]
+    group: Group
     # SOURCE_DATE_EPOCH.
     epoch: int | None = None
     # Whether the current stage may come from the cache.
@@ -89,6 +92,16 @@ class Build:
     # Keys of the cache mounts that stay pinned until `pins` is closed at the end of the build.
     pinned: set[str] = field(default_factory=set)
     pins: ExitStack = field(default_factory=ExitStack)
+    # The key under which the builds of a series record their result of the current instruction; empty without one.
+    position: str = ""
+    # How often each instruction has occurred so far.
+    seen: Counter[str] = field(default_factory=Counter)
+
+    def begin(self, instruction: str) -> None:
+        """Make this the current instruction."""
+        self.seen[instruction] += 1
+        if series := self.client.options.series:
+            self.position = _digest(self.client.options.confined_to, series, instruction, self.seen[instruction])
 
     def pin_cache_mount(self, key: str) -> None:
         """Keep a cache mount until the build ends."""
@@ -105,12 +118,13 @@ class Build:
         if stack := self.client.options.confined_to:
             # A layer may be made of secrets and cache mounts, which its key does not cover.
             description = ("of the stack", stack, *description)
-        facts = (_KEY_VERSION, draft.snapshot.id, draft.last_run, description)
-        return hashlib.sha256(ascii(facts).encode()).hexdigest()
+        return _digest(_KEY_VERSION, draft.snapshot.id, draft.last_run, description)
 
     async def cached(self, draft: Draft, key: str, also: Sequence[str] = ()) -> bool:
         """Take a step from the cache, if it is there; then it is known under the keys `also`, too."""
-        found = self.layers.find(key, draft.snapshot) if self.use_cache else None
+        # After a revert, the older step would bring back older file times, and `make` would keep the newer program.
+        not_before = self.layers.created(self.position)
+        found = self.layers.find(key, draft.snapshot, self.group.running, not_before) if self.use_cache else None
         if found is None:
             return False
         self._advance(draft, also, *found)
@@ -129,6 +143,10 @@ class Build:
             self._advance(draft, keys, await self.layers.add(draft.snapshot, diff_id, tar), wall_time())
 
     def _advance(self, draft: Draft, keys: Sequence[str], result: Snapshot, created: float) -> None:
-        self.layers.remember(keys, result, created)
+        self.layers.remember([*keys, self.position] if self.position else keys, result, created)
         draft.snapshot, draft.last_run = result, created
         draft.created = timestamp(created if self.epoch is None else self.epoch)
+
+
+def _digest(*facts: object) -> str:
+    return hashlib.sha256(ascii(facts).encode()).hexdigest()

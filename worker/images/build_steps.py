@@ -4,7 +4,7 @@ A step's record says which layer it made. Its key covers the chain id of the lay
 stay: whoever asks for it has them.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import BinaryIO
@@ -57,9 +57,17 @@ class BuildSteps:
         self._index.note_use(image_id)
         return snapshot, self._index.configuration(image_id)
 
-    def find(self, key: str, below: Snapshot) -> tuple[Snapshot, float] | None:
-        """The result of a cached step, and when it was made."""
-        step = self._used.get(key) or self._index.catalogue.index.steps.get(key)
+    def created(self, key: str) -> float:
+        """Return when the step that an earlier build has cached under this key was made; 0 if there is none."""
+        step = self._index.catalogue.index.steps.get(key)
+        return step.created if step is not None else 0.0
+
+    def find(
+        self, key: str, below: Snapshot, running: Iterable["BuildSteps"] = (), not_before: float = 0.0
+    ) -> tuple[Snapshot, float] | None:
+        """The result of a cached step, and when it was made. The steps of the `running` builds count as cached."""
+        places = (self._used, *(other._used for other in running), self._index.catalogue.index.steps)
+        step = next((steps[key] for steps in places if key in steps and steps[key].created >= not_before), None)
         if step is None:
             return None
         self._used[key] = step

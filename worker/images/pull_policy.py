@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from flota.rpc.errors import FlotaError, ResourceExhausted
+from flota.specs.image_ownership import BUILT_FOR
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.worker.images.catalogue import StoredImage, parse_name
@@ -139,6 +140,7 @@ class PullPolicy:
             if mine and not self._is_copy(mine):
                 answer = resolved(mine, self._index.configuration(mine))
                 answer.named_at.FromMicroseconds(int(self._named_at(name, mine) * 1e6))
+                answer.built_for = self._index.catalogue.describe(mine).labels.get(BUILT_FOR, "")
                 answer.warning = await self._what_it_hides(name, mine, auth)
                 return answer
             if there is not None and there.id and not there.several_platforms:
@@ -151,6 +153,7 @@ class PullPolicy:
                         platforms=[there.platform],
                         warning=_doubt(name, error),
                         named_at=there.named_at,
+                        built_for=there.built_for,
                     )
         with as_api_errors():
             return await self._resolve_there(name, auth)
@@ -163,7 +166,9 @@ class PullPolicy:
             return None
         by_tag = await nodes.find(str(replace(name, digest="").tagged()))
         named_at = by_tag.named_at if by_tag is not None and by_tag.id == held.id else held.named_at
-        return ResolveImageResponse(digest=held.id, media_type=CONFIG, platforms=[held.platform], named_at=named_at)
+        return ResolveImageResponse(
+            digest=held.id, media_type=CONFIG, platforms=[held.platform], named_at=named_at, built_for=held.built_for
+        )
 
     def _named_at(self, name: ImageReference, image_id: str) -> float:
         """Return when this node's image got the name. Release 0.2.0 recorded only the times of build and creation."""

@@ -12,7 +12,7 @@ from flota.client import hosts, lookup
 from flota.client.compat import deploy as client_side
 from flota.client.compat.deploy_lock import who
 from flota.client.errors import Missing, Refused
-from flota.client.image_pins import pin_all
+from flota.client.image_pins import keep_mounts_pinned, pin_all
 from flota.client.registry_auth import credentials_for
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
@@ -206,7 +206,9 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
         if name in existing and existing[name].spec.annotations.labels.get(IMAGE) == container.image:
             container.image = existing[name].spec.task.container.image
             warnings.append(f"service {name}: a plan builds nothing, so it does not show whether the image changes")
-    return pinned, warnings + await pin_all(session, to_resolve, existing, options.resolve_image)
+    warnings += await pin_all(session, to_resolve, existing, options.resolve_image, stack.ambiguous_images)
+    keep_mounts_pinned(pinned.services, existing)
+    return pinned, warnings
 
 
 async def _check_external(session: Session, stack: Stack, why: str) -> None:

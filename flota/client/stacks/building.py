@@ -6,13 +6,15 @@ No built image is looked up by name afterwards, because a concurrent deploy may 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import secrets
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from flota.base.background import TaskGroup
 from flota.client.building import Options, images_used, read_dockerfile
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
+from flota.specs.image_ownership import BUILT_FOR
 from flota.stacks.build_order import prerequisites, providers
 from flota.stacks.translation.builds import Build
 from flota.stacks.translation.ordering import in_order
@@ -27,11 +29,12 @@ _MAX_PARALLEL_BUILDS = 4
 Runner = Callable[[Build, Options], Awaitable[str]]
 
 
-async def run_builds(builds: Sequence[Build], run: Runner) -> dict[str, str]:
+async def run_builds(stack: Stack, run: Runner) -> dict[str, str]:
     """Run each build after those that it needs, and independent ones in parallel. Returns NAME@ID by `Build.service`.
 
     The first failure cancels the other builds and is raised. Also raises ComposeError, ClientError.
     """
+    builds, group_id = stack.builds, secrets.token_hex()
     needs = prerequisites(builds, {one.service: images_read_by(one) for one in builds})
     by_service = {service: one for one in builds for service in one.services}
     tasks: dict[str, asyncio.Task[str]] = {}
@@ -40,6 +43,8 @@ async def run_builds(builds: Sequence[Build], run: Runner) -> dict[str, str]:
     async def run_when_ready(one: Build) -> str:
         built = {service: await tasks[service] for service in in_order(needs[one.service], needs)}
         options = options_of(one)
+        options.labels[BUILT_FOR] = stack.name
+        options.series, options.group = f"{stack.name}/{one.service}", group_id
         for name, provider in providers(each for each in builds if each.service in built).items():
             if name not in map(context_name, one.names):
                 options.image_ids[name] = built[provider.service].rpartition("@")[2]

@@ -102,6 +102,7 @@ class ImageHolders:
         found = GetImageHoldersResponse(
             id=image_id,
             platform=self._images[image_id].platform,
+            built_for=self._images[image_id].built_for,
             several_platforms=several,
             holders=self._holders(self._by_id[image_id] - {asking}),
         )

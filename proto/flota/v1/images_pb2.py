@@ -27,7 +27,7 @@ from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66lota/v1/images.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb1\x02\n\tHeldImage\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t\x12$\n\x08platform\x18\x03 \x01(\x0b\x32\x12.flota.v1.Platform\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07\x64igests\x18\x05 \x03(\t\x12\x0e\n\x06\x63opied\x18% \x01(\x08\x12\x13\n\x0bpulled_tags\x18\n \x03(\t\x12\x32\n\x08named_at\x18\x0b \x03(\x0b\x32 .flota.v1.HeldImage.NamedAtEntry\x1aJ\n\x0cNamedAtEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp:\x02\x38\x01\"?\n\nHeldImages\x12\x0c\n\x04port\x18\x01 \x01(\r\x12#\n\x06images\x18\x02 \x03(\x0b\x32\x13.flota.v1.HeldImage\">\n\x16GetImageHoldersRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x11\n\tor_pulled\x18\n \x01(\x08\"\xfb\x01\n\x17GetImageHoldersResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12\x39\n\x07holders\x18\x02 \x03(\x0b\x32(.flota.v1.GetImageHoldersResponse.Holder\x12\x19\n\x11several_platforms\x18\x03 \x01(\x08\x12$\n\x08platform\x18\x04 \x01(\x0b\x32\x12.flota.v1.Platform\x12,\n\x08named_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x1a*\n\x06Holder\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"?\n\x16GetNeededImagesRequest\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\x11\n\tfor_users\x18\x02 \x01(\x08\"<\n\x17GetNeededImagesResponse\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\r\n\x05users\x18\x02 \x01(\t\"M\n\x15GetImageAccessRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08image_id\x18\x02 \x01(\t\x12\x11\n\treference\x18\n \x01(\t\")\n\x16GetImageAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\"H\n\x11\x43laimLayerRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x10\n\x08image_id\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\t\"O\n\x12\x43laimLayerResponse\x12\x39\n\x07sources\x18\x01 \x03(\x0b\x32(.flota.v1.GetImageHoldersResponse.Holder\"o\n\x11RelayLayerRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x11\n\tmanifests\x18\x03 \x03(\x0c\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x14\n\x0cplain_offset\x18\x05 \x01(\x04\"*\n\x0bRelayedPart\x12\r\n\x05plain\x18\x01 \x01(\x08\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"!\n\x13GetHeldImageRequest\x12\n\n\x02id\x18\x01 \x01(\t\"U\n\x14GetHeldImageResponse\x12\x11\n\tmanifests\x18\x03 \x03(\x0c\x12\x15\n\rconfiguration\x18\x01 \x01(\x0c\x12\x13\n\x0blayer_sizes\x18\x02 \x03(\x04\"E\n\x10ReadLayerRequest\x12\x0f\n\x07\x64iff_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x10\n\x08image_id\x18\x03 \x01(\t\"\x19\n\tLayerPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xfd\x01\n\nNodeImages\x12W\n\x0cGetHeldImage\x12\x1d.flota.v1.GetHeldImageRequest\x1a\x1e.flota.v1.GetHeldImageResponse\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x12H\n\tReadLayer\x12\x1a.flota.v1.ReadLayerRequest\x1a\x13.flota.v1.LayerPart\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x30\x01\x12L\n\nRelayLayer\x12\x1b.flota.v1.RelayLayerRequest\x1a\x15.flota.v1.RelayedPart\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66lota/v1/images.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc4\x02\n\tHeldImage\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t\x12$\n\x08platform\x18\x03 \x01(\x0b\x32\x12.flota.v1.Platform\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07\x64igests\x18\x05 \x03(\t\x12\x0e\n\x06\x63opied\x18% \x01(\x08\x12\x13\n\x0bpulled_tags\x18\n \x03(\t\x12\x32\n\x08named_at\x18\x0b \x03(\x0b\x32 .flota.v1.HeldImage.NamedAtEntry\x12\x11\n\tbuilt_for\x18\x0c \x01(\t\x1aJ\n\x0cNamedAtEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp:\x02\x38\x01\"?\n\nHeldImages\x12\x0c\n\x04port\x18\x01 \x01(\r\x12#\n\x06images\x18\x02 \x03(\x0b\x32\x13.flota.v1.HeldImage\">\n\x16GetImageHoldersRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x11\n\tor_pulled\x18\n \x01(\x08\"\x8e\x02\n\x17GetImageHoldersResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12\x39\n\x07holders\x18\x02 \x03(\x0b\x32(.flota.v1.GetImageHoldersResponse.Holder\x12\x19\n\x11several_platforms\x18\x03 \x01(\x08\x12$\n\x08platform\x18\x04 \x01(\x0b\x32\x12.flota.v1.Platform\x12,\n\x08named_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tbuilt_for\x18\x06 \x01(\t\x1a*\n\x06Holder\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"?\n\x16GetNeededImagesRequest\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\x11\n\tfor_users\x18\x02 \x01(\x08\"<\n\x17GetNeededImagesResponse\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\r\n\x05users\x18\x02 \x01(\t\"M\n\x15GetImageAccessRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08image_id\x18\x02 \x01(\t\x12\x11\n\treference\x18\n \x01(\t\")\n\x16GetImageAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\"H\n\x11\x43laimLayerRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x10\n\x08image_id\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\t\"O\n\x12\x43laimLayerResponse\x12\x39\n\x07sources\x18\x01 \x03(\x0b\x32(.flota.v1.GetImageHoldersResponse.Holder\"o\n\x11RelayLayerRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x11\n\tmanifests\x18\x03 \x03(\x0c\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x14\n\x0cplain_offset\x18\x05 \x01(\x04\"*\n\x0bRelayedPart\x12\r\n\x05plain\x18\x01 \x01(\x08\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"!\n\x13GetHeldImageRequest\x12\n\n\x02id\x18\x01 \x01(\t\"U\n\x14GetHeldImageResponse\x12\x11\n\tmanifests\x18\x03 \x03(\x0c\x12\x15\n\rconfiguration\x18\x01 \x01(\x0c\x12\x13\n\x0blayer_sizes\x18\x02 \x03(\x04\"E\n\x10ReadLayerRequest\x12\x0f\n\x07\x64iff_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x10\n\x08image_id\x18\x03 \x01(\t\"\x19\n\tLayerPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xfd\x01\n\nNodeImages\x12W\n\x0cGetHeldImage\x12\x1d.flota.v1.GetHeldImageRequest\x1a\x1e.flota.v1.GetHeldImageResponse\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x12H\n\tReadLayer\x12\x1a.flota.v1.ReadLayerRequest\x1a\x13.flota.v1.LayerPart\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x30\x01\x12L\n\nRelayLayer\x12\x1b.flota.v1.RelayLayerRequest\x1a\x15.flota.v1.RelayedPart\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,41 +43,41 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NODEIMAGES'].methods_by_name['RelayLayer']._loaded_options = None
   _globals['_NODEIMAGES'].methods_by_name['RelayLayer']._serialized_options = b'\212\311\030\004\n\002\001\002'
   _globals['_HELDIMAGE']._serialized_start=112
-  _globals['_HELDIMAGE']._serialized_end=417
-  _globals['_HELDIMAGE_NAMEDATENTRY']._serialized_start=343
-  _globals['_HELDIMAGE_NAMEDATENTRY']._serialized_end=417
-  _globals['_HELDIMAGES']._serialized_start=419
-  _globals['_HELDIMAGES']._serialized_end=482
-  _globals['_GETIMAGEHOLDERSREQUEST']._serialized_start=484
-  _globals['_GETIMAGEHOLDERSREQUEST']._serialized_end=546
-  _globals['_GETIMAGEHOLDERSRESPONSE']._serialized_start=549
-  _globals['_GETIMAGEHOLDERSRESPONSE']._serialized_end=800
-  _globals['_GETIMAGEHOLDERSRESPONSE_HOLDER']._serialized_start=758
-  _globals['_GETIMAGEHOLDERSRESPONSE_HOLDER']._serialized_end=800
-  _globals['_GETNEEDEDIMAGESREQUEST']._serialized_start=802
-  _globals['_GETNEEDEDIMAGESREQUEST']._serialized_end=865
-  _globals['_GETNEEDEDIMAGESRESPONSE']._serialized_start=867
-  _globals['_GETNEEDEDIMAGESRESPONSE']._serialized_end=927
-  _globals['_GETIMAGEACCESSREQUEST']._serialized_start=929
-  _globals['_GETIMAGEACCESSREQUEST']._serialized_end=1006
-  _globals['_GETIMAGEACCESSRESPONSE']._serialized_start=1008
-  _globals['_GETIMAGEACCESSRESPONSE']._serialized_end=1049
-  _globals['_CLAIMLAYERREQUEST']._serialized_start=1051
-  _globals['_CLAIMLAYERREQUEST']._serialized_end=1123
-  _globals['_CLAIMLAYERRESPONSE']._serialized_start=1125
-  _globals['_CLAIMLAYERRESPONSE']._serialized_end=1204
-  _globals['_RELAYLAYERREQUEST']._serialized_start=1206
-  _globals['_RELAYLAYERREQUEST']._serialized_end=1317
-  _globals['_RELAYEDPART']._serialized_start=1319
-  _globals['_RELAYEDPART']._serialized_end=1361
-  _globals['_GETHELDIMAGEREQUEST']._serialized_start=1363
-  _globals['_GETHELDIMAGEREQUEST']._serialized_end=1396
-  _globals['_GETHELDIMAGERESPONSE']._serialized_start=1398
-  _globals['_GETHELDIMAGERESPONSE']._serialized_end=1483
-  _globals['_READLAYERREQUEST']._serialized_start=1485
-  _globals['_READLAYERREQUEST']._serialized_end=1554
-  _globals['_LAYERPART']._serialized_start=1556
-  _globals['_LAYERPART']._serialized_end=1581
-  _globals['_NODEIMAGES']._serialized_start=1584
-  _globals['_NODEIMAGES']._serialized_end=1837
+  _globals['_HELDIMAGE']._serialized_end=436
+  _globals['_HELDIMAGE_NAMEDATENTRY']._serialized_start=362
+  _globals['_HELDIMAGE_NAMEDATENTRY']._serialized_end=436
+  _globals['_HELDIMAGES']._serialized_start=438
+  _globals['_HELDIMAGES']._serialized_end=501
+  _globals['_GETIMAGEHOLDERSREQUEST']._serialized_start=503
+  _globals['_GETIMAGEHOLDERSREQUEST']._serialized_end=565
+  _globals['_GETIMAGEHOLDERSRESPONSE']._serialized_start=568
+  _globals['_GETIMAGEHOLDERSRESPONSE']._serialized_end=838
+  _globals['_GETIMAGEHOLDERSRESPONSE_HOLDER']._serialized_start=796
+  _globals['_GETIMAGEHOLDERSRESPONSE_HOLDER']._serialized_end=838
+  _globals['_GETNEEDEDIMAGESREQUEST']._serialized_start=840
+  _globals['_GETNEEDEDIMAGESREQUEST']._serialized_end=903
+  _globals['_GETNEEDEDIMAGESRESPONSE']._serialized_start=905
+  _globals['_GETNEEDEDIMAGESRESPONSE']._serialized_end=965
+  _globals['_GETIMAGEACCESSREQUEST']._serialized_start=967
+  _globals['_GETIMAGEACCESSREQUEST']._serialized_end=1044
+  _globals['_GETIMAGEACCESSRESPONSE']._serialized_start=1046
+  _globals['_GETIMAGEACCESSRESPONSE']._serialized_end=1087
+  _globals['_CLAIMLAYERREQUEST']._serialized_start=1089
+  _globals['_CLAIMLAYERREQUEST']._serialized_end=1161
+  _globals['_CLAIMLAYERRESPONSE']._serialized_start=1163
+  _globals['_CLAIMLAYERRESPONSE']._serialized_end=1242
+  _globals['_RELAYLAYERREQUEST']._serialized_start=1244
+  _globals['_RELAYLAYERREQUEST']._serialized_end=1355
+  _globals['_RELAYEDPART']._serialized_start=1357
+  _globals['_RELAYEDPART']._serialized_end=1399
+  _globals['_GETHELDIMAGEREQUEST']._serialized_start=1401
+  _globals['_GETHELDIMAGEREQUEST']._serialized_end=1434
+  _globals['_GETHELDIMAGERESPONSE']._serialized_start=1436
+  _globals['_GETHELDIMAGERESPONSE']._serialized_end=1521
+  _globals['_READLAYERREQUEST']._serialized_start=1523
+  _globals['_READLAYERREQUEST']._serialized_end=1592
+  _globals['_LAYERPART']._serialized_start=1594
+  _globals['_LAYERPART']._serialized_end=1619
+  _globals['_NODEIMAGES']._serialized_start=1622
+  _globals['_NODEIMAGES']._serialized_end=1875
 # @@protoc_insertion_point(module_scope)

@@ -70,10 +70,13 @@ class HeldImage(_message.Message):
     COPIED_FIELD_NUMBER: _builtins.int
     PULLED_TAGS_FIELD_NUMBER: _builtins.int
     NAMED_AT_FIELD_NUMBER: _builtins.int
+    BUILT_FOR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """sha256:… of its configuration."""
     copied: _builtins.bool
     """It came from another node, which may have given its tags to another image since."""
+    built_for: _builtins.str
+    """The stack that it was built for, if any."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names with tags, in full, that no registry gave it."""
@@ -105,10 +108,11 @@ class HeldImage(_message.Message):
         copied: _builtins.bool = ...,
         pulled_tags: _abc.Iterable[_builtins.str] | None = ...,
         named_at: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
+        built_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "named_at", b"named_at", "platform", b"platform", "pulled_tags", b"pulled_tags", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_for", b"built_for", "copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "named_at", b"named_at", "platform", b"platform", "pulled_tags", b"pulled_tags", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -194,10 +198,13 @@ class GetImageHoldersResponse(_message.Message):
     SEVERAL_PLATFORMS_FIELD_NUMBER: _builtins.int
     PLATFORM_FIELD_NUMBER: _builtins.int
     NAMED_AT_FIELD_NUMBER: _builtins.int
+    BUILT_FOR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The image, for the platform of the node that asks, of several the last to get the name; empty = no node has one."""
     several_platforms: _builtins.bool
     """The name means images for several platforms, each on nodes of its own."""
+    built_for: _builtins.str
+    """As in HeldImage."""
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetImageHoldersResponse.Holder]:
         """Nodes to ask, in this order: some of those that have it, without the one that asks."""
@@ -216,10 +223,11 @@ class GetImageHoldersResponse(_message.Message):
         several_platforms: _builtins.bool = ...,
         platform: _types_pb2.Platform | None = ...,
         named_at: _timestamp_pb2.Timestamp | None = ...,
+        built_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["named_at", b"named_at", "platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holders", b"holders", "id", b"id", "named_at", b"named_at", "platform", b"platform", "several_platforms", b"several_platforms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_for", b"built_for", "holders", b"holders", "id", b"id", "named_at", b"named_at", "platform", b"platform", "several_platforms", b"several_platforms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -878,6 +878,8 @@ class BuildImageRequest(_message.Message):
         FILES_ON_REQUEST_FIELD_NUMBER: _builtins.int
         RESOURCES_FIELD_NUMBER: _builtins.int
         CONTEXT_KEY_FIELD_NUMBER: _builtins.int
+        SERIES_FIELD_NUMBER: _builtins.int
+        GROUP_FIELD_NUMBER: _builtins.int
         dockerfile: _builtins.str
         """Path within the context; empty = Dockerfile."""
         target: _builtins.str
@@ -910,6 +912,12 @@ class BuildImageRequest(_message.Message):
         """With files_on_request: the node keeps the contexts' files for the next build that has the same key, and lists
         them in its questions. Empty = it keeps nothing.
         """
+        series: _builtins.str
+        """Names the successive builds of one service. None of them takes a step from the cache that is older than the one
+        that the previous build had there, so a reverted file gets a new time. Empty = any cached step is taken.
+        """
+        group: _builtins.str
+        """Builds that run at the same time with the same group execute a step that they have in common only once."""
         @_builtins.property
         def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """name[:tag] of what is built; none = only its id."""
@@ -995,10 +1003,12 @@ class BuildImageRequest(_message.Message):
             files_on_request: _builtins.bool = ...,
             resources: _types_pb2.ResourceRequirements | None = ...,
             context_key: _builtins.str = ...,
+            series: _builtins.str = ...,
+            group: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "dockerfile_text", b"dockerfile_text", "resources", b"resources"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "answers", b"answers", "arguments", b"arguments", "confined_to", b"confined_to", "context_key", b"context_key", "contexts", b"contexts", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "files_on_request", b"files_on_request", "hosts", b"hosts", "image_ids", b"image_ids", "image_stacks", b"image_stacks", "labels", b"labels", "network", b"network", "no_cache", b"no_cache", "no_cache_stages", b"no_cache_stages", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "resources", b"resources", "secrets", b"secrets", "shared_images", b"shared_images", "shm_size_bytes", b"shm_size_bytes", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "answers", b"answers", "arguments", b"arguments", "confined_to", b"confined_to", "context_key", b"context_key", "contexts", b"contexts", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "files_on_request", b"files_on_request", "group", b"group", "hosts", b"hosts", "image_ids", b"image_ids", "image_stacks", b"image_stacks", "labels", b"labels", "network", b"network", "no_cache", b"no_cache", "no_cache_stages", b"no_cache_stages", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "resources", b"resources", "secrets", b"secrets", "series", b"series", "shared_images", b"shared_images", "shm_size_bytes", b"shm_size_bytes", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__dockerfile_text: _TypeAlias = _typing.Literal["dockerfile_text"]  # noqa: Y015
         _WhichOneofArgType__dockerfile_text: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text"]  # noqa: Y015
@@ -2558,6 +2568,7 @@ class ResolveImageResponse(_message.Message):
     PLATFORMS_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
     NAMED_AT_FIELD_NUMBER: _builtins.int
+    BUILT_FOR_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """sha256:… of what the name stands for at the registry: a manifest, or an index of several."""
     media_type: _builtins.str
@@ -2565,6 +2576,8 @@ class ResolveImageResponse(_message.Message):
     size_bytes: _builtins.int
     warning: _builtins.str
     """For the user: the name stands for an image of a node, though its registry has another one, or may have."""
+    built_for: _builtins.str
+    """For an image that only nodes have: the stack that it was built for, if any."""
     @_builtins.property
     def platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]:
         """What the image exists for."""
@@ -2582,10 +2595,11 @@ class ResolveImageResponse(_message.Message):
         platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
         warning: _builtins.str = ...,
         named_at: _timestamp_pb2.Timestamp | None = ...,
+        built_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["named_at", b"named_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "media_type", b"media_type", "named_at", b"named_at", "platforms", b"platforms", "size_bytes", b"size_bytes", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_for", b"built_for", "digest", b"digest", "media_type", b"media_type", "named_at", b"named_at", "platforms", b"platforms", "size_bytes", b"size_bytes", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ import hashlib
 import io
 import json
 import os
+import secrets
 import stat
 import tarfile
 from collections.abc import AsyncIterator, Mapping
@@ -161,7 +162,7 @@ class Node:
         layers = (await self.images.find(image)).layers
         if not layers:
             return {}
-        async with self.runtime.roots.image_of("look", layers) as root:
+        async with self.runtime.roots.image_of(f"look-{secrets.token_hex(4)}", layers) as root:
             found = {f"/{path.relative_to(root)}": _described(path) for path in _walk(root)}
         changed = {name: said for name, said in found.items() if self._base.get(name) != said}
         is_on_base = "/bin/busybox" in found

@@ -1,5 +1,6 @@
 """A step comes from the cache only if everything that it depends on is the same."""
 
+import asyncio
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -164,3 +165,35 @@ def test_the_cache_of_earlier_releases_is_deleted(node: Node) -> None:
     node.run(node.builder.start())
     node.run(node.builder.stop())
     assert {path.name for path in (*builds.iterdir(), *(builds / "cache").iterdir())} <= {"cache", "mounts"}
+
+
+def test_a_reverted_file_is_newer_than_before_in_a_series(node: Node) -> None:
+    compile = "if [ ! -e /out/program ] || [ /source -nt /out/program ]; then cp -p /source /out/program; fi"
+    text = (
+        "FROM busybox AS unchanged\nCOPY other /\nFROM busybox\nCOPY source /\nCOPY other /\n"
+        f"RUN --mount=from=unchanged,target=/u --mount=type=cache,target=/out {compile}; cp /out/program /"
+    )
+
+    def commit(time: int, source: str, other: str) -> Built:
+        return node.build(text, tar_of({"source": source, "other": other}, time=time), series="shop/web")
+
+    built = [commit(1, "old", "a"), commit(2, "new", "a"), commit(3, "old", "b")]
+    assert [one.text("/program") for one in built] == ["old", "new", "old"]
+    assert commit(4, "old", "b").id == built[-1].id
+
+
+def test_the_builds_of_a_group_execute_a_common_step_once(node: Node) -> None:
+    text = (
+        "FROM files AS first\nFROM busybox\nWORKDIR /group\nCOPY --from=first a .\n"
+        "RUN cat /proc/sys/kernel/random/uuid >common\nARG NAME\nRUN echo $NAME >own"
+    )
+
+    async def deploy(group: str) -> list[Built]:
+        given = {"sent": {"files": {"a": "group"}}, "group": group}
+        builds = (node.building(text, arguments={"NAME": name}, series=name, **given) for name in ("web", "jobs"))
+        return await asyncio.gather(*builds)
+
+    web, jobs = node.run(deploy("first"))
+    assert web.text("/group/common") == jobs.text("/group/common")
+    assert (web.text("/group/own"), jobs.text("/group/own")) == ("web", "jobs")
+    assert [one.id for one in node.run(deploy("second"))] == [web.id, jobs.id]

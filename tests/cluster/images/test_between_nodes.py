@@ -1,5 +1,6 @@
 """`docker build` on one node, a service on three: no registry, no `image load` elsewhere."""
 
+import json
 import os
 import subprocess
 from collections.abc import Callable
@@ -37,6 +38,8 @@ def test_an_image_is_built_on_one_node_and_runs_on_three(make_lab: Callable[...,
         docker(lab.nodes["m1"].run_directory, "build", "-q", "-t", name, str(tmp_path))
     runs_on_three(lab)
     keeps_the_newer_build(lab, tmp_path)
+    keeps_the_build_of_its_stack(lab, tmp_path)
+    keeps_different_builds_of_one_name(lab, tmp_path)
 
 
 def keeps_the_newer_build(lab: Lab, folder: Path) -> None:
@@ -58,6 +61,40 @@ def keeps_the_newer_build(lab: Lab, folder: Path) -> None:
     m1.flota("image", "tag", built[0].strip(), "web")
     m1.flota(*deploy)
     assert image() == built[0]
+
+
+def keeps_the_build_of_its_stack(lab: Lab, folder: Path) -> None:
+    """After staging has taken the name, a deploy of production leaves its services and their mounts as they are."""
+    m1, file = lab.nodes["m1"], folder / "compose.yml"
+    mount = "{type: image, source: app, target: /app}"
+    file.write_text(f"services:\n  web: {{image: app, build: ., volumes: [{mount}], deploy: {{replicas: 0}}}}\n")
+    deploy = ("stack", "deploy", "-d", "-c", str(file))
+
+    def images(service: str) -> list[str]:
+        (found,) = json.loads(m1.flota("service", "inspect", service))
+        container = found["Spec"]["TaskTemplate"]["ContainerSpec"]
+        return [container["Image"], *(one["Source"] for one in container.get("Mounts", ()))]
+
+    m1.flota(*deploy, "--build", "production")
+    built, _ = images("production_web")
+    m1.flota(*deploy, "--build", "staging")
+    file.write_text(file.read_text() + "  jobs: {image: app, deploy: {replicas: 0}}\n")
+    # m1 has the images itself, and m3 learns of them from the leader.
+    for node in (m1, lab.nodes["m3"]):
+        node.flota(*deploy, "production")
+        assert images("production_web") + images("production_jobs") == [built] * 3
+
+
+def keeps_different_builds_of_one_name(lab: Lab, folder: Path) -> None:
+    lines = [f"  {one}: {{image: both, build: {{labels: [role={one}]}}, deploy: {{replicas: 0}}}}\n" for one in "ab"]
+    (folder / "compose.yml").write_text("services:\n" + "".join(lines))
+    m1, deploy = lab.nodes["m1"], ("stack", "deploy", "-d", "-c", str(folder / "compose.yml"), "pair")
+    images = ("service", "inspect", "--format", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "pair_a", "pair_b")
+    m1.flota(*deploy, "--build")
+    built = m1.flota(*images)
+    m1.flota(*deploy)
+    assert m1.flota(*images) == built
+    assert len(set(built.split())) == 2
 
 
 # Most of its time goes into making, packing and unpacking Debian's Python.

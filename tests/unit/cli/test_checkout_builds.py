@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.checkout.builds import _check, _digest
+from flota.checkout.builds import _check, _digest, _dockerfile
 from flota.checkout.output import BuildOutput
 from flota.client.building import Options
 from flota.stacks.errors import ComposeError
@@ -61,3 +61,8 @@ def test_the_output_of_a_build_is_bounded_plain_and_without_secrets() -> None:
     for part in (b"line\n" * 100_000, b"\x1b[31mses", b"ame\x1b[0m\x07 and open up\n", b"x" * 1000):
         output.add(part)
     assert output.lines() == [*["line"] * 18, "*** and ***", "x" * 200]
+
+
+def test_a_dockerfile_in_lower_case_is_found(tmp_path: Path) -> None:
+    (tmp_path / "dockerfile").write_text("FROM scratch")
+    assert _dockerfile(build_of(tmp_path)) == tmp_path / "dockerfile"

@@ -30,7 +30,7 @@ async def run_all(stack):
         finished[one.service] = options
         return f"{one.names[0]}@id-of-{one.service}"
 
-    use_images(stack, await run_builds(stack.builds, run))
+    use_images(stack, await run_builds(stack, run))
     return finished
 
 
@@ -53,6 +53,12 @@ async def test_a_build_gets_the_id_of_the_image_that_it_needs(api):
     assert dict(finished["api"].image_ids) == {"shop-core": "id-of-core"}
     if "service:" in api:
         assert dict(finished["api"].contexts) == {"x": "docker-image://shop-core@id-of-core"}
+
+
+async def test_the_builds_of_a_deploy_are_one_group_and_those_of_a_service_one_series():
+    first, second = [await run_all(stack_of(a=inline("FROM x"), b=inline("FROM x"))) for _ in range(2)]
+    assert first["a"].group == first["b"].group != second["a"].group
+    assert first["a"].series == second["a"].series != first["b"].series
 
 
 async def test_from_wins_over_an_opposite_depends_on():
@@ -90,7 +96,7 @@ async def test_independent_builds_run_in_parallel_and_a_failure_cancels_the_othe
 
     stack = stack_of(a=inline("FROM x"), b=inline("FROM x"), c=inline("FROM shop-a"))
     with pytest.raises(OSError, match="a fails"):
-        await asyncio.wait_for(run_builds(stack.builds, run), 60)
+        await asyncio.wait_for(run_builds(stack, run), 60)
     assert cancelled == ["b"]
 
 

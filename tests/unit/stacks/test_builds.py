@@ -87,9 +87,8 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
     ("build", "said"),
     [
         ("{context: ., privileged: true}", "build.privileged: builds have no privileged: leave it out"),
-        ("{context: ., network: front}", "build.network: builds have no network"),
+        ("{context: ., network: front}", "build.network: 'front' is not allowed; one of default, host, none"),
         ("https://example.com/a.git", "build.context: only a folder of this machine can be built"),
-        ("{platforms: [linux/amd64, linux/arm64]}", "build.platforms: a node builds for itself only"),
         ("{dockerfile: a, dockerfile_inline: b}", "cannot both be given"),
         ("{secrets: [nope]}", "secret 'nope' is not defined"),
         ("{additional_contexts: {a: 'service:nope'}}", "there is no service 'nope'"),
@@ -111,3 +110,11 @@ def test_without_building_it_is_told_of() -> None:
 def test_load_names_built_images_on_request() -> None:
     loaded = project("services: {Web: {build: .}}", name="shop", building=True)
     assert loaded.tree["services"]["Web"]["image"] == "shop-web"
+
+
+@pytest.mark.parametrize(
+    "keys", ["platforms: [linux/arm64, linux/amd64]", "dockerfile: ''", "provenance: '', sbom: ''"]
+)
+def test_keys_that_ask_for_no_more_than_the_default(keys: str) -> None:
+    text = "services: {{web: {{build: {{dockerfile_inline: FROM x, {}}}}}}}"
+    assert built(text.format(keys)).builds == built(text.format("")).builds

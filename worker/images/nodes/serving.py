@@ -18,6 +18,7 @@ from flota.rpc.auth.callers import Trust, current_caller
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, ResourceExhausted
 from flota.rpc.servers import node_server
+from flota.specs.image_ownership import BUILT_FOR
 from flota.v1 import images_pb2_grpc
 from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import (
@@ -84,7 +85,7 @@ class SharedImages:
                 digests = record.manifests if record.pulled else ()
                 tags = sorted(unregistered_tags(image_id, record))
                 held = HeldImage(id=image_id, tags=tags, platform=known.platform, digests=digests)
-                held.copied = record.is_copy(image_id)
+                held.copied, held.built_for = record.is_copy(image_id), known.labels.get(BUILT_FOR, "")
                 for tag in () if held.copied else record.named.keys() & tags:
                     held.named_at[tag].FromMicroseconds(int(record.named[tag] * 1e6))
                 held.pulled_tags.extend(sorted(record.tags.difference(tags)))
