@@ -94,8 +94,11 @@ class Resolver:
         return wire.reply(question, wire.NOERROR, known, limit)
 
     def _stack_of(self, task_id: str, networks: Sequence[str]) -> str:
-        peers = (self._model.by_id(network_id)[0].get(task_id) for network_id in networks)
-        return next((peer.stack for peer in peers if peer is not None), "")
+        # A plain loop, because every query comes here.
+        for network_id in networks:
+            if (peer := self._model.by_id(network_id)[0].get(task_id)) is not None:
+                return peer.stack
+        return ""
 
     def _holders(self, name: str, networks: Sequence[str], own: str) -> set[str]:
         """The stacks that answer for a name to a task of the stack `own`: several only if none had it first."""
