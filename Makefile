@@ -30,7 +30,6 @@ setup: runtime ## everything: Debian packages, the tools that tests drive, the v
 
 packaging:
 	@tools/setup/packages.sh tools/setup/debian-packages-python.txt tools/setup/debian-packages-build.txt
-	@tools/setup/uv.sh
 
 demo: runtime ## a swarm of five on this machine: deploy, scale, update, lose a worker (KEEP=1 leaves it running)
 	@tools/setup/packages.sh tools/demo/debian-packages.txt
@@ -72,13 +71,13 @@ storm-bugs: setup ## short storms with seeded bugs; prints which rows of the sto
 	@failed=0; for name in releases failover outage volumes week year; do $(PYTHON) -m tests.storm --bugs $$name || failed=1; done; \
 	  cat build/storm/bugs-*/caught; exit $$failed
 
-deb: packaging ## flota as a package for Debian 12 and 13 and Ubuntu 24.04, in build/ (VERSION=1.2.0+1 names it)
-	@tools/deb/build $(if $(VERSION),--version $(VERSION))
+deb: ## flota as a package for Debian 12 and 13 and Ubuntu 24.04, in build/, without root (VERSION=1.2.0+1, ARCHITECTURE=arm64)
+	@tools/deb/build $(if $(VERSION),--version $(VERSION)) $(if $(ARCHITECTURE),--architecture $(ARCHITECTURE))
 
 repository: packaging ## a signed apt repository of the packages in build/ (URL=https://… where it will be, KEY=… of your gpg keyring)
 	@tools/deb/repository $(if $(URL),--url '$(URL)') $(if $(KEY),--key '$(KEY)')
 
-deb-test: deb ## the package on fresh machines of Debian 12 and 13: installed, over itself, removed
+deb-test: packaging deb ## the package on fresh machines of Debian 12 and 13: installed, over itself, removed
 	@tools/deb/test
 
 vm-test: setup ## the package on machines with a systemd of their own: a swarm, planned reboots, upgrades (STORY=swarm: one alone)

@@ -3,10 +3,41 @@
 import re
 from pathlib import Path
 
-from debian import NEXT, ROOT, Wrong, debian_tree, package, wait
+from debian import (
+    LAPTOP,
+    NEXT,
+    ROOT,
+    Wrong,
+    debian_tree,
+    minimal_tree,
+    package,
+    package_index,
+    run,
+    sources_in_git,
+    wait,
+)
 from machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked
 
 COMMANDS = 3
+URL = "file:///srv/flota"
+# Debian's .profile puts ~/.local/bin, where uv installs commands, into PATH if it exists.
+HOME = """
+mkdir -p -m 700 .ssh .config/uv .local/bin
+echo 'StrictHostKeyChecking accept-new' >.ssh/config
+printf '%s\\n' 'no-index = true' 'find-links = ["/index"]' >.config/uv/uv.toml
+ssh-keygen -qN '' -f .ssh/id_ed25519 -t ed25519 && cat .ssh/*.pub
+"""
+# A second network of a machine that is no router, and a server in it.
+PRIVATE = """
+sysctl -qw net.ipv4.ip_forward=0
+ip netns add private; ip link add eth1 up type veth peer eth0 netns private; ip address add 192.168.77.1/24 dev eth1
+ip -n private address add 192.168.77.2/24 dev eth0; ip -n private link set eth0 up
+ip -n private route add default via 192.168.77.1
+systemd-run --quiet --service-type=forking ip netns exec private python3 -c "
+import http.server as h, os
+server = h.HTTPServer(('', 80), h.SimpleHTTPRequestHandler)
+os.fork() or server.serve_forever()"
+"""
 CONTAINERS = ("sh", "-c", "pgrep -x busybox | sort | xargs")
 PINNED = "flota service create --quiet --name pinned --constraint node.hostname==w1 --init busybox:latest sleep 1000000"
 # Files, mounts, devices, firewall rules and processes of flota. /var/lib/flota itself is a mount of these machines.
@@ -25,15 +56,31 @@ def with_user(machine: Machine, key: str, user: str = "root") -> str:
     return f"{user}@{machine.address}"
 
 
+def bare_laptop(machines: Machines, binds: dict[Path, str] | None = None) -> tuple[Machine, str]:
+    """A machine with uv and ssh, and the public key of its user ann, who cannot become root.
+
+    Her package index is a folder, and flota's repository is at URL.
+    """
+    sources = sources_in_git(machines.where / "sources")
+    shown = {(ROOT / ".cache/uv/bin/uv").resolve(): "/usr/local/bin/uv", package_index(): "/index", sources: "/sources"}
+    laptop = machines.boot("laptop", minimal_tree("laptop", LAPTOP), shown | (binds or {}))
+    laptop.inside("sh", "-ec", "useradd --create-home ann; cp -r /sources /srv/flota; chown -R ann /srv/flota")
+    return laptop, laptop.inside("su", "-", "ann", "-c", HOME)
+
+
 def laptop_with_key(machines: Machines, binds: dict[Path, str] | None = None) -> tuple[Machine, str]:
-    """A machine with flota's package and the user ann, and her public key."""
-    this, file = files_of()
-    laptop = machines.boot("laptop", debian_tree("laptop", ["curl"]), this | (binds or {}))
-    laptop.inside("sh", "-c", f"apt-get install -qy {file} && systemctl stop flota && useradd --create-home ann")
-    laptop.inside("su", "-", "ann", "-c", "mkdir -m 700 .ssh && echo 'StrictHostKeyChecking accept-new' > .ssh/config")
-    return laptop, laptop.inside(
-        "su", "-", "ann", "-c", "ssh-keygen -qN '' -f .ssh/id_ed25519 -t ed25519; cat .ssh/*.pub"
-    )
+    """The same with flota."""
+    laptop, key = bare_laptop(machines, binds)
+    laptop.inside("su", "-", "ann", "-c", f"uv tool install --quiet git+{URL}")
+    return laptop, key
+
+
+def readme_commands(*destinations: str) -> list[str]:
+    """The README's first two commands, for these machines."""
+    block = (ROOT / "README.md").read_text().split("```")[1].replace("git+URL", f"git+{URL}")
+    for number, destination in enumerate(destinations, 1):
+        block = block.replace(f"root@203.0.113.{number}", destination)
+    return block.strip().splitlines()[:2]
 
 
 def expect(printed: str, *parts: str) -> None:
@@ -50,10 +97,9 @@ def files_of(version: str = "") -> tuple[dict[Path, str], str]:
 
 
 def add(typed: Typing, machines: Machines) -> None:
-    """From three bare machines to a service; an upgrade from a file; a machine comes, and two go."""
-    later, next_file = files_of(NEXT)
+    """From three bare machines to a service; an upgrade from a newer command; a machine comes, and two go."""
     bookworm, trixie = debian_tree("bookworm"), debian_tree("trixie", suite="trixie")
-    laptop, key = laptop_with_key(machines, later)
+    laptop, key = bare_laptop(machines)
     all_ = [machines.boot(name, base) for name, base in (("m1", bookworm), ("m2", trixie), ("m3", bookworm))]
     m1, m2, m3 = (with_user(machine, key, user) for machine, user in zip(all_, ("root", "root", "admin"), strict=True))
 
@@ -63,10 +109,12 @@ def add(typed: Typing, machines: Machines) -> None:
     def versions() -> set[str]:
         return set(ann("flota upgrade --check --format '{{.Version}}'").split())
 
-    typed.say("\n# Three machines with sshd, and a laptop with flota. (No registry is in reach: each gets an image.)")
+    all_[1].inside("sh", "-ec", PRIVATE)
+    typed.say("\n# Three machines with sshd, and a laptop with uv. (No registry is in reach: each gets an image.)")
     typed.lines, typed.seconds = 0, 0.0
-    ann(f"flota node add --init {m1}")
-    ann(f"flota node add --manager {m2} {m3}")
+    install, add_all = readme_commands(m1, m2, m3)
+    ann(install)
+    expect(ann(add_all), "the network between all 3 nodes works")
     for machine in all_:
         machine.inside("sh", "-c", IMAGE.format("flota"))
     ann(SERVICE)
@@ -75,14 +123,22 @@ def add(typed: Typing, machines: Machines) -> None:
     if typed.lines > COMMANDS or len(re.findall("Ready Active (Leader|Reachable)", ann(NODES))) != len(all_):
         raise Wrong(f"{COMMANDS} commands were to make three managers")
 
+    typed.say("\n# The package has made no router of a machine with two networks.")
+    typed(all_[1], "wget -qO /dev/null http://192.168.77.2")
+    run("ip", "-n", machines.client.namespace, "route", "add", "192.168.77.0/24", "via", all_[1].address)
+    if machines.client.reaches("http://192.168.77.2"):
+        raise Wrong("a neighbour reaches m2's private network")
+
     typed.say("\n# The same again changes nothing.")
     before = [machine.inside(*CONTAINERS) for machine in all_]
-    if re.search("installing|joining", ann(f"flota node add --init --manager {m1} {m2} {m3}")):
+    if re.search("making|installing|joining", ann(add_all)):
         raise Wrong("it did something again")
 
-    typed.say("\n# An upgrade from a file; requests come in all the time.")
+    typed.say("\n# An upgrade from a newer command; requests come in all the time.")
+    former = versions().pop()
+    ann(f"uv tool install --quiet git+{URL}@next")
     with machines.client.asking(typed.transcript, asked(*all_)):
-        ann(f"flota upgrade --package {next_file}")
+        ann("flota upgrade")
     if versions() != {NEXT} or [machine.inside(*CONTAINERS) for machine in all_] != before:
         raise Wrong(f"every node was to run {NEXT}, with the containers that it had")
 
@@ -109,7 +165,6 @@ def add(typed: Typing, machines: Machines) -> None:
         raise Wrong("m2 and m3 were to be left")
 
     typed.say("\n# Back to the former release, which the nodes have kept.")
-    former = package().name.split("_")[1]
     ann(f"flota upgrade --to {former}")
     if versions() != {former}:
         raise Wrong(f"every node was to run {former}")

@@ -19,7 +19,9 @@ CACHE = ROOT / ".cache/vm"
 CACHE.mkdir(parents=True, exist_ok=True)
 # Packages installed before flota, with those that flota needs, so that its installation needs no network.
 BASE = ("systemd", "systemd-sysv", "dbus", "ca-certificates", "procps", "kmod", "python3", "runc", "wget", "haproxy",
-        "openssh-server", "sudo")  # fmt: skip
+        "git", "openssh-server", "sudo")  # fmt: skip
+# A user's computer. It has uv too, which would fetch a Python by itself; git is for `uv tool install git+URL`.
+LAPTOP = ("systemd", "systemd-sysv", "dbus", "python3", "openssh-client", "git", "curl")
 # Number of cached packages, for the latest versions of the sources.
 KEPT = 6
 # The releases from which machines are upgraded: pip installed the first, the second came as a package.
@@ -88,7 +90,12 @@ def need(programs: dict[str, str]) -> None:
 
 def debian_tree(name: str, more: Iterable[str] = (), suite: str = "bookworm") -> Path:
     """A Debian machine's files with what flota needs and `more` packages, made once."""
-    wanted = sorted({*BASE, *packages("flota/cli/machine/debian-packages.txt"), *more})
+    return minimal_tree(name, [*BASE, *packages("flota/cli/machine/debian-packages.txt"), *more], suite)
+
+
+def minimal_tree(name: str, included: Iterable[str], suite: str = "bookworm") -> Path:
+    """A Debian machine's files with only these packages, made once."""
+    wanted = sorted(set(included))
     files, stamp = CACHE / name, CACHE / f"{name}.packages"
     if not files.exists() or not stamp.exists() or stamp.read_text().split() != wanted:
         shutil.rmtree(files, ignore_errors=True)
@@ -119,6 +126,40 @@ def wheel(folder: Path) -> Path:
         unpacked = shutil.ignore_patterns(".*", "build", "__pycache__", "tests", "docs")
         shutil.copytree(ROOT, source, symlinks=True, ignore=unpacked)
         run(str(ROOT / ".cache/uv/bin/uv"), "build", "--quiet", "--wheel", "--out-dir", str(folder), str(source))
+    return folder
+
+
+def sources_in_git(folder: Path) -> Path:
+    """These sources as a repository in `folder`. Its branch `next` has them as version NEXT."""
+    for name in run("git", "-C", str(ROOT), "ls-files", "--cached", "--others", "--exclude-standard").splitlines():
+        if os.path.lexists(ROOT / name) and not name.startswith(("tests/", "docs/")):
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, folder / name, follow_symlinks=False)
+    commit = "git -c user.name=test -c user.email=test@localhost commit -qam"
+    bump = f"""sed -i 's/^version = .*/version = "{NEXT}"/' pyproject.toml"""
+    steps = (
+        f"git init -qb main; git add .; {commit} this; git switch -qc next; {bump}; {commit} next; git switch -q main"
+    )
+    run("env", "-C", str(folder), "sh", "-ec", steps)
+    return folder
+
+
+def package_index() -> Path:
+    """What a laptop would fetch from a package index: wheels to build flota, to run it and to make its package."""
+    folder = CACHE / f"index-{hashlib.sha256((ROOT / 'uv.lock').read_bytes()).hexdigest()[:16]}"
+    if not folder.exists():
+        with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
+            ask = "from flota.cli.packaging.libraries import *; print(*PYTHONS); print(requirements())"
+            pythons, _, wanted = run(str(ROOT / ".venv/bin/python"), "-c", ask).partition("\n")
+            Path(scratch, "wanted").write_text(wanted)
+            run("/usr/bin/python3", "-m", "venv", f"{scratch}/pip")
+            download = (f"{scratch}/pip/bin/pip", "download", "--quiet", "--no-deps", "--dest", f"{scratch}/wheels")
+            run(*download, "setuptools")
+            for python in pythons.split():
+                run(
+                    *download, "--only-binary=:all:", f"--python-version={python}", "--requirement", f"{scratch}/wanted"
+                )
+            Path(scratch, "wheels").rename(folder)
     return folder
 
 

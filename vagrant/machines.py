@@ -328,7 +328,7 @@ def _disk(name: str, address: str, base: Path, where: Path) -> Iterator[Path]:
         run("chroot", str(merged), "systemctl", "enable", "--quiet", "systemd-networkd")
         if not has_sys_resource():
             # crun raises a limit for cgroup v2's device rules that root may not raise here; runc does without.
-            (merged / "usr/bin/crun").unlink()
+            (merged / "usr/bin/crun").unlink(missing_ok=True)
         yield merged
     finally:
         run("umount", "--recursive", str(merged))

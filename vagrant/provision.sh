@@ -46,8 +46,7 @@ install_packages() { # PACKAGE…
 }
 if [ -z "$deb" ]; then
   say "making flota's package" >&2
-  install_packages python3-venv binutils
-  "$source/tools/setup/uv.sh" >/dev/null
+  install_packages python3-venv
   deb=$("$source/tools/deb/build" --of-sources)
 fi
 [ -z "$build" ] || { echo "$deb"; exit; }

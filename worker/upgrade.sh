@@ -9,10 +9,17 @@ cd "$1" || exit
 version=$2
 exec 9>lock
 flock -w 30 9 || exit
+: >log
 
 # needrestart, which Ubuntu has, would restart services that are nothing of ours.
 export DEBIAN_FRONTEND=noninteractive LC_ALL=C NEEDRESTART_SUSPEND=1
 again=
+# After a power failure in the midst of an installation, apt refuses to work until dpkg has finished what it began.
+[ -z "$(ls "${DPKG_ADMINDIR:-/var/lib/dpkg}/updates")" ] \
+  || dpkg --force-confdef --force-confold --configure -a >log 2>&1 </dev/null 9>&-
+# apt replaces a half-unpacked flota with no older one.
+[ $# -lt 3 ] || [ "$(dpkg-query --show --showformat='${db:Status-Eflag}' flota)" != reinstreq ] \
+  || { dpkg --unpack "$3" && apt-get install -qy --fix-broken --no-install-recommends --no-remove; } >log 2>&1 </dev/null 9>&-
 # apt does nothing for a version that is installed already, and then nothing would restart the daemon.
 [ "$(dpkg-query --show --showformat='${Version}' flota)" != "$version" ] || again=--reinstall
 # A file's new dependencies come from Debian's sources, whose lists may be old.

@@ -22,13 +22,13 @@ import zstandard
 from flota.base import blocking_programs
 from flota.v1.upgrades_pb2 import Package
 
-# A package has about 40 MB.
+# A package has about 60 MB.
 MAX_SIZE = 512 << 20
 CHUNK_SIZE = 256 << 10
 # Debian's policy, 5.6.12.
 VERSION = re.compile(r"[0-9][A-Za-z0-9.+:~-]{0,99}")
 ARCHITECTURE = re.compile(r"[a-z0-9]{1,20}")
-# The package has a directory for each version (tools/deb/postinst).
+# The package has a directory for each version (cli/packaging/debian/postinst).
 _PACKAGED = Path("/usr/lib/flota")
 _MAX_CONTROL = 4 << 20
 _AR_MAGIC, _AR_HEADER = b"!<arch>\n", 60

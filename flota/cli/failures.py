@@ -90,3 +90,9 @@ def fail_with(failures: Iterable[str]) -> None:
     """Raise CommandFailed with a line for each failure, if any."""
     if lines := list(failures):
         raise CommandFailed("\nflota: ".join(lines))
+
+
+def require_linux(what: str) -> None:
+    """For commands that work on this computer as on a node. Raises CommandFailed."""
+    if sys.platform != "linux":
+        raise CommandFailed(f"{what} needs Linux: run the command on a node, or on another Linux machine")

@@ -12,12 +12,12 @@ from urllib.parse import parse_qsl
 
 from aiohttp import web
 
+from flota.gateway.api_versions import NEWEST
 from flota.gateway.backend import Backend
 from flota.gateway.filters import Filters
 from flota.gateway.translation.fields import Fields, parse_json
 from flota.rpc.errors import InvalidArgument
 
-OLDEST, NEWEST = (1, 24), (1, 56)
 HEADERS = {
     "Api-Version": ".".join(map(str, NEWEST)),
     "Docker-Experimental": "false",

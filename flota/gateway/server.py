@@ -9,10 +9,11 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
+from flota.gateway.api_versions import NEWEST, OLDEST
 from flota.gateway.backend import Backend
 from flota.gateway.buildkit.connections import SESSIONS, Sessions
 from flota.gateway.failures import HttpFailure, failure_of
-from flota.gateway.http import BACKEND, HEADERS, NEWEST, OLDEST, PERSON, Call, Handler, Route, refusal
+from flota.gateway.http import BACKEND, HEADERS, PERSON, Call, Handler, Route, refusal
 from flota.gateway.remote_users import PersonBackend
 from flota.rpc.errors import FlotaError
 

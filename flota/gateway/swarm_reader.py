@@ -6,7 +6,7 @@ from typing import Any
 
 import aiohttp
 
-from flota.gateway.http import NEWEST
+from flota.gateway.api_versions import NEWEST
 from flota.gateway.migration import DockerSwarm
 from flota.rpc.errors import InvalidArgument, Unavailable
 

@@ -9,7 +9,7 @@ from typing import Any
 from flota.base.background import TaskGroup
 from flota.base.wall_time import seconds_until
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.nodecalls.port_trials import asker_of, ports_of
+from flota.manager.nodecalls.port_trials import asker_of, own_ports_by_asker, ports_of
 from flota.manager.nodecalls.refusals import refusals_of
 from flota.manager.nodecalls.trials import (
     as_seen_by,
@@ -74,7 +74,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         mixed = random.sample(up, len(up)) if groups > 1 else up
         for first in range(groups):
             group = mixed[first::groups]
-            for report in await self._check(group, up):
+            for report in await self._check(group, up, request.added_node_ids):
                 report.nodes_left_out = len(up) - len(group)
                 yield report
 
@@ -120,7 +120,9 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         await self._store.catch_up()
         return [node for node in self._store.nodes if node.status.state != NodeState.NODE_STATE_DOWN]
 
-    async def _check(self, group: Sequence[Node], targets: Sequence[Node]) -> list[NetworkReport]:
+    async def _check(
+        self, group: Sequence[Node], targets: Sequence[Node], added: Sequence[str] = ()
+    ) -> list[NetworkReport]:
         """Each node of `group` tries the others of it, the ports of a neighbour, and the ways to all `targets`."""
         cluster = self._store.cluster or Cluster()
         tunnels = cluster.spec.node_tunnels
@@ -156,7 +158,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
                     # In turns: WireGuard handshakes that cross spoil each other, and are repeated after five seconds.
                     holding = tasks.create_task(hold(node, stack), name="trial networks")
                     await asyncio.wait([holding], timeout=_ALL_TURNS / len(group))
-            ports = await self._ports_by_asker(group)
+            ports = own_ports_by_asker(group, set(added), tunnels) if added else await self._ports_by_asker(group)
             async with TaskGroup() as tasks:
                 asking = [tasks.create_task(ask(node, ports[node.id]), name="network check") for node in group]
         return [one.result() for one in asking]

@@ -1,16 +1,18 @@
-"""Which node tries which published ports during a network check, and which ports none can try. Pure."""
+"""Which node tries which ports during a network check, and which ports none can try. Pure."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from flota.manager.dispatcher.networks.peers import is_ready
-from flota.manager.nodecalls.trials import holds_trials, is_open
+from flota.manager.nodecalls.trials import holds_trials, is_open, may_probe
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service
 from flota.v1.checks_pb2 import CheckedPort
 from flota.v1.front_door import PORTS, THE_DOOR
+from flota.v1.node_ports import IMAGE_PORT, VOLUME_PORTS
+from flota.v1.node_reach import data_path_of
 from flota.v1.objects_pb2 import Cluster, Node
-from flota.v1.types_pb2 import PortConfig
+from flota.v1.types_pb2 import NodeTunnels, PortConfig
 
 MAX_PORTS = 100
 
@@ -20,6 +22,32 @@ def asker_of(target: Node, group: Sequence[Node]) -> Node:
     at = [one.id for one in group].index(target.id)
     others = (*group[at + 1 :], *group[:at])
     return next((one for one in others if holds_trials(one) and is_open(target, one)), target)
+
+
+def own_ports_by_asker(
+    group: Sequence[Node], added: Collection[str], tunnels: NodeTunnels.ValueType
+) -> dict[str, list[CheckedPort]]:
+    """flota's own TCP ports, for each pair with an added node. Where nothing listens, a refusal shows an open port."""
+    own = {target.id: list(_own_ports(target)) for target in group}
+    return {
+        asker.id: [
+            port
+            for target in group
+            if (asker.id in added or target.id in added) and holds_trials(asker)
+            if may_probe(asker, target, tunnels) and is_open(target, asker)
+            for port in own[target.id]
+        ]
+        for asker in group
+    }
+
+
+def _own_ports(node: Node) -> Iterator[CheckedPort]:
+    numbers = [IMAGE_PORT, VOLUME_PORTS[0], VOLUME_PORTS[-1]]
+    host, _, port = node.manager_status.address.rpartition(":")
+    # Nodes try each other at their addresses for overlay traffic only.
+    if port.isdigit() and host.strip("[]") == data_path_of(node):
+        numbers.append(int(port))
+    return (CheckedPort(node_id=node.id, port=number) for number in numbers)
 
 
 def ports_of(tables: ReadTables, node: Node) -> list[CheckedPort]:

@@ -21,13 +21,14 @@ from dataclasses import dataclass
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
+from flota.v1.node_ports import ENCRYPTED_PORTS
 from flota.v1.types_pb2 import TunnelKey
 
 # Seconds that a key is used before another takes its place, and between the steps of that.
 LIFE = 12 * 3600.0
 SETTLE = 60.0
 # WireGuard's own, and the next one.
-PORTS = (51820, 51821)
+PORTS = ENCRYPTED_PORTS
 # Seconds after its last handshake that a session is good for (REJECT_AFTER_TIME of WireGuard's paper, section 6.1).
 SESSION_LIFE = 180.0
 # Of the addresses within tunnels (a unique local prefix that only this node's tunnel namespace knows).

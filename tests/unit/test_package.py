@@ -3,13 +3,16 @@
 import os
 import re
 import subprocess
+import sys
 import tomllib
 from collections.abc import Sequence
+from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
 
 from flota.cli.machine import placing
+from flota.cli.packaging.libraries import files_below
 
 ROOT = Path(__file__).resolve().parents[2]
 PROTO = ROOT / "proto/flota/v1"
@@ -73,14 +76,56 @@ def test_the_install_script_waits_for_an_apt_that_is_busy(tmp_path: Path, refusa
     assert done.stderr.count("waiting") == 1
 
 
-def test_a_fresh_checkout_gets_what_the_package_is_made_with_before_it_is_made() -> None:
-    """docs/getting-started/install.md begins with `make repository`."""
-    lists = ("debian-packages-python.txt", "debian-packages-build.txt")
-    for target in ("deb", "repository"):
-        steps = subprocess.run(
-            ["make", "--no-print-directory", "--dry-run", target], cwd=ROOT, capture_output=True, text=True, check=True
-        ).stdout
-        first, uv, made = steps.splitlines()
-        assert first.split() == [f"tools/setup/{name}" for name in ("packages.sh", *lists)]
-        assert uv == "tools/setup/uv.sh"
-        assert made.split()[0] == f"tools/deb/{'build' if target == 'deb' else target}"
+def test_the_package_leaves_forwarding_to_the_worker() -> None:
+    """The worker limits forwarding to flota's networks only where it has turned it on (overlay/firewall/router.py)."""
+    texts = [text for path, text in placing.wanted_files(Path("flota")) if path.parent.name == "sysctl.d"]
+    assert texts
+    assert [line for text in texts for line in text.splitlines() if re.match(r"net\..*forward", line)] == []
+
+
+def test_a_wheel_has_every_file_that_the_package_is_made_of() -> None:
+    patterns = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
+    top = ROOT / "flota"
+    files = {top / name for name, _ in files_below(top)}
+    packages = {file.parent for file in files if file.name == "__init__.py" and "examples" not in file.parts}
+    shipped = {
+        file
+        for package in packages
+        for pattern in ("*.py", *patterns["*"], *patterns.get(".".join(package.relative_to(ROOT).parts), ()))
+        for file in package.glob(pattern)
+    }
+    assert files - shipped == set()
+
+
+ON_MACOS = """
+import importlib, os, pkgutil, select, socket, sys
+for name in sys.argv[1:]:
+    sys.modules[name] = None
+import asyncio, grpc.aio
+for module, names in (
+    (os, "O_PATH O_TMPFILE memfd_create pidfd_open getxattr setxattr fdatasync pipe2 sched_getaffinity waitid"),
+    (socket, "SO_PEERCRED AF_NETLINK TCP_USER_TIMEOUT SOCK_CLOEXEC SOCK_NONBLOCK"),
+    (select, "epoll"),
+):
+    for name in names.split():
+        vars(module).pop(name, None)
+for room in ("cli", "client", "dashboard", "specs", "stacks"):
+    for found in pkgutil.walk_packages(importlib.import_module(f"flota.{room}").__path__, f"flota.{room}."):
+        if not found.name.endswith("__main__"):
+            importlib.import_module(found.name)
+import flota.gateway.swarm_reader, flota.simulation.report
+from flota.cli.main import main
+sys.platform = "darwin"
+sys.exit(main(["daemon", "--image-max-age", "never"]))
+"""
+
+
+def test_the_commands_of_a_client_import_nothing_that_only_linux_has() -> None:
+    wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    of_nodes = {re.split("[<>]", each)[0] for each in wanted if each.endswith("sys_platform == 'linux'")}
+    # aiohttp and requests bring these.
+    of_nodes -= {"aiohappyeyeballs", "urllib3"}
+    modules = [module for module, names in packages_distributions().items() if of_nodes & set(names)]
+    assert {"re2", "uvloop", "zlib_ng"} <= set(modules)
+    done = subprocess.run([sys.executable, "-c", ON_MACOS, *modules], capture_output=True, text=True)
+    assert done.stderr == "flota: the daemon needs Linux: run the command on a node, or on another Linux machine\n"

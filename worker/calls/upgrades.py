@@ -169,13 +169,14 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
             upgrade, age = Upgrade(version=asked.read_text()), age_of(asked.stat().st_mtime)
         except OSError:
             return None
-        # The lock first: when it is free, its last holder has written the outcome.
+        # In this order: the script makes its log while it holds the lock, and writes the outcome before it lets go.
+        has_begun = (self._directory / "log").exists()
         goes_on = self._is_locked()
         try:
             outcome = (self._directory / "outcome").read_text().strip()
             upgrade.state = Upgrade.STATE_INSTALLED if outcome == "0" else Upgrade.STATE_FAILED
         except OSError:
-            goes_on = goes_on or 0 <= age < _START_LIMIT
+            goes_on = goes_on or (not has_begun and 0 <= age < _START_LIMIT)
             upgrade.state = Upgrade.STATE_INSTALLING if goes_on else Upgrade.STATE_INTERRUPTED
         with suppress(OSError), (self._directory / "log").open("rb") as log:
             log.seek(max(0, os.fstat(log.fileno()).st_size - _SHOWN_BYTES))

@@ -180,7 +180,9 @@ async def restore(
         f"Swarm restored: current node ({answer.node_id}) is now its only manager, with {answer.services} "
         f"service{'s' * (answer.services != 1)}.\n\n"
         f"The {answer.other_nodes} nodes of the backup come back by themselves when this manager has an address that\n"
-        "they know. Any other machine joins with:\n\n"
+        "they know. Otherwise run this on each of them; its containers keep running:\n\n"
+        f"    flota swarm join {answer.address}\n\n"
+        "Any other machine joins with:\n\n"
         f"    flota swarm join --token {answer.tokens.worker} {answer.address}\n"
     )
 

@@ -11,7 +11,7 @@ import click
 from flota.cli.arguments.options import confirmed, force_option, format_option, quiet_option
 from flota.cli.commands.backup import replacing
 from flota.cli.commands.backup_target import server_keys_option
-from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.failures import BadFlag, CommandFailed, require_linux
 from flota.cli.groups import Command
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
@@ -44,6 +44,7 @@ def access_of(
     """Read-only access to the swarm's repository at a target."""
     from flota.v1.backups_pb2 import BackupRepository
 
+    require_linux("reading a backup target")
     return BackupRepository(
         url=url,
         password=password_file.read(_MAX_FILE),

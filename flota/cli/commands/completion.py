@@ -20,6 +20,11 @@ from flota.cli.groups import Command
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
     """Print the script that makes SHELL complete flota's commands, flags and names."""
+    click.echo(script_for(shell, ctx.find_root().command))
+
+
+def script_for(shell: str, root: click.Command) -> str:
+    """The script for bash, zsh or fish."""
     from click.shell_completion import ShellComplete, get_completion_class
 
     from flota.cli.arguments.variables import COMPLETE_VARIABLE
@@ -27,5 +32,4 @@ def completion(ctx: click.Context, shell: str) -> None:
     found = get_completion_class(shell)
     assert found is not None
     # Call the base class: bash's own method would start bash to check its version.
-    script = ShellComplete.source(found(ctx.find_root().command, {}, "flota", COMPLETE_VARIABLE))
-    click.echo(script.strip())
+    return ShellComplete.source(found(root, {}, "flota", COMPLETE_VARIABLE)).strip()

@@ -7,6 +7,7 @@ import sys
 
 import click
 
+from flota.cli.failures import BadFlag, require_linux
 from flota.cli.groups import Command
 
 
@@ -98,6 +99,7 @@ def daemon(
 
     Containers keep running after it ends.
     """
+    require_linux("the daemon")
     if single["image_max_age"] is not None:
         single["image_max_age"] = _seconds(single["image_max_age"])
     arguments = [f"--{name.replace('_', '-')}={value}" for name, value in single.items() if value is not None]
@@ -109,7 +111,6 @@ def daemon(
 
 
 def _seconds(text: str) -> str:
-    from flota.cli.failures import BadFlag
     from flota.specs.errors import BadValue
     from flota.specs.syntax.units import NANO, parse_duration
 

@@ -7,6 +7,8 @@ import sys
 
 import click
 
+from flota.cli.failures import require_linux
+
 
 @click.command(
     add_help_option=False,
@@ -15,4 +17,5 @@ import click
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def lab(arguments: tuple[str, ...]) -> None:
     """Run a whole swarm on this machine, for trials and tests."""
+    require_linux("a lab")
     os.execv(sys.executable, [sys.executable, "-P", "-m", "flota.lab", *arguments])

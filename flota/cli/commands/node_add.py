@@ -18,8 +18,7 @@ if TYPE_CHECKING:
 @click.command(
     cls=Command,
     examples=[
-        "flota node add --init --package flota_0.2.0_amd64.deb root@203.0.113.1",
-        "flota node add --manager root@203.0.113.2 root@203.0.113.3",
+        "flota node add --init --manager root@203.0.113.1 root@203.0.113.2 root@203.0.113.3",
         "flota node add --label disk=ssd admin@w1.example.com:2222",
     ],
 )
@@ -30,14 +29,14 @@ if TYPE_CHECKING:
     multiple=True,
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="Package to install, once for each architecture (default: the swarm's; with --init the one installed here).",
+    help="Package to install, once for each architecture (default: the swarm's; with --init this command makes it).",
 )
 @click.option(
     "--advertise-addr",
     metavar="ADDRESS",
     default="",
     help="Address at which other nodes reach the machine; for several machines, an interface's name (default: with "
-    "--init the address that ssh reached, else the one that leads to the managers).",
+    "--init one of an IP version that all machines have, else the one that leads to the managers).",
 )
 @click.option("--label", multiple=True, metavar="KEY=VALUE", help="Label for the nodes.")
 @click.option("--context-name", metavar="NAME", default="", help="With --init: the context's name (the hostname).")
@@ -47,8 +46,9 @@ def add(**flags: Any) -> None:
     """Install flota on machines over SSH, and make them nodes of the swarm.
 
     Uses your ssh with its configuration and agent, and sudo for users other than root. All machines are checked first:
-    system, architecture, disk, ports, clock, subnets, hostname. If one fails a check, none is changed. Run it again at
-    any time: it does what is missing, and leaves a node's flota as it is.
+    system, architecture, disk, ports, clock, subnets, hostname. If one fails a check, none is changed. At the end the
+    nodes test the network between them; a closed port fails the command, which prints the firewall rules to add. Run it
+    again at any time: it does what is missing, and leaves a node's flota as it is.
     """
     import asyncio
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from flota.cli.failures import CommandFailed
+from flota.cli.failures import CommandFailed, require_linux
 from flota.cli.groups import Command
 
 # Installed by the Debian package: dpkg manages those files.
@@ -26,6 +26,7 @@ def setup(remove: bool) -> None:
     """
     from flota.cli.machine import placing
 
+    require_linux("the daemon")
     program = Path(sys.prefix, "bin/flota")
     if Path(sys.prefix).is_relative_to(_PACKAGED):
         raise CommandFailed("this flota is a Debian package, which has set up the machine: systemctl status flota")

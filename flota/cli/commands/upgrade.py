@@ -36,7 +36,7 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
     cls=Command,
     examples=[
         "flota upgrade --check          # which node runs what, and what would happen",
-        "flota upgrade                  # to what the nodes' package sources offer",
+        "flota upgrade                  # to this command's release, or a newer one of the nodes' package sources",
         "flota upgrade --package flota_0.2.1_amd64.deb   # to a file; needs no repository",
         "flota upgrade --to 0.2.0       # to that version, also back",
     ],
@@ -51,7 +51,7 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
     "version",
     metavar="VERSION",
     default="",
-    help="Release to install (default: the one the package sources offer).",
+    help="Release to install (default: this command's or that of the nodes' package sources, whichever is newer).",
 )
 @click.option(
     "--package",
@@ -88,20 +88,24 @@ async def upgrade(
 ) -> None:
     """Upgrade flota on all nodes, one after the other: workers, then managers, the leader last.
 
-    Each node installs the release with apt, from the given file or from its own package sources; containers keep
-    running. The upgrade continues with the next node once this one is Ready, its manager has caught up and all services
-    have their tasks. It stops at the first node where that fails, and says how to go back.
+    Each node installs the release with apt: from a package that this command makes of itself, from the given file, or
+    from its own package sources. Containers keep running. The upgrade continues with the next node once this one is
+    Ready, its manager has caught up and all services have their tasks. It stops at the first node where that fails, and
+    says how to go back.
 
     It ends by listing the protections that the swarm has not switched on yet.
     """
     import asyncio
+    import tempfile
 
     from flota.cli.commands.backup import save
-    from flota.cli.upgrade.packages import distribute, read_files
+    from flota.cli.packaging.libraries import PROCESSORS
+    from flota.cli.packaging.versions import own_version
+    from flota.cli.upgrade.packages import distribute, own_package, read_files
     from flota.cli.upgrade.plan import Plan, hindrance, in_order, is_done, name_of
     from flota.cli.upgrade.protections import print_missing_protections
     from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
-    from flota.v1.upgrades_pb2 import NodeRelease
+    from flota.v1.upgrades_pb2 import NodeRelease, Package
 
     if form and not check:
         raise BadFlag("--format is for --check only")
@@ -116,31 +120,47 @@ async def upgrade(
     packages = [file.package for file in given.values()]
     swarm = RealSwarm(session)
     snapshot = await swarm.survey(offers=not packages)
-    target = packages[0].version if packages else version or _offered(snapshot)
+    target = packages[0].version if packages else version or _newest(snapshot, own_version())
     nodes = in_order(snapshot.nodes)
-    hindrances = {node.id: hindrance(node, snapshot.releases.get(node.id), target, packages) for node in nodes}
+    # The nodes that get a package of this command. Without --to it replaces another build that they have kept.
+    supplied = {
+        node_id
+        for node_id, release in snapshot.releases.items()
+        if not given and target == own_version() and target not in (release.available if version else [release.offered])
+    }
+    makeable = [Package(version=target, architecture=architecture) for architecture in PROCESSORS]
+    hindrances = {
+        node.id: hindrance(node, snapshot.releases.get(node.id), target, makeable if node.id in supplied else packages)
+        for node in nodes
+    }
     due = [node for node in nodes if not hindrances[node.id] and not is_done(snapshot.releases[node.id], target)]
     _refuse_other_builds(snapshot, packages)
     if check:
         _print_check(snapshot, [node.id for node in due], hindrances, target, form)
         return
     if not target:
-        raise CommandFailed("no node's package sources offer flota (details: flota upgrade --check)")
+        raise CommandFailed(
+            f"no node's package sources offer flota, and this command, {own_version()}, is older than a node's release "
+            "(details: flota upgrade --check)"
+        )
     left = [node for node in nodes if hindrances[node.id]]
     for node in left:
         click.echo(f"flota: warning: {name_of(node)} is left out: {hindrances[node.id]}", err=True)
     if due:
         file = backup or _new_backup(target)
-        await save(session, file)
-        if given:
-            await distribute(session, given, due, snapshot.releases)
+        receivers = [node for node in due if given or node.id in supplied]
+        with tempfile.TemporaryDirectory() as folder:
+            architectures = sorted({snapshot.releases[node.id].architecture for node in receivers} & set(PROCESSORS))
+            sent = given or {one: await own_package(one, Path(folder)) for one in architectures}
+            await save(session, file)
+            await distribute(session, sent, receivers, snapshot.releases)
         former = {node.id: snapshot.releases[node.id].running for node in due}
         try:
             await carry_out(Plan(target, former, timeout_seconds), swarm)
         except Stopped as stop:
             release = snapshot.releases.get(stop.node.id, NodeRelease())
-            from_file = bool(given) or any(kept.version == target for kept in release.packages)
-            again = f"flota upgrade --to {target}" if given or version else "flota upgrade"
+            from_file = bool(sent) or any(kept.version == target for kept in release.packages)
+            again = f"flota upgrade --to {target}" if sent or version else "flota upgrade"
             click.echo(_way_back(name_of(stop.node), release, from_file, again, file), err=True)
             raise
         except asyncio.CancelledError:
@@ -152,11 +172,18 @@ async def upgrade(
     await print_missing_protections(session)
 
 
-def _offered(snapshot: Snapshot) -> str:
-    """The release in the nodes' package sources; empty when they have none. Raises CommandFailed."""
+def _newest(snapshot: Snapshot, own: str) -> str:
+    """The release in the nodes' package sources, or this command's if that is newer. Raises CommandFailed.
+
+    Empty if they have none, and this command's would take a node back.
+    """
+    from flota.cli.packaging.versions import is_newer
     from flota.cli.upgrade.plan import offered
 
     versions = offered(snapshot.releases.values())
+    others = [*versions, *(release.running for release in snapshot.releases.values())]
+    if not any(is_newer(other, own) for other in others):
+        return own
     if len(versions) > 1:
         raise CommandFailed(f"nodes are offered several releases, {' and '.join(versions)}: choose one with --to")
     return versions[0] if versions else ""

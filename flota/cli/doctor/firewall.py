@@ -15,6 +15,7 @@ from typing import Any
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.machine import Machine
 from flota.v1.node_addresses import node_address
+from flota.v1.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
 from flota.v1.node_reach import TUNNEL_PORT, is_private
 
 _AREA = "firewall"
@@ -149,11 +150,10 @@ def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str]]:
     is_manager = (machine.state / "raft").exists()
     if not machine.in_swarm or is_manager:
         yield [int(listens or 2377)], "tcp", "managers"
-    yield [7946], "tcp", "images from other nodes"
-    # Transfers that begin together, as in a drain, take several.
-    yield range(7954, 7962), "tcp", "volumes from other nodes"
+    yield [IMAGE_PORT], "tcp", "images from other nodes"
+    yield VOLUME_PORTS, "tcp", "volumes from other nodes"
     yield [int(record.get("dataPathPort", 4789))], "udp", "networks"
-    for port in (51820, 51821):
+    for port in ENCRYPTED_PORTS:
         yield [port], "udp", "encrypted networks"
     address = node_address(str(record.get("dataPathAddress", "")))
     # A worker behind a router opens its tunnels itself.

@@ -119,14 +119,13 @@ async def _of_this_node(session: Session) -> _Checked:
         *(found or [ok(subnets.AREA, "no network collides with this node's addresses or routes")]),
         *network.unchecked_nodes((), answer.reports, names),
         *(failure("tunnels", one.cause, one.remedy) for one in answer.cuts),
-        *_between_nodes(polled, names, answer.has_encrypted_networks, is_cut=bool(answer.cuts)),
+        *between_nodes(polled, names, answer.has_encrypted_networks, is_cut=bool(answer.cuts)),
     ]
     return _Checked(of_nodes, list(trials.ports(polled, names)))
 
 
-def _between_nodes(
-    polled: Sequence[NetworkReport], names: network.Names, encrypts: bool, is_cut: bool
-) -> list[Finding]:
+def between_nodes(polled: Sequence[NetworkReport], names: network.Names, encrypts: bool, is_cut: bool) -> list[Finding]:
+    """The paths between nodes, and the trial networks over them."""
     return [
         *network.ways(trials.without_filtered_pings(polled), names),
         *trials.trials(polled, names, encrypts, is_cut),
@@ -158,7 +157,7 @@ async def _check_all(session: Session) -> _Checked:
         *subnets.subnets(cluster, networks.networks, nodes, tasks),
         *network.unchecked_nodes(nodes, reports, names),
         *moved_without_word(nodes, polled),
-        *_between_nodes(polled, names, encrypts, is_cut=any(cuts(nodes, cluster.spec.node_tunnels))),
+        *between_nodes(polled, names, encrypts, is_cut=any(cuts(nodes, cluster.spec.node_tunnels))),
         *network.encryption(nodes, encrypts, names),
         *(network.tunnels(polled, names) if encrypts else ()),
         *node_tunnels(nodes, cluster.spec.node_tunnels),

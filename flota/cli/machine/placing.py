@@ -1,5 +1,5 @@
 """Installs systemd units and kernel parameters: below /etc for a flota that pip or uv installed, below /usr/lib in the
-Debian package (`python -m flota.cli.machine.placing FOLDER`).
+Debian package.
 
 Writes whole files, and skips those that are up to date. Does not touch running services.
 """
@@ -7,7 +7,6 @@ Writes whole files, and skips those that are up to date. Does not touch running 
 from __future__ import annotations
 
 import subprocess
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from importlib.resources import files
 from pathlib import Path
@@ -72,7 +71,3 @@ def place(program: Path, root: Path = Path("/etc")) -> list[Path]:
             path.write_text(text)
             written.append(path)
     return written
-
-
-if __name__ == "__main__":
-    place(Path(_PACKAGED), Path(sys.argv[1]))

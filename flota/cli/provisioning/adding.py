@@ -1,4 +1,4 @@
-"""Makes machines nodes: checks all of them, and only then installs flota and has them join.
+"""Makes machines nodes: checks all of them, and only then installs flota, has them join and tests the network.
 
 Every step looks at the machine first, so the command can be run again after any failure.
 """
@@ -6,10 +6,9 @@ Every step looks at the machine first, so the command can be run again after any
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import json
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -18,13 +17,14 @@ import click
 import grpc.aio
 
 from flota.base.background import TaskGroup
-from flota.base.package_files import BadPackage, describe, file_name, pack_installed, running_version
+from flota.base.package_files import file_name
 from flota.cli.failures import CommandFailed, fail_with
-from flota.cli.provisioning import checks, remembering
+from flota.cli.provisioning import addresses, checks, network_test, remembering
 from flota.cli.provisioning.facts import Facts, gather_facts
+from flota.cli.provisioning.packages import Packages
 from flota.cli.provisioning.rights import require_admin
 from flota.cli.provisioning.ssh import Machine, MachineFailed, connected
-from flota.cli.upgrade.packages import PackageFile, swarm_package
+from flota.cli.upgrade.packages import PackageFile
 from flota.client import lookup
 from flota.client.errors import ClientError
 from flota.client.nodes import change
@@ -39,6 +39,8 @@ from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 # Where a worker looks for packages (worker/kept_packages.py).
 _KEPT = "/var/lib/flota/upgrade/packages"
 _MAX_MACHINES_AT_ONCE = 10
+# In the error of `swarm join`.
+_UNREACHED = "managers cannot reach this one"
 # Seconds.
 _UPLOAD_TIMEOUT, _INSTALL_TIMEOUT, _READY_TIMEOUT, _POLL = 1800.0, 1800.0, 120.0, 0.25
 
@@ -65,6 +67,10 @@ class _Candidate:
     # What is to be installed; None: nothing.
     file: PackageFile | None = None
 
+    @property
+    def outsider(self) -> network_test.Outsider:
+        return network_test.Outsider(self.facts, self.machine.destination, self.is_manager)
+
     def say(self, text: str) -> None:
         click.echo(f"{self.machine.destination}: {text}")
 
@@ -75,25 +81,18 @@ async def add(session: Session | None, wanted: Wanted) -> None:
         if session is not None:
             await require_admin(session, "node add")
         nodes = await _nodes(session) if session is not None else []
-        machines, unreachable = await stack.enter_async_context(connected(wanted.destinations))
+        begins_at = wanted.destinations[0] if session is None else ""
+        machines, unreachable = await stack.enter_async_context(connected(wanted.destinations, context=begins_at))
         _refuse(unreachable)
         candidates = [_Candidate(machine, wanted.as_managers) for machine in machines]
         first, folder = candidates[0], Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        managers = _managers(nodes)
-
-        async def poll(candidate: _Candidate) -> None:
-            candidate.facts = await gather_facts(candidate.machine, managers)
-
-        _refuse(await _each(candidates, poll))
+        _refuse(await _poll(candidates, _managers(nodes)))
         context = ""
         if session is None:
             first.is_manager = True
             context = remembering.name_for(
                 wanted.context_name, first.facts.hostname, wanted.destinations, first.facts.is_manager
             )
-            if first.machine.needs_password:
-                _refuse([f"{first.machine.destination}: sudo asks for a password, but every later command logs in "
-                         "there: use root, or NOPASSWD in sudoers"])  # fmt: skip
             if first.facts.is_manager:
                 # The swarm of an earlier run.
                 session = await stack.enter_async_context(connect(remembering.address(first.machine.destination)))
@@ -101,23 +100,50 @@ async def add(session: Session | None, wanted: Wanted) -> None:
                 found = checks.init_obstacles([one.facts for one in candidates], nodes)
                 _refuse([f"{first.machine.destination}: {text}" for text in found])
                 first.say("has begun a swarm already")
-                managers = _managers(nodes)
-                _refuse(await _each(candidates, poll))
-        await _check(candidates, _Packages(wanted.files, session, nodes, folder), session, nodes, wanted)
+                _refuse(await _poll(candidates, _managers(nodes)))
+        await _check(candidates, Packages(wanted.files, session, nodes, folder), session, nodes, wanted)
 
         failures = await _each(candidates, _install)
         ready = [one for one in candidates if one.file is None]
         if session is None:
             if first not in ready:
                 fail_with(failures)
-            if failed := await _each([first], lambda one: _init(one, wanted)):
+            if failed := await _each([first], lambda _: _init(ready, wanted)):
                 fail_with([*failures, *failed])
             session = await stack.enter_async_context(connect(remembering.address(first.machine.destination)))
         if context:
             remembering.begin(context, first.machine.destination, (await session.info()).cluster_id)
             first.say(f"commands go there from now on (context {context})")
+        if not nodes:
+            nodes = await _nodes(session)
+            if failed := await _poll(ready[1:], _managers(nodes)):
+                fail_with([*failures, *failed])
+        blocked = _blocked(ready, nodes)
         joining = _Joining(session, wanted, context or remembering.name_in_use(session))
-        fail_with([*failures, *await _each(ready, joining.join)])
+        failures += [
+            f"{one.machine.destination}: it cannot connect to the manager at {', '.join(_managers(nodes))}"
+            for one in blocked
+        ]
+        failures += await _each([one for one in ready if one not in blocked], joining.join)
+        try:
+            faults, closed = await network_test.check_network(session, joining.node_ids)
+            closed |= await network_test.needed_ports(session, [one.outsider for one in (*blocked, *joining.unreached)])
+        except ClientError as error:
+            faults, closed = [f"the network between the nodes could not be tested: {error}"], set()
+        fail_with([*failures, *faults, *([await network_test.rules_for(closed, machines)] if closed else [])])
+
+
+async def _poll(candidates: Sequence[_Candidate], managers: Sequence[str]) -> list[str]:
+    async def poll(candidate: _Candidate) -> None:
+        candidate.facts = await gather_facts(candidate.machine, managers)
+
+    return await _each(candidates, poll)
+
+
+def _blocked(candidates: Sequence[_Candidate], nodes: Sequence[Node]) -> list[_Candidate]:
+    """Those that cannot join, as a manager's port does not answer them."""
+    outside = (one for one in candidates if not one.facts.node_id)
+    return [one for one in outside if checks.blocked_managers(one.facts, one.is_manager, _managers(nodes))]
 
 
 def _refuse(obstacles: Sequence[str]) -> None:
@@ -152,46 +178,9 @@ def _managers(nodes: Sequence[Node]) -> list[str]:
     return [one.address for one in statuses if one.address and one.reachability == ManagerStatus.REACHABILITY_REACHABLE]
 
 
-class _Packages:
-    """The package for each architecture: the user's file, else the swarm's, else the one that this command is of."""
-
-    def __init__(
-        self, files: Mapping[str, PackageFile], session: Session | None, nodes: Sequence[Node], folder: Path
-    ) -> None:
-        self.are_given = bool(files)
-        self._found: dict[str, PackageFile | CommandFailed] = dict(files)
-        self._session, self._nodes, self._folder = session, nodes, folder
-
-    async def get(self, architecture: str) -> PackageFile:
-        """Raises CommandFailed."""
-        if architecture not in self._found:
-            try:
-                self._found[architecture] = await self._find(architecture)
-            except CommandFailed as error:
-                self._found[architecture] = error
-        if isinstance(found := self._found[architecture], CommandFailed):
-            raise found
-        return found
-
-    async def _find(self, architecture: str) -> PackageFile:
-        if self._session is not None and not self.are_given:
-            with self._session.typed_errors():
-                return await swarm_package(self._session, self._nodes, architecture, self._folder)
-        if (version := running_version()) and not self.are_given:
-            own = self._folder / "own.deb"
-            try:
-                if not own.exists():
-                    await asyncio.to_thread(pack_installed, version, own)
-                if (package := describe(own)).architecture == architecture:
-                    return PackageFile(own, package)
-            except BadPackage as error:
-                raise CommandFailed(f"cannot make a package of this flota ({error}): give --package FILE") from None
-        raise CommandFailed(f"it needs flota's package for {architecture}: give --package FILE (make deb builds one)")
-
-
 async def _check(
     candidates: Sequence[_Candidate],
-    packages: _Packages,
+    packages: Packages,
     session: Session | None,
     nodes: Sequence[Node],
     wanted: Wanted,
@@ -206,12 +195,17 @@ async def _check(
             found += checks.joining_obstacles(facts, candidate.is_manager, managers)
             if len(candidates) > 1 and (address := wanted.advertise_address) and address not in facts.interfaces:
                 found.append(f"it has no interface {address}, which --advertise-addr must name for several machines")
+            if session is None and not wanted.advertise_address:
+                found += checks.version_obstacles(facts, earlier)
             found += await _choose_package(candidate, packages)
             for text in checks.warnings(facts, managers) if not found else ():
                 candidate.machine.warn(text)
         elif not found and (given := wanted.files.get(facts.architecture)) and given.package.sha256 not in facts.kept:
             candidate.machine.warn(f"it is a node already and keeps its flota: flota upgrade --package {given.path}")
         obstacles += [f"{destination}: {text}" for text in found]
+    if session is not None and (blocked := _blocked(candidates, nodes)):
+        closed = await network_test.needed_ports(session, [one.outsider for one in blocked])
+        obstacles.append(await network_test.rules_for(closed, [one.machine for one in candidates]))
     _refuse(obstacles)
     if session is not None:
         await _warn_of_subnets(session, [one for one in candidates if not one.facts.node_id], nodes)
@@ -229,19 +223,12 @@ async def _warn_of_subnets(session: Session, candidates: Sequence[_Candidate], n
             candidate.machine.warn(text)
 
 
-async def _choose_package(candidate: _Candidate, packages: _Packages) -> list[str]:
-    """Returns the obstacles. A flota that runs there will do unless the user names a file, or the swarm has one."""
-    facts = candidate.facts
-    may_stay = bool(facts.state) and not packages.are_given
-    if obstacles := list(checks.installation_obstacles(facts)):
-        return [] if may_stay else obstacles
+async def _choose_package(candidate: _Candidate, packages: Packages) -> list[str]:
+    """Returns the obstacles."""
     try:
-        file = await packages.get(facts.architecture)
+        candidate.file = await packages.for_machine(candidate.facts)
     except CommandFailed as error:
-        return [] if may_stay else [str(error)]
-    has_version = bool(facts.state) and facts.installed == file.package.version
-    if not has_version or (packages.are_given and file.package.sha256 not in facts.kept):
-        candidate.file = file
+        return str(error).splitlines()
     return []
 
 
@@ -258,23 +245,29 @@ async def _install(candidate: _Candidate) -> None:
     candidate.file = None
 
 
-async def _init(candidate: _Candidate, wanted: Wanted) -> None:
-    address = wanted.advertise_address or "".join(_usable(candidate.machine.address))
+async def _init(candidates: Sequence[_Candidate], wanted: Wanted) -> None:
+    first = candidates[0]
+    address = wanted.advertise_address or await _first_address(candidates)
     pools = [f"--default-addr-pool={pool}" for pool in wanted.address_pools]
-    printed = await candidate.machine.run("flota", "swarm", "init", "--format=json", *_advertising(address), *pools)
-    answer = json.loads(printed)
-    candidate.facts = replace(candidate.facts, node_id=answer["NodeID"], is_manager=True)
-    candidate.say(f"began a swarm at {answer['Address']}")
+    answer = json.loads(
+        await first.machine.run("flota", "swarm", "init", "--format=json", *_advertising(address), *pools)
+    )
+    first.facts = replace(first.facts, node_id=answer["NodeID"], is_manager=True)
+    first.say(f"began a swarm at {answer['Address']}")
 
 
-def _usable(address: str) -> Iterator[str]:
-    """The address at which ssh reached a machine, unless no other machine could use it."""
-    try:
-        parsed = ipaddress.ip_address(address)
-    except ValueError:
-        return
-    if not parsed.is_loopback and not parsed.is_link_local:
-        yield address
+async def _first_address(candidates: Sequence[_Candidate]) -> str:
+    """Empty: the daemon chooses."""
+    # The package has brought iproute2.
+    await _poll([one for one in candidates if not one.facts.addresses], ())
+    first, *others = candidates
+    choice = addresses.candidates([one.facts for one in candidates])
+    if len(choice) > 1 and choice[0] != first.machine.address:
+        # Its IPv4 address may be private to a network that the others are not in.
+        at_sshd = {address: f"[{address}]:{first.machine.port}" for address in choice}
+        await _poll(others, list(at_sshd.values()))
+        choice.sort(key=lambda address: any((address, first.machine.port) not in one.facts.reaches for one in others))
+    return "".join(choice[:1])
 
 
 def _advertising(address: str) -> list[str]:
@@ -287,6 +280,10 @@ class _Joining:
     def __init__(self, session: Session, wanted: Wanted, context: str) -> None:
         self._session, self._wanted, self._context = session, wanted, context
         self._manager_turn = asyncio.Lock()
+        # Of the machines that have joined, whether or not they work.
+        self.node_ids: list[str] = []
+        # New managers whose port does not answer the others.
+        self.unreached: list[_Candidate] = []
 
     async def join(self, candidate: _Candidate) -> None:
         """Raises MachineFailed, ClientError."""
@@ -299,6 +296,7 @@ class _Joining:
 
         async with self._manager_turn if candidate.is_manager else asyncio.Lock():
             node_id = candidate.facts.node_id or await self._enter(candidate)
+            self.node_ids.append(node_id)
             await until_answered(self._session, lambda: change(self._session, node_id, describe_node))
             node = await self._until_ready(node_id, candidate.is_manager)
         if node.role == NodeRole.NODE_ROLE_MANAGER and not candidate.machine.needs_password:
@@ -314,10 +312,21 @@ class _Joining:
         tokens = (await until_answered(session, lambda: session.control.GetJoinTokens(GetJoinTokensRequest()))).tokens
         managers = _managers(await _nodes(session))
         candidate.say("joining")
-        printed = await candidate.machine.run(
-            "flota", "swarm", "join", "--format=json", "--token-file=-", *_advertising(self._wanted.advertise_address),
-            *managers, given=(tokens.manager if candidate.is_manager else tokens.worker).encode(),
-        )  # fmt: skip
+        join = (
+            "flota",
+            "swarm",
+            "join",
+            "--format=json",
+            "--token-file=-",
+            *_advertising(self._wanted.advertise_address),
+        )
+        token = tokens.manager if candidate.is_manager else tokens.worker
+        try:
+            printed = await candidate.machine.run(*join, *managers, given=token.encode())
+        except MachineFailed as error:
+            if _UNREACHED in str(error):
+                self.unreached.append(candidate)
+            raise
         return str(json.loads(printed)["NodeID"])
 
     async def _until_ready(self, node_id: str, is_manager: bool) -> Node:

@@ -7,17 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from flota.cli.packaging.libraries import PROCESSORS
+from flota.cli.provisioning.addresses import shared_versions
 from flota.cli.provisioning.facts import Facts, host_and_port
+from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 
-# The systems that the package is made for (tools/deb/build).
+# The systems that the package is made for (packaging/libraries.py).
 _SYSTEMS = ("debian 12", "debian 13", "ubuntu 24.04")
-_ARCHITECTURES = ("amd64", "arm64")
 _MIN_FREE_BYTES = 1 << 30
 # Seconds.
 _MAX_CLOCK_OFFSET, _NOTABLE_CLOCK_OFFSET = 60.0, 2.0
-_MANAGER_PORT = 2377
+MANAGER_PORT = 2377
 _OTHER_PORTS = {
     ("tcp", 7946): "other nodes cannot fetch its images",
     ("udp", 4789): "unless that is the kernel's VXLAN, its tasks cannot reach those of other nodes",
@@ -59,8 +61,8 @@ def installation_obstacles(facts: Facts) -> Iterator[str]:
         return
     if not facts.has_systemd:
         yield "it does not run systemd, which the package needs"
-    if facts.architecture not in _ARCHITECTURES:
-        yield f"its architecture is {facts.architecture}: {' or '.join(_ARCHITECTURES)} is needed"
+    if facts.architecture not in PROCESSORS:
+        yield f"its architecture is {facts.architecture}: {' or '.join(PROCESSORS)} is needed"
     if facts.free_bytes is not None and facts.free_bytes < _MIN_FREE_BYTES:
         yield f"its disk has {facts.free_bytes >> 20} MiB free: {_MIN_FREE_BYTES >> 20} MiB are needed"
 
@@ -69,15 +71,41 @@ def joining_obstacles(facts: Facts, is_manager: bool, managers: Sequence[str]) -
     """For a machine that is to enter a swarm with managers at these addresses."""
     if abs(facts.clock_offset) > _MAX_CLOCK_OFFSET:
         yield f"{_clock(facts)}, and certificates need the right time: set the wrong one (timedatectl set-ntp true)"
-    if is_manager and ("tcp", _MANAGER_PORT) in facts.listening:
-        yield f"TCP port {_MANAGER_PORT}, which a manager needs, is taken: is it in a Docker swarm? (ss -ltnp)"
-    # A worker follows the leader through any manager; a manager needs each of them.
-    missed = _unreached(facts, managers)
-    if missed and (is_manager or len(missed) == len(managers)):
+    if is_manager and ("tcp", MANAGER_PORT) in facts.listening:
+        yield f"TCP port {MANAGER_PORT}, which a manager needs, is taken: is it in a Docker swarm? (ss -ltnp)"
+    if missed := blocked_managers(facts, is_manager, managers):
         yield (
             f"it cannot connect to the manager at {', '.join(missed)}: open that TCP port in the firewall; if the "
             "address is private to another network, see docs/reference/clouds.md"
         )
+    elif foreign := [one for one in _needed_in_vain(facts, is_manager, managers) if _lacks_version(facts, one)]:
+        version = 6 if foreign[0].startswith("[") else 4
+        yield f"it has no IPv{version} address, and the swarm uses IPv{version} (manager {foreign[0]}): give it one"
+
+
+def blocked_managers(facts: Facts, is_manager: bool, managers: Sequence[str]) -> list[str]:
+    """The managers that the machine needs and cannot connect to, although it has their IP version."""
+    return [one for one in _needed_in_vain(facts, is_manager, managers) if not _lacks_version(facts, one)]
+
+
+def _needed_in_vain(facts: Facts, is_manager: bool, managers: Sequence[str]) -> list[str]:
+    """A worker follows the leader through any manager; a manager needs each of them."""
+    missed = _unreached(facts, managers)
+    return missed if is_manager or len(missed) == len(managers) else []
+
+
+def _lacks_version(facts: Facts, manager: str) -> bool:
+    address = node_address(host_and_port(manager)[0])
+    return bool(address) and (6 if ":" in address else 4) not in shared_versions([facts])
+
+
+def version_obstacles(facts: Facts, others: Sequence[tuple[str, Facts]]) -> Iterator[str]:
+    """For a new swarm, whose nodes need one IP version. `others`: as for name_obstacles."""
+    for destination, other in others:
+        if not shared_versions([facts, other]):
+            [own], [theirs] = shared_versions([facts]), shared_versions([other])
+            yield f"it has only IPv{own}, and {destination} only IPv{theirs}: all nodes need the same IP version"
+            return
 
 
 def warnings(facts: Facts, managers: Sequence[str]) -> Iterator[str]:

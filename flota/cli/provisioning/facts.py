@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from flota.base.wall_time import wall_time
 from flota.cli.provisioning.ssh import Machine, MachineFailed
 from flota.v1.address_ranges import Range, collapsed, parsed
+from flota.v1.node_addresses import node_address
 
 
 @dataclass(frozen=True)
@@ -27,6 +28,12 @@ class Facts:
     free_bytes: int | None = None
     listening: frozenset[tuple[str, int]] = frozenset()
     interfaces: frozenset[str] = frozenset()
+    # The address at which ssh reached it, as the machine sees it.
+    ssh_address: str = ""
+    # Interface and address, of those that other machines may reach; none if it lacks iproute2.
+    addresses: Sequence[tuple[str, str]] = ()
+    # Interface and IP version.
+    default_routes: frozenset[tuple[str, int]] = frozenset()
     # The address ranges that it has addresses in or routes to.
     ranges: Sequence[Range] = ()
     # The managers whose port it can connect to, as host and port.
@@ -60,7 +67,7 @@ async def gather_facts(machine: Machine, managers: Sequence[str] = ()) -> Facts:
     after = wall_time()
     text = await machine.script("facts.sh", *(part for address in managers for part in host_and_port(address)))
     try:
-        return parse(text, clock_offset(int(clock), before, after))
+        return replace(parse(text, clock_offset(int(clock), before, after)), ssh_address=machine.address)
     except (ValueError, AttributeError) as error:
         raise MachineFailed(f"its answers cannot be read ({error}): is it a Linux machine?") from None
 
@@ -91,6 +98,8 @@ def parse(text: str, offset: float = 0.0) -> Facts:
         free_bytes=min((int(free) << 10 for free in said["free"]), default=None),
         listening=frozenset((line[:3], int(line[4:], 16)) for line in said["listens"]),
         interfaces=frozenset(said["interface"]),
+        addresses=[(name, address) for name, address in map(str.split, said["address"]) if node_address(address)],
+        default_routes=frozenset((name, int(version)) for version, name in map(str.split, said["default_route"])),
         ranges=collapsed(parsed(said["range"])),
         reaches=frozenset(line.partition(" ")[::2] for line in said["reaches"]),
         installed=one("installed"),

@@ -18,6 +18,11 @@ done
 ls /sys/class/net 2>/dev/null | say interface
 ls /var/lib/flota/containers 2>/dev/null | grep -v '\.' | say container
 ip -oneline address 2>/dev/null | while read -r _ _ _ address _; do echo "range $address"; done
+ip -oneline address show up scope global 2>/dev/null | grep -vE ' (temporary|deprecated|tentative|dadfailed) ' \
+  | while read -r _ device _ address _; do echo "address $device ${address%/*}"; done
+for version in 4 6; do
+  ip -oneline -$version route show default 2>/dev/null | grep -o ' dev [^ ]*' | sed "s/ dev /default_route $version /"
+done
 { ip -oneline -4 route show table all type unicast; ip -oneline -6 route show table all type unicast; } 2>/dev/null \
   | head -n 20000 | cut -d' ' -f1 | say range
 ! command -v flota >/dev/null || timeout 60 flota info --format '{{json .Swarm}}' 2>/dev/null | say swarm

@@ -38,6 +38,10 @@ class MachineFailed(Exception):
     """A step on a machine failed; the message says why, without the machine's name."""
 
 
+class _NeedsAnswer(MachineFailed):
+    """It may succeed if ssh or sudo can ask the user."""
+
+
 def destination_of(text: str) -> str:
     """[USER@]HOST[:PORT], from that with or without ssh://. Raises InvalidInput."""
     destination = text.removeprefix(SSH)
@@ -50,8 +54,8 @@ class Machine:
 
     def __init__(self, destination: str, control_path: Path) -> None:
         self.destination = destination
-        # The address at which ssh reached it, as the machine sees it.
-        self.address = ""
+        # The address and port at which ssh reached it, as the machine sees them.
+        self.address = self.port = ""
         self._options = (*_OPTIONS, f"ControlPath={control_path}")
         self._sudo: tuple[str, ...] = ()
         self._password = b""
@@ -68,19 +72,27 @@ class Machine:
             self._warned.add(text)
             warn(f"{self.destination}: {text}")
 
-    async def open(self, interactive: bool) -> None:
-        """Connect, and find the way to root. `interactive`: ssh and sudo may ask the user. Raises MachineFailed."""
+    async def open(self, interactive: bool, is_context: bool = False) -> None:
+        """Connect, and find the way to root. Raises MachineFailed.
+
+        `interactive`: ssh and sudo may ask the user. `is_context`: later commands log in there, and cannot answer sudo.
+        """
         who = ("sh", "-c", f'echo {_MARK}; id -u; echo "$SSH_CONNECTION"')
         user, _, connection = (await self._call(who, b"", 600.0, interactive)).partition("\n")
-        self.address = "".join(connection.split()[2:3])
+        self.address, self.port = ("".join(connection.split()[number : number + 1]) for number in (2, 3))
         if user == "0":
             return
         self._sudo = ("sudo", "-n", "--")
         try:
             await self.run("true")
         except MachineFailed as error:
+            if "password" in str(error) and is_context:
+                raise MachineFailed(
+                    "sudo asks for a password, but every later command logs in there: use root, or NOPASSWD in sudoers"
+                ) from None
             if "password" not in str(error) or not interactive:
-                raise MachineFailed(f"the user is not root, and sudo does not work without asking: {error}") from None
+                kind = _NeedsAnswer if "password" in str(error) else MachineFailed
+                raise kind(f"the user is not root, and sudo does not work without asking: {error}") from None
             # Nothing else runs meanwhile, and Ctrl-C must reach the prompt.
             self._password = getpass.getpass(f"{self.destination}: password for sudo: ").encode() + b"\n"
             self._sudo = ("sudo", "-k", "-S", "-p", "", "--")
@@ -124,14 +136,31 @@ class Machine:
             printed, errors = out.read().decode(errors="replace"), err.read().decode(errors="replace")
         if process.returncode:
             reason = (errors.strip().splitlines() or [f"exit status {process.returncode}"])[-1].strip()
-            is_ssh = process.returncode == _SSH_FAILED and not reason.startswith("ssh")
-            raise MachineFailed(f"ssh: {reason}" if is_ssh else reason.removeprefix("flota: "))
+            if process.returncode == _SSH_FAILED:
+                raise self._failure_of_ssh(reason if reason.startswith("ssh") else f"ssh: {reason}", errors)
+            raise MachineFailed(reason.removeprefix("flota: "))
         for text in re.findall(r"^Warning: (?!Permanently added)(.*)", errors, re.MULTILINE):
             self.warn(text)
         before, mark, after = printed.partition(f"{_MARK}\n")
         if not mark:
             raise MachineFailed(f"it does not run commands for this user: {before.strip()[:200]}")
         return after
+
+    def _failure_of_ssh(self, reason: str, errors: str) -> MachineFailed:
+        if "Host key verification failed" not in reason:
+            return _NeedsAnswer(reason) if "Permission denied" in reason else MachineFailed(reason)
+        user, host, port = parts_of(self.destination)
+        host = host.strip("[]")
+        if "IDENTIFICATION HAS CHANGED" in errors:
+            # Only ssh knows the file, and the name behind an alias.
+            told = re.search(r"^ *(ssh-keygen .*-R .*?)\r?$", errors, re.MULTILINE)
+            remove = told[1] if told else shlex.join(["ssh-keygen", "-R", f"[{host}]:{port}" if port else host])
+            return MachineFailed(f"its host key has changed: if the machine was installed anew, run {remove}")
+        login = shlex.join(["ssh", *(["-p", str(port)] if port else []), f"{user}@{host}" if user else host, "true"])
+        return _NeedsAnswer(
+            f"its host key is unknown: run {login} at a terminal and confirm the fingerprint, or set "
+            "StrictHostKeyChecking accept-new in ~/.ssh/config"
+        )
 
     async def close(self) -> None:
         """End the shared connection, if there is one."""
@@ -141,27 +170,32 @@ class Machine:
 
 
 @asynccontextmanager
-async def connected(destinations: Sequence[str]) -> AsyncIterator[tuple[list[Machine], list[str]]]:
+async def connected(
+    destinations: Sequence[str], may_ask: bool = True, context: str = ""
+) -> AsyncIterator[tuple[list[Machine], list[str]]]:
     """The machines that could be opened, and a line for each other one.
 
-    All are tried at once without questions; at a terminal, those that need an answer follow one after the other.
+    All are tried at once without questions; at a terminal, those that need an answer follow one after the other,
+    unless another has failed for good. `context`: the destination at which later commands log in.
     """
     # A socket's path has at most 104 bytes, and a Mac's TMPDIR takes half of that.
     with tempfile.TemporaryDirectory(prefix="flota-", dir="/tmp") as folder:
         machines = [Machine(destination, Path(folder, str(n))) for n, destination in enumerate(destinations)]
 
-        async def failure(machine: Machine, interactive: bool) -> str:
+        async def failure(machine: Machine, interactive: bool) -> MachineFailed | None:
             try:
-                await machine.open(interactive)
+                await machine.open(interactive, is_context=machine.destination == context)
             except MachineFailed as error:
-                return str(error)
-            return ""
+                return error
+            return None
 
         try:
             failures = list(await asyncio.gather(*(failure(machine, False) for machine in machines)))
+            may_ask = may_ask and sys.stdin.isatty() and all(isinstance(one, _NeedsAnswer | None) for one in failures)
             for number, machine in enumerate(machines):
-                if sys.stdin.isatty() and re.search("Host key|Permission denied|password", failures[number]):
+                if may_ask and failures[number]:
                     failures[number] = await failure(machine, True)
+                    may_ask = failures[number] is None
             pairs = list(zip(machines, failures, strict=True))
             yield [one for one, why in pairs if not why], [f"{one.destination}: {why}" for one, why in pairs if why]
         finally:

@@ -11,8 +11,9 @@ from pathlib import Path
 import click
 import grpc.aio
 
-from flota.base.package_files import CHUNK_SIZE, BadPackage, describe
+from flota.base.package_files import CHUNK_SIZE, BadPackage, describe, pack_installed, running_version
 from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.packaging.versions import debian_version, own_version
 from flota.cli.upgrade.plan import in_order, is_manager, name_of
 from flota.client.errors import ClientError
 from flota.client.reconnect import until_answered
@@ -29,7 +30,7 @@ from flota.v1.upgrades_pb2 import (
 
 # Copies pass through the leader, beside its other work.
 _MAX_COPIES = 3
-# Seconds for one transfer: 40 MB at 200 kbit/s.
+# Seconds for one transfer: 60 MB at 300 kbit/s.
 _TRANSFER_TIMEOUT = 1800.0
 
 
@@ -39,6 +40,37 @@ class PackageFile:
 
     path: Path
     package: Package
+
+
+class NoSwarmPackage(CommandFailed):
+    """The swarm, whose leader runs `version`, has no package for an architecture."""
+
+    def __init__(self, message: str, version: str) -> None:
+        super().__init__(message)
+        self.version = version
+
+
+async def own_package(architecture: str, folder: Path) -> PackageFile:
+    """Make the package of this command's release in `folder`. Raises CommandFailed."""
+    click.echo(f"making the package of flota {own_version()} for {architecture}")
+    try:
+        return await asyncio.to_thread(_own_package, architecture, folder)
+    except BadPackage as error:
+        raise CommandFailed(
+            f"cannot make flota's package for {architecture}: {error} (or give --package FILE)"
+        ) from None
+
+
+def _own_package(architecture: str, folder: Path) -> PackageFile:
+    from flota.cli.packaging.contents import make_package
+    from flota.cli.packaging.libraries import own_architecture
+
+    # The installed files need no package index.
+    if running_version() and architecture == own_architecture():
+        pack_installed(running_version(), path := folder / "own.deb")
+    else:
+        path = make_package(own_version(), architecture, folder)
+    return PackageFile(path, describe(path))
 
 
 def read_files(paths: Iterable[Path]) -> dict[str, PackageFile]:
@@ -117,7 +149,8 @@ async def swarm_package(session: Session, nodes: Sequence[Node], architecture: s
     [own] = await _releases(session, [leader])
     why = own.error or ("its flota is too old to keep packages" if not own.architecture else "")
     if why:
-        raise CommandFailed(f"the swarm has no package to give ({name_of(leader)}: {why}): give --package FILE")
+        version = own.running or debian_version(leader.description.engine.version)
+        raise NoSwarmPackage(f"the swarm has no package of flota {version} to give ({name_of(leader)}: {why})", version)
     why = "no manager has that architecture and release"
     managers = [node for node in nodes if is_manager(node) and node.id != leader.id]
     for group in ([leader], managers):
@@ -127,9 +160,7 @@ async def swarm_package(session: Session, nodes: Sequence[Node], architecture: s
                     return await _fetch(session, release, folder / f"{architecture}.deb")
                 except grpc.aio.AioRpcError as error:
                     why = str(error.details())
-    raise CommandFailed(
-        f"the swarm has no package of flota {own.running} for {architecture} ({why}): give --package FILE"
-    )
+    raise NoSwarmPackage(f"the swarm has no package of flota {own.running} for {architecture} ({why})", own.running)
 
 
 async def _releases(session: Session, nodes: Sequence[Node]) -> list[NodeRelease]:

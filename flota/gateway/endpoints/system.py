@@ -12,8 +12,9 @@ from aiohttp import web
 
 from flota.base.wall_time import wall_time
 from flota.gateway import local_containers
+from flota.gateway.api_versions import NEWEST, OLDEST
 from flota.gateway.failures import failure_of
-from flota.gateway.http import NEWEST, OLDEST, Call, Route, answer
+from flota.gateway.http import Call, Route, answer
 from flota.gateway.translation import build, container, disk_usage, image, machine, volume
 from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest

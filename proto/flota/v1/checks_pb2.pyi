@@ -33,6 +33,7 @@ class CheckNetworksRequest(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     TRIALS_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
+    ADDED_NODE_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckedNode]:
         """The nodes to look at, from all nodes; the leader fills it in."""
@@ -43,16 +44,21 @@ class CheckNetworksRequest(_message.Message):
 
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckedPort]: ...
+    @_builtins.property
+    def added_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For `flota node add`: in place of published ports, flota's own TCP ports are tried between these nodes and the others."""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[Global___CheckedNode] | None = ...,
         trials: _abc.Iterable[Global___CheckedTrial] | None = ...,
         ports: _abc.Iterable[Global___CheckedPort] | None = ...,
+        added_node_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "ports", b"ports", "trials", b"trials"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_node_ids", b"added_node_ids", "nodes", b"nodes", "ports", b"ports", "trials", b"trials"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -202,7 +208,7 @@ class CheckedPort(_message.Message):
     node_id: _builtins.str
     port: _builtins.int
     service: _builtins.str
-    """Its name."""
+    """Its name; empty for a port of flota itself."""
     answer: Global___CheckedPort.Answer.ValueType
     untried: _builtins.str
     """Why no node tries it; empty = one does. The leader fills it in."""

@@ -81,7 +81,14 @@ def laptop_of(lab: Lab, directory: Path) -> Iterator[Laptop]:
     managers = [node for name, node in lab.nodes.items() if name.startswith("m")]
     lab.nodes["w1"].flota("swarm", "leave")
     managers[0].flota("node", "rm", "--force", "w1")
-    laptop = Laptop(lab.nodes["w1"], directory, managers)
+    with laptop_on(lab.nodes["w1"], directory, managers) as laptop:
+        yield laptop
+
+
+@contextmanager
+def laptop_on(own: LabNode, directory: Path, managers: Sequence[LabNode]) -> Iterator[Laptop]:
+    """A user of the machine `own` who can log in to the others."""
+    laptop = Laptop(own, directory, managers)
     with ExitStack() as stack:
         for node in managers:
             (directory / node.name).mkdir()

@@ -13,6 +13,7 @@ import pytest
 
 from flota.cli.main import main
 from tests.unit.cli.daemon import Daemon
+from tests.unit.debs import deb
 
 
 @dataclass(frozen=True)
@@ -96,3 +97,17 @@ def flota(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest
         return Ran(status, caught.out, caught.err)
 
     return run
+
+
+@pytest.fixture
+def made_packages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The command is of release 3.0; the architectures for which it has made a package. See test_packaging.py."""
+    made = []
+
+    def make_package(version: str, architecture: str, folder: Path) -> Path:
+        made.append(architecture)
+        return deb(folder / f"{architecture}.deb", version, architecture)
+
+    monkeypatch.setattr("flota.cli.packaging.versions.version_of", lambda name: "3.0")
+    monkeypatch.setattr("flota.cli.packaging.contents.make_package", make_package)
+    return made

@@ -6,11 +6,15 @@ The ssh of these tests is a script that answers with prepared facts, and notes e
 import json
 import os
 import time
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from flota.cli.provisioning.facts import clock_offset
+from flota.cli.provisioning.addresses import candidates
+from flota.cli.provisioning.facts import Facts, clock_offset
+from flota.cli.provisioning.ssh import connected
 from flota.client import contexts
 from flota.client.session import connect
 from flota.v1.local_pb2 import Image
@@ -22,11 +26,17 @@ SSH = """#!/bin/bash
 [ "$1" != -O ] || exit 0
 host=${@: -2:1}
 [ -e "$HERE/$host" ] || { echo "ssh: connect to host $host port 22: No route to host" >&2; exit 255; }
+[ ! -e "$HERE/$host.refuses" ] || { cat "$HERE/$host.refuses" >&2; exit 255; }
 echo "Welcome"; echo flota-output-begins
 case "${@: -1}" in
-  *"id -u"*) echo 0; echo "192.0.2.9 1 192.0.2.1 22" ;;
+  *"id -u"*) [ -e "$HERE/$host.sudo" ] && echo 1000 || echo 0; echo "192.0.2.9 1 192.0.2.1 22" ;;
+  *"sudo -n"*) echo "sudo: a password is required" >&2; exit 1 ;;
   *"date +%s") sed -n 's/^time //p' "$HERE/$host" ;;
-  *"sh -s --"*) grep -q facts.sh && cat "$HERE/$host" || { echo "$host" >>"$HERE/changed"; exit 1; } ;;
+  *"sh -s --"*) case "$(cat)" in
+    *facts.sh*) cat "$HERE/$host" ;;
+    *firewalls.sh*) echo ufw ;;
+    *) echo "$host" >>"$HERE/changed"; exit 1 ;;
+  esac ;;
   *) echo "$host" >>"$HERE/changed"; echo "no space left on device" >&2; exit 1 ;;
 esac
 """
@@ -103,6 +113,10 @@ def test_a_name_of_the_swarm_and_a_closed_port_are_obstacles(
     done = flota("node", "add", "--package", file, machine("a", hostname="m1"), machine("b"))
     assert "root@a: the swarm has a node m1 already" in done.err
     assert "root@b: it cannot connect to the manager at 10.0.0.1:2377" in done.err
+    assert "    ufw allow proto tcp from any to any port 2377\n" in done.err
+    done = flota("node", "add", "--package", file, machine("c", address="eth0 2001:db8::3"))
+    assert "root@c: it has no IPv4 address, and the swarm uses IPv4" in done.err
+    assert "firewall" not in done.err
     assert not (tmp_path / "changed").exists()
 
 
@@ -189,6 +203,70 @@ def test_no_worker_gives_a_package_to_a_new_machine(swarm: Daemon, machine, flot
     done = flota("node", "add", "--manager", machine("a", architecture="arm64", reaches="10.0.0.1 2377"))
     assert "no package of flota 1.0 for arm64" in done.err
     assert swarm.upgrades.transfers == []
+
+
+def test_the_command_makes_each_package_once_and_none_for_a_flota_that_may_stay(
+    machine, flota: Flota, made_packages: list[str]
+) -> None:
+    machines = (
+        machine("a", architecture="arm64"),
+        machine("b", architecture="arm64", installed="2.0", swarm='{"LocalNodeState": "inactive"}'),
+        machine("newer", installed="4.0", swarm='{"LocalNodeState": "inactive"}'),
+        machine("by-pip", swarm='{"LocalNodeState": "inactive"}'),
+    )
+    copied = [line.partition(" (")[0] for line in flota("node", "add", "--init", *machines).lines if "copying" in line]
+    assert (made_packages, copied) == (["arm64"], ["root@a: copying flota 3.0", "root@b: copying flota 3.0"])
+
+
+def test_another_architecture_gets_the_commands_package_only_if_that_is_the_swarms_release(
+    swarm: Daemon, machine, flota: Flota, made_packages: list[str]
+) -> None:
+    add = ("node", "add", machine("a", architecture="arm64", reaches="10.0.0.1 2377"))
+    assert "this command makes packages of flota 3.0" in flota(*add).err
+    assert made_packages == []
+    swarm.upgrades.running["m1"] = "3.0"
+    assert "root@a: copying flota 3.0" in flota(*add).out
+
+
+def test_host_keys_have_remedies(machine, flota: Flota, tmp_path: Path) -> None:
+    failed = "Host key verification failed.\r\n"
+    (tmp_path / "a.refuses").write_text(failed)
+    (tmp_path / "b.refuses").write_text(f"@ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @\r\n{failed}")
+    unknown, changed, _ = flota("node", "add", "--init", f"{machine('a')}:2222", machine("b")).err.splitlines()
+    assert "its host key is unknown: run ssh -p 2222 root@a true at a terminal" in unknown
+    assert changed.endswith("its host key has changed: if the machine was installed anew, run ssh-keygen -R b")
+
+
+async def test_no_password_is_asked_for_in_vain(machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    prompts = []
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
+    monkeypatch.setattr("getpass.getpass", lambda prompt: prompts.append(prompt) or "secret")
+    for host in "ab":
+        (tmp_path / f"{host}.sudo").touch()
+    first, second = machine("a"), machine("b")
+    async with connected([first, second], context=first) as (_, failures):
+        assert "use root, or NOPASSWD in sudoers" in failures[0]
+    async with connected([second, "root@off"]):
+        assert prompts == []
+    async with connected([second]):
+        assert prompts == ["root@b: password for sudo: "]
+
+
+def test_the_ip_version_follows_from_what_the_machines_have(machine, flota: Flota, tmp_path: Path) -> None:
+    both = Facts(
+        ssh_address="2001:db8::1",
+        addresses=[("docker0", "172.17.0.1"), ("eth0", "2001:db8::7"), ("eth0", "2001:db8::1"), ("eth0", "192.0.2.1")],
+        default_routes=frozenset({("eth0", 4)}),
+    )
+    four, six = (Facts(addresses=[("eth0", address)]) for address in ("192.0.2.2", "2001:db8::2"))
+    assert candidates([both]) == candidates([both, Facts()]) == ["192.0.2.1", "2001:db8::1"]
+    assert candidates([both, four]) == ["192.0.2.1"]
+    assert candidates([replace(both, ssh_address="192.0.2.1"), six]) == ["2001:db8::7"]
+    assert candidates([replace(both, ssh_address="127.0.0.1")]) == ["192.0.2.1"]
+    machines = machine("a", address="eth0 192.0.2.1"), machine("b", address="eth0 2001:db8::2")
+    done = flota("node", "add", "--init", "--package", str(deb(tmp_path / "f.deb", "1")), *machines)
+    assert "root@b: it has only IPv6, and root@a only IPv4" in done.err
+    assert not (tmp_path / "changed").exists()
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,32 @@ def test_check_says_what_is_due(swarm: Daemon, flota: Flota) -> None:
     swarm.upgrades.offered = ""
     done = flota("upgrade", "--check", "--format", "{{.Node}}: {{.Due}}")
     assert done.lines == [f"{name}: its package sources have no flota" for name in ("w1", "w2", "m1")]
-    assert flota("upgrade").err == "flota: no node's package sources offer flota (details: flota upgrade --check)\n"
+    assert flota("upgrade").err.startswith("flota: no node's package sources offer flota, and this command, ")
+
+
+@pytest.mark.parametrize("offered", ["", "2.0"])
+def test_a_newer_command_brings_its_own_release(
+    swarm: Daemon, flota: Flota, made_packages: list[str], offered: str
+) -> None:
+    for name in ("w1", "w2"):
+        swarm.run(swarm.cluster.add_node(name))
+    swarm.upgrades.offered, swarm.upgrades.architectures = offered, {"w2": "arm64"}
+    assert flota("upgrade", "--check", "--format", "{{.Due}}").lines == ["gets 3.0"] * 3
+    assert made_packages == []
+    for _ in range(2):
+        assert flota("upgrade").lines[-1] == "All 3 nodes run flota 3.0."
+        assert (made_packages, sorted(swarm.upgrades.transfers)) == (["amd64", "arm64"], ["copy", "put", "put"])
+
+
+@pytest.mark.parametrize(
+    ("offered", "running", "due"), [("3.0", "1.0", "3.0"), ("4.0", "1.0", "4.0"), ("", "3.0+1", "")]
+)
+def test_the_command_makes_no_package_unless_it_is_the_newest(
+    swarm: Daemon, flota: Flota, made_packages: list[str], offered: str, running: str, due: str
+) -> None:
+    swarm.upgrades.offered, swarm.upgrades.running["m1"] = offered, running
+    assert flota("upgrade").status == (0 if due else 1)
+    assert (swarm.upgrades.running["m1"], made_packages) == (due or running, [])
 
 
 def test_it_ends_with_the_protections_that_are_still_off(swarm: Daemon, flota: Flota) -> None:

@@ -27,6 +27,7 @@ PROGRAMS = {
 case "$1" in
   update) echo "Err: no answer" >&2; exit ${update:-0} ;;
   install) [ "$2" != -qs ] || exit 0
+    [ -z "$(ls "$HERE/updates")" ] || { echo "E: dpkg was interrupted"; cat "$HERE/gate"; exit 100; }
     echo "$@" >> "$HERE/installed"; cat "$HERE/gate"; echo "E: broken"; exit ${install:-0} ;;
 esac""",
     "apt-cache": """
@@ -34,7 +35,7 @@ case "$1" in
   policy) printf 'flota:\\n  Installed: 1.0\\n  Candidate: 2.0\\n  Version table:\\n' ;;
   madison) printf ' flota | 2.0 | file:/repository stable/main amd64 Packages\\n flota | 1.0 | file:/x stable\\n' ;;
 esac""",
-    "dpkg": "echo amd64",
+    "dpkg": 'case "$*" in *"--configure -a") rm "$HERE"/updates/* ;; *) echo amd64 ;; esac',
     "dpkg-query": 'case "$2" in *Status*) printf "${dpkg:-1.0 installed}" ;; *) printf 1.0 ;; esac',
     "systemd-run": """
 while case "$1" in --*) ;; *) false ;; esac; do shift; done
@@ -53,6 +54,9 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     os.mkfifo(tmp_path / "gate")
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
     monkeypatch.setenv("HERE", str(tmp_path))
+    # dpkg's journal.
+    (tmp_path / "updates").mkdir()
+    monkeypatch.setenv("DPKG_ADMINDIR", str(tmp_path))
     yield tmp_path
     # Whoever still reads comes to the end.
     os.close(os.open(tmp_path / "gate", os.O_RDWR | os.O_NONBLOCK))
@@ -115,8 +119,17 @@ async def test_an_installation_that_fails_and_one_that_is_interrupted(
     upgrade = await goes_on(here, one, "")
     assert (upgrade.state, upgrade.output) == (Upgrade.STATE_FAILED, "E: broken")
     assert "--reinstall" in (here / "installed").read_text()
-    # The machine went down in the midst of it.
+    # The machine went down in the midst of it, and was back at once.
     (here / "upgrade/outcome").unlink()
+    (here / "updates/0001").touch()
+    assert (await asked(one)).upgrade.state == Upgrade.STATE_INTERRUPTED
+    monkeypatch.delenv("install")
+    await one.BeginUpgrade(BeginUpgradeRequest(version="1.0"), None)
+    assert (await goes_on(here, one, "")).state == Upgrade.STATE_INSTALLED
+    # It went down before the script had begun.
+    for name in ("outcome", "log"):
+        (here / "upgrade" / name).unlink()
+    assert (await asked(one)).upgrade.state == Upgrade.STATE_INSTALLING
     os.utime(here / "upgrade/version", (0, 0))
     assert (await asked(one)).upgrade.state == Upgrade.STATE_INTERRUPTED
 

@@ -32,6 +32,7 @@ from flota.v1.images_pb2 import (
     RelayedPart,
     RelayLayerRequest,
 )
+from flota.v1.node_ports import IMAGE_PORT
 from flota.worker.images.archives import Manifest
 from flota.worker.images.arrival import POLL, ArrivingLayer
 from flota.worker.images.catalogue import parse_name
@@ -45,7 +46,7 @@ from flota.worker.images.saving import Images, parts
 
 _log = structlog.get_logger("images")
 # Docker's swarm mode uses this port between nodes; the next ones are tried if it is taken.
-PORT, _PORTS = 7946, 8
+PORT, _PORTS = IMAGE_PORT, 8
 # Stored layers read at the same time, and bytes a second of all of them together.
 _AT_ONCE = 8
 _RATE = 128 << 20

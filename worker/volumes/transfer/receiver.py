@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from flota.v1.node_ports import VOLUME_PORTS
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.worker.volumes import space
 from flota.worker.volumes.transfer import fallback, frames, helper, journal
@@ -20,7 +21,7 @@ from flota.worker.volumes.transfer.index import Index
 from flota.worker.volumes.transfer.tree import TransferError
 
 # A port is open only until its sender has connected.
-PORTS = range(7954, 7962)
+PORTS = VOLUME_PORTS
 # Seconds to wait for the first port, for any, and for the sender.
 _FIRST_PORT_LIMIT, _PORT_LIMIT, _SENDER_LIMIT = 3.0, 20.0, 60.0
 

@@ -1,0 +1,111 @@
+"""What the Debian package contains: this flota's own files, its libraries, units, manual pages and scripts for dpkg.
+
+One package serves Debian 12, Debian 13 and Ubuntu 24.04. So a repository needs one suite, and a machine that goes to
+the next Debian keeps the package it has.
+"""
+
+import gzip
+import re
+import tempfile
+from collections.abc import Iterator, Mapping
+from importlib.metadata import version as version_of
+from pathlib import Path
+
+from flota.base.package_files import VERSION, BadPackage, file_name
+from flota.cli import manual
+from flota.cli.commands.completion import script_for
+from flota.cli.machine import placing
+from flota.cli.main import root
+from flota.cli.packaging.archive import File, Link, write_deb
+from flota.cli.packaging.libraries import PROCESSORS, PYTHONS, fetch_libraries, files_below
+from flota.v1.upgrades_pb2 import Package
+
+_DEBIAN = Path(__file__).with_name("debian")
+_FLOTA = Path(__file__).parents[2]
+# A virtual environment. postinst links its files into a directory with the version's name, from which flota runs.
+_HOME = "usr/lib/flota/package"
+_PROGRAM = """#!/usr/lib/flota/{version}/bin/python -P
+import sys
+
+from flota.cli.entry import main
+
+sys.exit(main())
+"""
+_COMPLETIONS = {
+    "bash": "bash-completion/completions/flota",
+    "zsh": "zsh/vendor-completions/_flota",
+    "fish": "fish/vendor_completions.d/flota.fish",
+}
+
+_Entries = Iterator[tuple[str, File | Link]]
+
+
+def make_package(version: str, architecture: str, folder: Path) -> Path:
+    """Make the package in `folder`, and return its file. Blocks. Raises BadPackage."""
+    if architecture not in PROCESSORS:
+        raise BadPackage(f"invalid architecture {architecture!r}: {' or '.join(PROCESSORS)} is needed")
+    if not VERSION.fullmatch(version) or not re.fullmatch(r"(\d+:\d[^:]*|[^:]*)(?<!-)", version):
+        raise BadPackage(f"invalid version {version!r}: a Debian version is needed, such as 1.2.0 or 1.2.0+1")
+    target = folder / file_name(Package(version=version, architecture=architecture))
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=folder.absolute(), prefix=".") as name:
+            scratch = Path(name)
+            own = {f"flota/{path}": file for path, file in files_below(_FLOTA)}
+            data = dict(_environment(version, fetch_libraries(architecture, scratch) | own))
+            data.update([*_system_files(), *_documents(scratch)])
+            # Not the present time: a command that is run again makes the file that the nodes have already.
+            modified = int(max(file.stat().st_mtime for file in own.values()))
+            write_deb(scratch / target.name, _control(version, architecture, data), data, modified)
+            (scratch / target.name).replace(target)
+    except OSError as error:
+        raise BadPackage(str(error)) from None
+    return target
+
+
+def _copy(file: Path) -> File:
+    return File(file, is_executable=bool(file.stat().st_mode & 0o100))
+
+
+def _environment(version: str, modules: Mapping[str, Path]) -> _Entries:
+    site, release = f"{_HOME}/lib/site-packages", version_of("flota")
+    yield from ((f"{site}/{name}", _copy(file)) for name, file in modules.items())
+    metadata = f"Metadata-Version: 2.1\nName: flota\nVersion: {release}\n"
+    yield f"{site}/flota-{release}.dist-info/METADATA", File(metadata.encode())
+    yield from ((f"{_HOME}/lib/python{python}/site-packages", Link("../site-packages")) for python in PYTHONS)
+    yield f"{_HOME}/pyvenv.cfg", File(b"home = /usr/bin\ninclude-system-site-packages = false\n")
+    yield f"{_HOME}/bin/python", Link("/usr/bin/python3")
+    yield f"{_HOME}/bin/flota", File(_PROGRAM.format(version=version).encode(), is_executable=True)
+
+
+def _system_files() -> _Entries:
+    yield "usr/bin/flota", Link("../lib/flota/current/bin/flota")
+    for path, text in placing.wanted_files(Path("/usr/bin/flota"), Path("usr/lib")):
+        yield str(path), File(text.encode())
+
+
+def _documents(scratch: Path) -> _Entries:
+    for page in manual.write_all(scratch / "man"):
+        yield f"usr/share/man/man1/{page.name}.gz", File(gzip.compress(page.read_bytes(), mtime=0))
+    for shell, place in _COMPLETIONS.items():
+        yield f"usr/share/{place}", File(f"{script_for(shell, root)}\n".encode())
+    for name, file in files_below(_FLOTA / "stacks/examples"):
+        yield f"usr/share/doc/flota/examples/{name}", _copy(file)
+    yield "usr/share/doc/flota/copyright", File(_DEBIAN / "copyright")
+
+
+def _control(version: str, architecture: str, data: Mapping[str, File | Link]) -> dict[str, File]:
+    """What dpkg is told of the package."""
+    major, minor = PYTHONS[-1].split(".")
+    fields = {
+        "version": version,
+        "architecture": architecture,
+        "size": sum(entry.size for entry in data.values() if isinstance(entry, File)) // 1024,
+        "first": PYTHONS[0],
+        "after": f"{major}.{int(minor) + 1}",
+        "packages": ", ".join(placing.needed_packages()),
+    }
+    control = {"control": File((_DEBIAN / "control").read_text().format(**fields).encode())}
+    for name in ("preinst", "postinst", "prerm", "postrm"):
+        control[name] = File((_DEBIAN / name).read_text().replace("@version@", version).encode(), is_executable=True)
+    return control

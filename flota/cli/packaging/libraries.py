@@ -1,0 +1,110 @@
+"""The libraries in the package: the wheels that uv.lock pins, for another machine's processor and Pythons.
+
+uv or pip fetches them, so that the user's package indexes, credentials and cache apply. Each wheel must have a hash
+that uv.lock lists, and no code of theirs runs on this computer.
+"""
+
+import filecmp
+import importlib.util
+import os
+import platform
+import shutil
+import sys
+import tomllib
+from collections.abc import Iterator
+from importlib.metadata import distribution
+from importlib.resources import files
+from pathlib import Path
+
+from flota.base import blocking_programs
+from flota.base.package_files import BadPackage
+
+# Of Debian 12, Ubuntu 24.04 and Debian 13.
+PYTHONS = ("3.11", "3.12", "3.13")
+# By Debian's name of the architecture.
+PROCESSORS = {"amd64": "x86_64", "arm64": "aarch64"}
+# Minor versions of the C library that wheels may ask for: Debian 12 has 2.36.
+_OLDEST_GLIBC, _NEWEST_GLIBC = 17, 34
+_TIMEOUT = 1800.0
+_UNUSED_SUFFIXES = (".pyc", ".pyi", ".pyx", ".pxd", ".c", ".h")
+# What an installer notes of its own run.
+_INSTALLER_FILES = ("INSTALLER", "RECORD", "REQUESTED", "direct_url.json", "uv_cache.json")
+
+
+def own_architecture() -> str:
+    """Debian's name for this computer's processor, if the package is made for it."""
+    return next((name for name, processor in PROCESSORS.items() if processor == platform.machine()), platform.machine())
+
+
+def requirements() -> str:
+    """All that flota needs on a node, with hashes, as a requirements file. It has no markers: they would be evaluated
+    for this computer.
+    """
+    locked = {one["name"]: one for one in tomllib.loads((files(__package__) / "uv.lock").read_text())["package"]}
+    needed: set[str] = set()
+    waiting = ["flota"]
+    while waiting:
+        new = {one["name"] for one in locked[waiting.pop()].get("dependencies", ())} - needed
+        needed |= new
+        waiting += new
+    return "".join(
+        f"{name}=={locked[name]['version']} {' '.join('--hash=' + one['hash'] for one in locked[name]['wheels'])}\n"
+        for name in sorted(needed)
+    )
+
+
+def fetch_libraries(architecture: str, scratch: Path) -> dict[str, Path]:
+    """The files of all libraries, in `scratch`, by their paths below site-packages. Raises BadPackage, OSError.
+
+    Only compiled modules differ between Pythons, and their names say for which one they are.
+    """
+    wanted = scratch / "requirements.txt"
+    wanted.write_text(requirements())
+    found: dict[str, Path] = {}
+    for python in PYTHONS:
+        target = scratch / python
+        command = [
+            *_installer(PROCESSORS[architecture], scratch), "--quiet", "--python-version", python, "--target",
+            str(target), "--only-binary", ":all:", "--no-deps", "--require-hashes", "--requirement", str(wanted),
+        ]  # fmt: skip
+        done = blocking_programs.run(command, timeout=_TIMEOUT, env=os.environ | {"NO_COLOR": "1"})
+        if done.code:
+            raise BadPackage(f"its libraries could not be fetched: {_reason(done)}")
+        for name, file in files_below(target):
+            if name.startswith("bin/") or (file.parent.suffix == ".dist-info" and file.name in _INSTALLER_FILES):
+                continue
+            first = found.setdefault(name, file)
+            if ".dist-info/" not in name and not filecmp.cmp(first, file, shallow=False):
+                raise BadPackage(f"{name} is not the same for all of Python {', '.join(PYTHONS)}")
+    return found
+
+
+def files_below(folder: Path) -> Iterator[tuple[str, Path]]:
+    """The files that programs need at run time, with their relative paths. Follows links, which a checkout has."""
+    for path in sorted(folder.iterdir()):
+        if path.is_dir() and path.name != "__pycache__":
+            yield from ((f"{path.name}/{name}", file) for name, file in files_below(path))
+        elif path.is_file() and not path.name.startswith(".") and path.suffix not in _UNUSED_SUFFIXES:
+            yield path.name, path
+
+
+def _installer(processor: str, scratch: Path) -> list[str]:
+    """The start of a command that installs for that processor; by preference of the program that installed flota."""
+    uv = shutil.which("uv")
+    has_own_pip = importlib.util.find_spec("pip") is not None
+    if uv and not (has_own_pip and (distribution("flota").read_text("INSTALLER") or "").strip() == "pip"):
+        # In the user's directory uv would also take the settings of a project that happens to be there.
+        system = f"--python-platform={processor}-manylinux_2_{_NEWEST_GLIBC}"
+        return [uv, "--directory", str(scratch), "pip", "install", "--python", sys.executable, system]
+    pip = [sys.executable, "-P", "-m", "pip"] if has_own_pip else [shutil.which("pip3") or ""]
+    if not pip[0]:
+        raise BadPackage("its libraries are fetched with uv or pip, and neither is in PATH")
+    tags = [*(f"manylinux_2_{minor}" for minor in range(_NEWEST_GLIBC, _OLDEST_GLIBC - 1, -1)), "manylinux2014"]
+    platforms = [f"--platform={tag}_{processor}" for tag in tags]
+    return [*pip, "install", "--no-input", "--no-user", "--no-compile", "--disable-pip-version-check", *platforms]
+
+
+def _reason(done: blocking_programs.Result) -> str:
+    """uv and pip explain a failure in several lines, after their warnings."""
+    lines = [line for line in done.errors.splitlines() if not line.lower().startswith("warning")]
+    return " ".join(" ".join(lines).split())[:500] or done.last_error

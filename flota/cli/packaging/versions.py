@@ -1,0 +1,42 @@
+"""Versions of Debian packages, as deb-version(7) defines them."""
+
+import re
+from importlib.metadata import version as version_of
+from itertools import zip_longest
+
+from flota.base.package_files import running_version
+
+
+def own_version() -> str:
+    """The version of the package that this command is part of, or makes."""
+    return running_version() or debian_version(version_of("flota"))
+
+
+def debian_version(version: str) -> str:
+    """The version of a Python package in Debian's notation, in which a tilde marks a pre-release."""
+    public, plus, local = version.partition("+")
+    return re.sub(r"(?<=\d)(a|b|rc)(?=\d)", r"~\1", public).replace(".dev", "~~dev") + plus + local
+
+
+def is_newer(one: str, other: str) -> bool:
+    """Whether dpkg sorts `one` after `other`."""
+    for ours, theirs in zip(_parts(one), _parts(other), strict=True):
+        for left, right in zip_longest(_runs(ours), _runs(theirs), fillvalue=([0], 0)):
+            if left != right:
+                return left > right
+    return False
+
+
+def _parts(version: str) -> tuple[str, str, str]:
+    """Epoch, upstream version and revision."""
+    epoch, rest = version.split(":", 1) if ":" in version else ("", version)
+    upstream, revision = rest.rsplit("-", 1) if "-" in rest else (rest, "")
+    return epoch, upstream, revision
+
+
+def _runs(part: str) -> list[tuple[list[int], int]]:
+    """Pairs of text and number. A tilde sorts before the text's end, and letters before other characters."""
+    return [
+        ([-1 if one == "~" else ord(one) + 256 * (not one.isalpha()) for one in text] + [0], int(digits or 0))
+        for text, digits in re.findall(r"(\D*)(\d*)", part)
+    ]

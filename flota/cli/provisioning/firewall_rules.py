@@ -1,0 +1,125 @@
+"""Which ports nodes must open to each other, and the commands that open them in a machine's own firewall. Pure."""
+
+from __future__ import annotations
+
+import itertools
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from flota.v1.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
+from flota.v1.node_reach import TUNNEL_PORT
+
+_TUNNEL_DEVICES = "fl-wg_*"
+
+
+class Host(NamedTuple):
+    """A node, or a machine that is to be one."""
+
+    name: str
+    # Empty if unknown.
+    address: str
+    # For ssh; empty if unknown.
+    destination: str = ""
+
+
+class Opening(NamedTuple):
+    """A port that a machine must accept; from any address if `source` is empty."""
+
+    host: Host
+    protocol: str
+    port: int
+    source: str = ""
+
+
+def tunnel(host: Host) -> Opening:
+    """WireGuard authenticates its peers, whose addresses change behind routers."""
+    return Opening(host, "udp", TUNNEL_PORT)
+
+
+def manager(host: Host, port: int) -> Opening:
+    """Mutual TLS protects it, and nodes behind NAT come from addresses that are not theirs."""
+    return Opening(host, "tcp", port)
+
+
+def between(one: Host, other: Host, protocol: str, ports: Iterable[int]) -> Iterator[Opening]:
+    """The ports at both ends."""
+    for port in ports:
+        yield Opening(one, protocol, port, other.address)
+        yield Opening(other, protocol, port, one.address)
+
+
+def all_between(one: Host, other: Host, vxlan_port: int) -> Iterator[Opening]:
+    """What two nodes of one private network need."""
+    yield from between(one, other, "udp", (vxlan_port, *ENCRYPTED_PORTS))
+    yield from between(one, other, "tcp", (IMAGE_PORT, *VOLUME_PORTS))
+
+
+def instructions(host: Host, openings: Collection[Opening], firewalls: Sequence[str] | None) -> Iterator[str]:
+    """Lines for the user. `firewalls`: the output of firewalls.sh there, or None if the machine could not be asked."""
+    rules = _rules(one for one in openings if one.host == host)
+    yield f"On {host.name}{f' ({host.destination})' if host.destination else ''}, allow:"
+    for rule in rules:
+        yield f"    # {rule.protocol.upper()} {rule.listed('-', ', ')} from {', '.join(rule.sources) or 'any address'}"
+    if firewalls is None:
+        yield "    # if it has ufw:"
+    elif not firewalls:
+        yield "    # it has no firewall of its own: if its provider has one, allow them there"
+    for firewall in ["ufw"] if firewalls is None else firewalls:
+        yield from (f"    {command}" for command in _commands(firewall, rules))
+
+
+class _Rule(NamedTuple):
+    protocol: str
+    ports: tuple[int, ...]
+    sources: tuple[str, ...]
+
+    def spans(self, dash: str) -> list[str]:
+        """Consecutive ports as one range."""
+        runs = [[*run] for _, run in itertools.groupby(self.ports, lambda port: port - self.ports.index(port))]
+        return [f"{run[0]}{dash}{run[-1]}" if run[1:] else str(run[0]) for run in runs]
+
+    def listed(self, dash: str, comma: str) -> str:
+        return comma.join(self.spans(dash))
+
+
+def _rules(openings: Iterable[Opening]) -> list[_Rule]:
+    """One for the ports of a protocol that have the same sources."""
+    sources: dict[tuple[str, int], set[str]] = {}
+    for one in openings:
+        sources.setdefault((one.protocol, one.port), set()).add(one.source)
+    ports: dict[tuple[str, tuple[str, ...]], list[int]] = {}
+    for (protocol, port), addresses in sorted(sources.items()):
+        ports.setdefault((protocol, () if "" in addresses else tuple(sorted(addresses))), []).append(port)
+    return [_Rule(protocol, tuple(numbers), addresses) for (protocol, addresses), numbers in ports.items()]
+
+
+def _commands(firewall: str, rules: Sequence[_Rule]) -> Iterator[str]:
+    kind, _, place = firewall.partition(" ")
+    for rule, source in ((one, source) for one in rules for source in one.sources or [""]):
+        protocol, is_six = rule.protocol, ":" in source
+        if kind == "ufw":
+            yield f"ufw allow proto {protocol} from {source or 'any'} to any port {rule.listed(':', ',')}"
+        elif kind == "nft":
+            sender = f"{'ip6' if is_six else 'ip'} saddr {source} " if source else ""
+            if not source or place.split()[0] != ("ip" if is_six else "ip6"):
+                yield _nft(place, f"{sender}{protocol} dport {{ {rule.listed('-', ', ')} }}")
+        elif kind == "firewalld":
+            sender = f"family=ipv{6 if is_six else 4} source address={source} " if source else ""
+            for span in rule.spans("-"):
+                rich = f"rule {sender}port port={span} protocol={protocol} accept"
+                yield f"firewall-cmd --permanent --zone={shlex.quote(place)} --add-rich-rule='{rich}'"
+        elif kind in ("iptables", "ip6tables") and (not source or is_six == (kind == "ip6tables")):
+            sender = f"-s {source} " if source else ""
+            yield f"{kind} -I INPUT {sender}-p {protocol} -m multiport --dports {rule.listed(':', ',')} -j ACCEPT"
+    # In the other firewalls flota admits its tunnels itself.
+    if kind == "nft" and any(TUNNEL_PORT in rule.ports for rule in rules):
+        yield _nft(place, f'iifname "{_TUNNEL_DEVICES}"')
+    if kind == "firewalld":
+        yield "firewall-cmd --reload"
+    elif kind != "ufw":
+        yield f"# and the same in the file that loads the rules of {kind} at boot"
+
+
+def _nft(chain: str, match: str) -> str:
+    return f"nft {shlex.quote(f'insert rule {chain} {match} accept')}"

@@ -1,0 +1,212 @@
+"""The end of `flota node add`: nodes send each other packets as for `flota network doctor`, and try each other's ports.
+
+A port that is closed fails the command, with the firewall rules that open it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import click
+
+from flota.cli.doctor.network import Names, unchecked_nodes
+from flota.cli.doctor.network_checks import between_nodes
+from flota.cli.doctor.node_tunnels import cut_off
+from flota.cli.provisioning import firewall_rules
+from flota.cli.provisioning.addresses import own_addresses
+from flota.cli.provisioning.checks import MANAGER_PORT
+from flota.cli.provisioning.facts import Facts, host_and_port
+from flota.cli.provisioning.firewall_rules import Host, Opening
+from flota.cli.provisioning.remembering import DESTINATION_LABEL
+from flota.cli.provisioning.ssh import Machine, MachineFailed, connected
+from flota.client.errors import InvalidInput
+from flota.client.reconnect import until_answered
+from flota.client.session import Session
+from flota.specs.node_names import node_name
+from flota.v1.checks_pb2 import CheckedPort, CheckNetworksRequest, NetworkReport
+from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
+from flota.v1.node_addresses import node_address
+from flota.v1.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
+from flota.v1.node_reach import (
+    data_path_of,
+    has_tunnels,
+    is_hidden,
+    is_inside,
+    is_private,
+    is_translated,
+    is_tunnel_address,
+)
+from flota.v1.objects_pb2 import Cluster, Node
+
+# The tunnels of a node that has just joined may need a moment.
+_ATTEMPTS, _PAUSE = 2, 2.0
+_DEFAULT_VXLAN_PORT = 4789
+_MAX_LOGINS = 10
+
+
+class Outsider(NamedTuple):
+    """A machine that cannot join."""
+
+    facts: Facts
+    destination: str
+    is_manager: bool
+
+
+def _host_of(node: Node) -> Host:
+    """A node reports its own address, which goes into commands that the user runs as root."""
+    destination = node.spec.annotations.labels.get(DESTINATION_LABEL, "")
+    return Host(node_name(node), node_address(data_path_of(node)), destination)
+
+
+def _vxlan_port_of(cluster: Cluster) -> int:
+    """The UDP port of the swarm's networks."""
+    return cluster.data_path_port or _DEFAULT_VXLAN_PORT
+
+
+def _is_public(node: Node) -> bool:
+    """Encrypted networks between such nodes do not take their tunnel."""
+    return not (is_inside(node) or is_hidden(node) or is_translated(node))
+
+
+async def _swarm(session: Session) -> tuple[Cluster, Sequence[Node]]:
+    cluster = (await until_answered(session, lambda: session.control.GetCluster(GetClusterRequest()))).cluster
+    return cluster, (await until_answered(session, lambda: session.control.ListNodes(ListNodesRequest()))).nodes
+
+
+async def check_network(session: Session, added: Collection[str]) -> tuple[list[str], set[Opening]]:
+    """What fails between the nodes with these ids and all others, and the ports to open. Raises ClientError."""
+
+    async def ask() -> list[NetworkReport]:
+        return [one async for one in session.checks.CheckNetworks(CheckNetworksRequest(added_node_ids=added))]
+
+    cluster, nodes = await _swarm(session)
+    if len(nodes) < 2 or not added:
+        return [], set()
+    click.echo("testing the network between the nodes")
+    names = Names({node.id: node_name(node) for node in nodes}, {}, {})
+    for attempt in range(_ATTEMPTS):
+        await asyncio.sleep(_PAUSE if attempt else 0)
+        reports = await until_answered(session, ask)
+        ours = [_concerning(one, added) for one in reports if not one.error]
+        cuts = list(cut_off(nodes, cluster.spec.node_tunnels))
+        found = [
+            *cuts,
+            *unchecked_nodes((), (one for one in reports if one.node_id in added), names),
+            *between_nodes(ours, names, encrypts=True, is_cut=bool(cuts)),
+        ]
+        closed = set(closed_ports(ours, {node.id: node for node in nodes}, _vxlan_port_of(cluster)))
+        failures = [f"{one.area}: {one.what}: {one.advice}" for one in found if one.verdict == "failure"]
+        if not closed and not failures:
+            break
+    if closed:
+        return [], closed
+    open_ones = [one for one in found if one.verdict == "warning" or not one.tried]
+    open_ones += unchecked_nodes(nodes, (one for one in reports if one.node_id not in added), names)
+    for one in open_ones:
+        session.warn(f"{one.area}: {one.what}: {one.advice}")
+    if not failures:
+        if any(one.verdict == "failure" for one in between_nodes(reports, names, encrypts=True, is_cut=False)):
+            session.warn("the network between other nodes has faults: flota network doctor")
+        elif not open_ones:
+            click.echo(f"the network between all {len(nodes)} nodes works")
+    return failures, set()
+
+
+def _concerning(report: NetworkReport, added: Collection[str]) -> NetworkReport:
+    """Without what is between two nodes that the swarm had before."""
+    if report.node_id in added:
+        return report
+    return NetworkReport(
+        node_id=report.node_id,
+        untried=report.untried,
+        ways=[one for one in report.ways if one.node_id in added],
+        trials=[one for one in report.trials if one.node_id in added],
+        ports=[one for one in report.ports if one.node_id in added],
+    )
+
+
+def closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vxlan_port: int) -> Iterator[Opening]:
+    """A trial's packet goes there and back, so its loss does not tell which end has the port closed."""
+    passed = {(one.node_id, trial.node_id, trial.encrypted) for one in reports for trial in one.trials if trial.passes}
+    hosts = {node_id: _host_of(node) for node_id, node in nodes.items()}
+    for report in (one for one in reports if one.node_id in nodes):
+        here = report.node_id
+        tunnelled = {way.node_id for way in report.ways if is_tunnel_address(way.address)}
+        direct = {way.node_id for way in report.ways if way.node_id in nodes} - tunnelled
+        for trial in report.trials:
+            there = trial.node_id
+            if trial.passes or trial.error or (there, here, trial.encrypted) in passed or there not in nodes:
+                continue
+            if there in direct or (trial.encrypted and _is_public(nodes[here]) and _is_public(nodes[there])):
+                # WireGuard may pass a closed port for as long as both ends send.
+                ports = ENCRYPTED_PORTS if trial.encrypted else (vxlan_port, *ENCRYPTED_PORTS)
+                yield from firewall_rules.between(hosts[here], hosts[there], "udp", ports)
+            elif there in tunnelled and not trial.encrypted:
+                yield from (firewall_rules.tunnel(hosts[end]) for end in (here, there) if not is_hidden(nodes[end]))
+        for way in (one for one in report.ways if one.node_id in direct):
+            yield from (Opening(hosts[way.node_id], "udp", port, hosts[here].address) for port in way.rejected_ports)
+        for port in report.ports:
+            # A leader of an earlier release has published ports tried instead.
+            if port.service or port.answer != CheckedPort.ANSWER_NONE or port.node_id not in nodes:
+                continue
+            if port.port != IMAGE_PORT and port.port not in VOLUME_PORTS:
+                yield firewall_rules.manager(hosts[port.node_id], port.port)
+            elif port.node_id in direct:
+                numbers = VOLUME_PORTS if port.port in VOLUME_PORTS else [port.port]
+                yield from (Opening(hosts[port.node_id], "tcp", one, hosts[here].address) for one in numbers)
+
+
+async def needed_ports(session: Session, outsiders: Sequence[Outsider]) -> set[Opening]:
+    """All ports that these machines and the nodes need of each other: none can be tested before they have joined."""
+    if not outsiders:
+        return set()
+    cluster, nodes = await _swarm(session)
+    hosts = [_host_of(node) for node in nodes]
+    inside = {host for host, node in zip(hosts, nodes, strict=True) if is_inside(node)}
+    needed = {
+        firewall_rules.manager(_host_of(node), int(host_and_port(node.manager_status.address)[1]))
+        for node in nodes
+        if node.manager_status.address
+    }
+    version = 6 if any(":" in one.host.address for one in needed) else 4
+    new = [Host(one.facts.hostname, own_addresses(one.facts).get(version, ""), one.destination) for one in outsiders]
+    inside |= {host for host in new if host.address and is_private(host.address)}
+    needed |= {
+        firewall_rules.manager(host, MANAGER_PORT) for host, one in zip(new, outsiders, strict=True) if one.is_manager
+    }
+    for pair in (*itertools.combinations(new, 2), *itertools.product(new, hosts)):
+        if has_tunnels(cluster.spec.node_tunnels) and not inside.issuperset(pair):
+            needed.update(map(firewall_rules.tunnel, pair))
+            if all(host.address and not is_private(host.address) for host in pair):
+                needed.update(firewall_rules.between(*pair, "udp", ENCRYPTED_PORTS))
+        # VXLAN has no authentication, so its port is never opened to all.
+        elif all(host.address for host in pair):
+            needed.update(firewall_rules.all_between(*pair, _vxlan_port_of(cluster)))
+    return needed
+
+
+async def rules_for(closed: Collection[Opening], machines: Sequence[Machine]) -> str:
+    """The message for closed ports. To find their firewalls it also logs in to nodes that the command does not name."""
+    hosts = sorted({one.host for one in closed})
+    firewalls = await _firewalls([one for one in machines if any(one.destination == it.destination for it in hosts)])
+    others = {host.destination for host in hosts} - {"", *(machine.destination for machine in machines)}
+    # Anybody may have changed the label.
+    with suppress(InvalidInput):
+        async with connected(sorted(others)[:_MAX_LOGINS], may_ask=False) as (opened, _):
+            firewalls |= await _firewalls(opened)
+    lines = [
+        line for host in hosts for line in firewall_rules.instructions(host, closed, firewalls.get(host.destination))
+    ]
+    return "\n".join(["a firewall keeps nodes apart. Add these rules as root, and run this command again.", *lines])
+
+
+async def _firewalls(machines: Sequence[Machine]) -> dict[str, list[str]]:
+    found = {}
+    for machine in machines:
+        with suppress(MachineFailed):
+            found[machine.destination] = (await machine.script("firewalls.sh")).splitlines()
+    return found

@@ -1,0 +1,80 @@
+"""The package that `flota node add` installs: the user's file, else the swarm's, else that of this command."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+from flota.base.package_files import running_version
+from flota.cli.failures import CommandFailed
+from flota.cli.packaging.versions import is_newer, own_version
+from flota.cli.provisioning import checks
+from flota.cli.provisioning.facts import Facts
+from flota.cli.upgrade.packages import NoSwarmPackage, PackageFile, own_package, swarm_package
+from flota.client.session import Session
+from flota.v1.objects_pb2 import Node
+
+# By architecture.
+_Found = dict[str, PackageFile | CommandFailed]
+
+
+class Packages:
+    """Each architecture's is fetched or made once, into `folder`."""
+
+    def __init__(
+        self, files: Mapping[str, PackageFile], session: Session | None, nodes: Sequence[Node], folder: Path
+    ) -> None:
+        self._files, self._session, self._nodes, self._folder = files, session, nodes, folder
+        self._of_swarm: _Found = {}
+        self._own: _Found = {}
+
+    async def for_machine(self, facts: Facts) -> PackageFile | None:
+        """None: the flota that runs there will do. Raises CommandFailed, with the obstacles one a line."""
+        may_stay = bool(facts.state) and not self._files
+        try:
+            if obstacles := list(checks.installation_obstacles(facts)):
+                raise CommandFailed("\n".join(obstacles))
+            file = await self._choose(facts)
+        except CommandFailed:
+            if may_stay:
+                return None
+            raise
+        if file is None or not facts.state or facts.installed != file.package.version:
+            return file
+        return file if self._files and file.package.sha256 not in facts.kept else None
+
+    async def _choose(self, facts: Facts) -> PackageFile | None:
+        architecture, own = facts.architecture, own_version()
+        if self._files:
+            if architecture not in self._files:
+                raise CommandFailed(f"it needs flota's package for {architecture}: give --package for that one, too")
+            return self._files[architecture]
+        if self._session is not None:
+            try:
+                return await _once(self._of_swarm, architecture, partial(self._fetch, self._session))
+            except NoSwarmPackage as error:
+                if error.version != own:
+                    raise CommandFailed(
+                        f"{error}, and this command makes packages of flota {own}: use a command of the swarm's "
+                        "release, upgrade the swarm first (flota upgrade), or give --package FILE"
+                    ) from None
+        # A flota that pip or uv installed was chosen by the machine's owner, and so was a newer package.
+        if facts.state and not running_version() and not (facts.installed and is_newer(own, facts.installed)):
+            return None
+        return await _once(self._own, architecture, partial(own_package, folder=self._folder))
+
+    async def _fetch(self, session: Session, architecture: str) -> PackageFile:
+        with session.typed_errors():
+            return await swarm_package(session, self._nodes, architecture, self._folder)
+
+
+async def _once(found: _Found, architecture: str, get: Callable[[str], Awaitable[PackageFile]]) -> PackageFile:
+    if architecture not in found:
+        try:
+            found[architecture] = await get(architecture)
+        except CommandFailed as error:
+            found[architecture] = error
+    if isinstance(result := found[architecture], CommandFailed):
+        raise result
+    return result

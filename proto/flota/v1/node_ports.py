@@ -1,0 +1,8 @@
+"""The fixed ports on which nodes reach each other."""
+
+# TCP. A node takes one of the next seven ports if this one is in use.
+IMAGE_PORT = 7946
+# TCP. Transfers that begin together, as in a drain, take several.
+VOLUME_PORTS = range(7954, 7962)
+# UDP, for encrypted networks: one for each of a node's two keys.
+ENCRYPTED_PORTS = (51820, 51821)
