@@ -44,14 +44,24 @@ class _NotPinned(Exception):
     """The message is for the user."""
 
 
-async def pin(session: Session, spec: ServiceSpec) -> list[str]:
-    """Add the digest to the service's image, and the image's platforms to its placement. Returns warnings."""
+async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = None) -> list[str]:
+    """Add the digest to the service's image, and the image's platforms to its placement. Returns warnings.
+
+    If `stored`, the spec before an update, has an image of the same name, it is kept where `pin_all` would keep it.
+    """
+    current = _Pinned("")
+    if stored is not None:
+        current = _Pinned(stored.task.container.image, tuple(stored.task.placement.platforms))
     # Drop the platforms of the previous image.
     del spec.task.placement.platforms[:]
     try:
         found = await _pinned(session, spec.task.container.image)
     except _NotPinned as failure:
         return [str(failure)]
+    is_same_name = current.image.partition("@")[0] == found.image.partition("@")[0]
+    if is_same_name and (why := await _why_kept(session, spec, current.image, found, is_ambiguous=False)):
+        _set(spec, current)
+        return [f"service {spec.annotations.name} {why} (to run that one: --image {found.image})"]
     _set(spec, found)
     return [found.warning] if found.warning else []
 

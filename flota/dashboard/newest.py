@@ -6,6 +6,7 @@ nothing else, with the rights of the user who created the webhook (manager/acces
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import secrets
 from collections.abc import Mapping
@@ -46,8 +47,9 @@ async def take_newest(session: Session, wanted: str) -> tuple[bool, list[str]]:
         name = ImageReference.parse(before)
         if name.digest and not name.tag:
             raise ClientError(f"{before} names no tag: what is newer than it cannot be known")
+        stored = copy.deepcopy(service.spec)
         service.spec.task.container.image = before.partition("@")[0]
-        warnings[:] = await pin(session, service.spec)
+        warnings[:] = await pin(session, service.spec, stored)
         after = service.spec.task.container.image
         if (warnings and "@" not in after) or after == before:
             # Without an answer from the registry the service is not changed.

@@ -48,6 +48,8 @@ class Project:
     unset: dict[str, Place] = field(default_factory=dict)
     # A line for each ignored item.
     passed_over: list[str] = field(default_factory=list)
+    # The services that no profile enables, unfinished. Other services may be built on their images.
+    disabled: dict[str, Map] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
@@ -106,6 +108,7 @@ def load(
     """
     loader = _Loader(with_variables)
     passed_over: list[str] = []
+    disabled: dict[str, Map] = {}
     with collecting() as notes:
         values = with_env_files(environment, folder, env_files, unset=loader.unset)
         if name:
@@ -114,12 +117,14 @@ def load(
             tree = loader.model(sources, folder, values)
             if with_variables:
                 enabled = [*profiles, *filter(None, values.get("COMPOSE_PROFILES", "").split(","))]
+                written = dict(services) if isinstance(services := tree.get("services"), Map) else {}
                 passed_over = finish(tree, values, [profile.strip() for profile in enabled], loader.unset)
+                disabled = {key: service for key, service in written.items() if key not in tree["services"]}
                 if building and (stack := name or str(tree.get("name", ""))):
                     name_built_images(tree, stack)
         except ComposeError as error:
             raise explained(error, loader.unset) from None
-    return Project(tree, values, loader.unset, [*notes, *passed_over])
+    return Project(tree, values, loader.unset, [*notes, *passed_over], disabled)
 
 
 def explained(error: ComposeError, unset: Mapping[str, Place]) -> ComposeError:

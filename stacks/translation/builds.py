@@ -88,15 +88,32 @@ def take_builds(project: Project, stack: str, *, building: bool, preview: bool) 
         spot.of(services, used[0]).of(services[used[0]], "build").fail(
             "its image is built with flota stack deploy --build; or name one that there is: image:"
         )
+    bases = _add_disabled_bases(services, used, project.disabled)
     name_built_images(project.tree, stack)
-    groups = _groups(services, used)
+    groups = _groups(services, used + bases)
     built = {name for group in groups for name in group}
     builds = [
         _build(group, spot.of(services, group[0]).of(services[group[0]], "build"), project, built) for group in groups
     ]
     for name in used:
         services[name].drop("build")
+    for name in bases:
+        services.drop(name)
     return project, builds
+
+
+def _add_disabled_bases(services: Map, used: list[str], disabled: Mapping[str, Map]) -> list[str]:
+    """Add the disabled services that `service:` contexts lead to, and return them. They are built, but not deployed."""
+    added, waiting = [], list(used)
+    while waiting:
+        for value in services[waiting.pop()]["build"].get("additional_contexts", {}).values():
+            name = value.removeprefix(SERVICE_CONTEXT)
+            if name != value and name not in services and "build" in disabled.get(name, ()):
+                services.put(name, copy(disabled[name]), disabled[name].place)
+                services[name].drop("depends_on")
+                added.append(name)
+                waiting.append(name)
+    return added
 
 
 def ambiguous_images(services: Map) -> set[str]:

@@ -118,7 +118,11 @@ class Build:
         if stack := self.client.options.confined_to:
             # A layer may be made of secrets and cache mounts, which its key does not cover.
             description = ("of the stack", stack, *description)
-        return _digest(_KEY_VERSION, draft.snapshot.id, draft.last_run, description)
+        key = _digest(_KEY_VERSION, draft.snapshot.id, draft.last_run, description)
+        # A step that is repeated after a revert gets a new key, because other services' images still have the old one.
+        while self.use_cache and 0 < self.layers.created(key) < self.layers.created(self.position):
+            key = _digest(key)
+        return key
 
     async def cached(self, draft: Draft, key: str, also: Sequence[str] = ()) -> bool:
         """Take a step from the cache, if it is there; then it is known under the keys `also`, too."""

@@ -73,7 +73,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
 
         spec.task.container.registry_auth = credentials_for(spec.task.container.image, session.warn)
     if flags["image"] and not flags["no_resolve_image"]:
-        warnings += await pin(session, spec)
+        warnings += await pin(session, spec, found.spec)
     if flags["route_add"]:
         from flota.client import hosts
 

@@ -197,3 +197,15 @@ def test_the_builds_of_a_group_execute_a_common_step_once(node: Node) -> None:
     assert web.text("/group/common") == jobs.text("/group/common")
     assert (web.text("/group/own"), jobs.text("/group/own")) == ("web", "jobs")
     assert [one.id for one in node.run(deploy("second"))] == [web.id, jobs.id]
+
+
+def test_a_revert_does_not_change_the_image_of_another_series_but_a_build_without_cache_does(node: Node) -> None:
+    def build(series: str, source: str, **options: Any) -> str:
+        return node.build("FROM busybox\nCOPY shared /", {"shared": source}, series=series, **options).id
+
+    production = build("production/web", "old")
+    staging = [build("staging/web", source) for source in ("new", "old", "new", "old")]
+    assert len({production, *staging}) == 5
+    assert (build("production/web", "old"), build("staging/web", "old")) == (production, staging[-1])
+    fresh = build("", "old", no_cache=True)
+    assert build("production/web", "old") == build("staging/web", "old") == fresh != production

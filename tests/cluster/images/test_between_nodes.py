@@ -58,6 +58,12 @@ def keeps_the_newer_build(lab: Lab, folder: Path) -> None:
         built.append(image())
     m1.flota(*deploy)
     assert image() == built[1] != built[0]
+    m1.flota("service", "update", "-d", "--image", "web", "site_web")
+    assert image() == built[1]
+    for wanted in built:
+        m1.flota("service", "update", "-d", "--image", wanted.strip(), "site_web")
+        assert image() == wanted
+    m2.flota(*deploy)
     m1.flota("image", "tag", built[0].strip(), "web")
     m1.flota(*deploy)
     assert image() == built[0]

@@ -118,3 +118,21 @@ def test_load_names_built_images_on_request() -> None:
 def test_keys_that_ask_for_no_more_than_the_default(keys: str) -> None:
     text = "services: {{web: {{build: {{dockerfile_inline: FROM x, {}}}}}}}"
     assert built(text.format(keys)).builds == built(text.format("")).builds
+
+
+def test_a_service_that_no_profile_enables_is_built_as_a_context_and_not_deployed() -> None:
+    stack = built(
+        """
+        services:
+          web: {build: {context: web, additional_contexts: {base: "service:base"}}}
+          base: {profiles: [x], depends_on: [other], build: {context: base, additional_contexts: {os: "service:os"}}}
+          os: {profiles: [x], build: os}
+          other: {profiles: [x], build: other}
+        """
+    )
+    assert [(one.names, one.context, one.service_contexts) for one in stack.builds] == [
+        (("shop-web",), "/p/web", {"base": "base"}),
+        (("shop-base",), "/p/base", {"os": "os"}),
+        (("shop-os",), "/p/os", {}),
+    ]
+    assert [spec.annotations.name for spec in stack.services] == ["shop_web"]
