@@ -1,4 +1,4 @@
-"""The effective availability of a node: as its spec says, but drained while its machine shuts down.
+"""The effective availability of a node: as its spec says, but paused before a reboot and drained during a shutdown.
 
 Decisions about tasks use this one; users see and set the spec's. Also what the dispatcher's notes in a node's status
 mean for them.
@@ -7,7 +7,9 @@ mean for them.
 from typing import TypeAlias
 
 from flota.manager.clock import seconds
+from flota.specs.reboots import has_booted
 from flota.v1.objects_pb2 import Node
+from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
@@ -26,7 +28,16 @@ _FLAPPING, _MAX_FLAPPING = 300.0, 1800.0
 
 def availability(node: Node) -> Availability:
     """The availability that counts now."""
-    return NodeAvailability.NODE_AVAILABILITY_DRAIN if node.description.shutting_down else node.spec.availability
+    if node.description.shutting_down:
+        return NodeAvailability.NODE_AVAILABILITY_DRAIN
+    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE and awaits_reboot(node):
+        return NodeAvailability.NODE_AVAILABILITY_PAUSE
+    return node.spec.availability
+
+
+def awaits_reboot(node: Node) -> bool:
+    """Whether the leader keeps tasks off the node in order to reboot it. The boot itself ends that."""
+    return node.reboot.phase in (NodeReboot.PHASE_MOVING, NodeReboot.PHASE_REBOOTING) and not has_booted(node)
 
 
 def set_spec(node: Node, spec: NodeSpec) -> None:

@@ -18,6 +18,7 @@ from flota.manager.controllers.features import Features
 from flota.manager.controllers.image_updates import FollowedImages
 from flota.manager.controllers.notifications.loop import Deliveries, Notifications
 from flota.manager.controllers.prefetching import Prefetcher
+from flota.manager.controllers.reboots.loop import Reboots, call_node
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.schedules.loop import Schedules
 from flota.manager.controllers.stacks.loop import StackController
@@ -146,6 +147,9 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         ),
         external(_alone(lambda: Deliveries(store, clock))),
         external(_alone(lambda: CertificateLoop(operations, parts.node_id))),
+        external(
+            _alone(lambda: Reboots(store, clock, rng, parts.control.reboot_facts, raft, partial(call_node, node_calls)))
+        ),
         _alone(lambda: RoleManager(store, raft, parts.node_id, dispatcher.knows_managers)),
     ]
 

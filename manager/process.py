@@ -158,6 +158,7 @@ class Manager:
             usage=self._dispatcher.usage,
             operations=self._operations,
             clones=self._dispatcher.clones,
+            open_calls=self._node_calls.open_calls,
         )
         facts = Facts(
             members=self._members,

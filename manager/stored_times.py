@@ -30,14 +30,14 @@ WAITS = frozenset({
     "Task.running_since", "TaskStatus.applied_at", "UpdateStatus.completed_at", "UpdateStatus.resumed_at",
     "UpdateStatus.retried_at", "UpdateStatus.started_at", "VolumeCopy.taken_at", "VolumeMove.began_at",
     "VolumeMove.ready_at", "VolumeMove.since", "VolumeMove.stopped_at",
-    "Task.confirmation_asked_at", "Task.confirmed_until",
+    "Task.confirmation_asked_at", "Task.confirmed_until", "NodeReboot.since", "NodeReboot.back_since",
 })  # fmt: skip
 # Times of day, and what is compared with the dates of certificates or backups. Schedules and backup plans follow a
 # corrected clock by their own rules.
 CALENDAR = frozenset({
     "BackupStatus.due_at", "BackupStatus.overdue_at", "Cluster.removed_nodes", "JobRun.planned_at",
     "RemovedVolume.removed_at", "RestoreTest.due_at", "ScheduleStatus.next_at", "ScheduleStatus.planned_until",
-    "ScheduleStatus.queued", "User.expires_at",
+    "ScheduleStatus.queued", "User.expires_at", "NodeReboot.window",
 })  # fmt: skip
 # Records for people, and readings of other nodes' clocks. Of Meta, only a task's creation time is clamped.
 DISPLAY = frozenset({

@@ -57,6 +57,7 @@ from flota.worker.agent.description import describe
 from flota.worker.agent.membership import SessionMessages
 from flota.worker.building.builder import Builder
 from flota.worker.building.calls import BuildCalls
+from flota.worker.calls.reboots import RebootServicer
 from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.calls.tasks import TaskServicer
 from flota.worker.calls.upgrades import UpgradeServicer
@@ -355,6 +356,8 @@ class Worker:
         backups = BackupServicer(state, self._description.hostname, self._runtime, self._snapshots.take, self._copies)
         stack.push_async_callback(cancel, essential(backups.clean_up(), "removing unfinished backups"))
         stack.push_async_callback(cancel, essential(self._restore_tests.clean_up(), "removing scratch space"))
+        reboots = RebootServicer(self.config.reboot_command, self.config.boot_id, lambda: self.handover.announced)
+        stack.push_async_callback(reboots.stop)
         way_to = self._network.wan.way_to
         self._reverse_calls = ReverseCalls(
             {
@@ -369,6 +372,7 @@ class Worker:
                     self._describe_addresses,
                     self._network.policies.refusals,
                 ),
+                "flota.v1.NodeReboots": reboots,
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),
                 "flota.v1.VolumeTransfers": TransferCalls(self._copies, self._images, self._membership, way_to),
                 "flota.v1.VolumeRounds": RoundCalls(

@@ -247,6 +247,8 @@ class Lab:
         """Boot a killed node again from its disk."""
         if self.node(node).running:
             raise LabError(f"node {node} of lab {self.name} is running")
+        # The cable of a node that has switched itself off may still be there.
+        wire.cut(self._switch(), node)
         self._boot([node])
 
     def upgrade(self, node: str, environment: Path) -> None:

@@ -7,6 +7,7 @@ nothing can be stale.
 import json
 import os
 import select
+import shlex
 import signal
 import subprocess
 import sys
@@ -25,6 +26,7 @@ _MODULE = "flota.lab.init"
 _NAMES = (_MODULE.encode(), b"flota.node.lab.init")
 _TOOLS = ("ip", "nft", "nsenter")
 _LIMIT_SECONDS = 60.0
+_REBOOT_COMMAND = shlex.join([sys.executable, "-P", "-m", "flota.lab.power_off"])
 
 
 class Booting:
@@ -147,7 +149,8 @@ def environment(python: str = "") -> dict[str, str]:
     kept = {name: value for name, value in os.environ.items() if name not in leading_away}
     path = layout.path_with(python or sys.executable, kept.get("PATH", os.defpath))
     # With FLOTA_IN_LAB commands ignore the context that the user chose outside (flota/client/choice.py).
-    return kept | {"PATH": path, "FLOTA_IN_LAB": "1"}
+    # The reboot command is a variable, because daemons of earlier releases would refuse the flag.
+    return kept | {"PATH": path, "FLOTA_IN_LAB": "1", "FLOTA_REBOOT_COMMAND": _REBOOT_COMMAND}
 
 
 def check_tools() -> None:

@@ -34,6 +34,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--userns-remap", default=standard.userns_remap)
     parser.add_argument("--image-max-age", type=float, default=standard.image_max_age)
     parser.add_argument("--image-disk", type=_percents, default=standard.image_disk)
+    parser.add_argument("--reboot-command")
     given = parser.parse_args(argv)
     helpers: list[str] = given.credential_helper
     return run(
@@ -53,6 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             userns_remap=given.userns_remap,
             image_max_age=given.image_max_age,
             image_disk=given.image_disk,
+            reboot_command=given.reboot_command,
         )
     )
 

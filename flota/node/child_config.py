@@ -7,6 +7,7 @@ from pathlib import Path
 from flota.node.addresses import advertised
 from flota.node.options import DaemonOptions
 from flota.node.paths import NodePaths
+from flota.node.reboot_command import reboot_command
 from flota.rpc.auth.identity import Identity
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig
@@ -45,6 +46,7 @@ def worker_config(
         image_max_age_seconds=int(options.image_max_age),
         image_disk_high=options.image_disk[0],
         image_disk_low=options.image_disk[1],
+        reboot_command=reboot_command(options.reboot_command),
     )
     if (users := options.subordinate_ids()) is not None:
         config.users.CopyFrom(users)

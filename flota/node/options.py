@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from flota.node.paths import CannotStart
+from flota.node.reboot_command import reboot_command
 from flota.v1.process_pb2 import SubordinateIds
 
 _REGISTRY = re.compile(r"[A-Za-z0-9.-]+(:[0-9]{1,5})?|\[[0-9A-Fa-f:]+\](:[0-9]{1,5})?")
@@ -46,6 +47,8 @@ class DaemonOptions:
     image_max_age: float = 0.0
     # Per cent of the disk that are full before unused images go, and when that ends; 0 = never.
     image_disk: tuple[int, int] = (85, 80)
+    # As given; see reboot_command.py.
+    reboot_command: str | None = None
 
     @property
     def docker_certificates(self) -> Path | None:
@@ -84,6 +87,7 @@ class DaemonOptions:
                             "key.pem are needed; without the directory the swarm's users are served)"
                         )
         self.subordinate_ids()
+        reboot_command(self.reboot_command)
         for key in self.engine_labels:
             if not key:
                 raise CannotStart("invalid --label: it has no key (KEY=VALUE is needed)")

@@ -201,6 +201,9 @@ class Audit(audit_pb2_grpc.AuditServicer):
         if ids := getattr(request, "service_ids", None):
             services = ((id, self._store.services.get(id)) for id in ids[:PAGE])
             return ", ".join(one.spec.annotations.name if one is not None else id for id, one in services)
+        if ids := getattr(request, "node_ids", None):
+            nodes = ((id, self._store.nodes.get(id)) for id in ids[:PAGE])
+            return ", ".join(one.description.hostname if one is not None else id for id, one in nodes)
         if id := getattr(request, "node_id", ""):
             node = self._store.nodes.get(id)
             return str(node.description.hostname if node is not None else id)

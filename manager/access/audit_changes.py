@@ -50,7 +50,8 @@ HttpRoute.host HttpRoute.path HttpRoute.allowed HttpRoute.users_secret HttpRoute
 Router.middlewares Schedule.cron Schedule.time_zone BackupPlan.path BackupPlan.to BackupPlan.schedule
 ClusterSpec.allowed_registries ClusterSpec.insecure_registries ClusterSpec.floating_addresses
 ClusterSpec.trusted_proxies ClusterSpec.internal_domains ClusterSpec.front_door_constraints DashboardConfig.route
-AcmeConfig.email AcmeConfig.eab_secret RequiredSignature.registry SignOnConfig.Group.name SignOnConfig.Group.stacks
+RebootWindow.cron AcmeConfig.email AcmeConfig.eab_secret RequiredSignature.registry SignOnConfig.Group.name
+SignOnConfig.Group.stacks
 FollowSpec.branch FollowSpec.paths FollowSpec.git_secret FollowSpec.age_secret FollowSpec.webhook_secret
 FollowSpec.registry_secret FollowSpec.variables_secret BackupTarget.password_secret BackupTarget.credentials_secret
 """

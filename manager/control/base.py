@@ -46,6 +46,7 @@ class ControlBase(control_pb2_grpc.ControlServicer):
         usage: Callable[[str], NodeUsage | None] = lambda _: None,
         operations: Operations | None = None,
         clones: Callable[[str], list[str]] = lambda _: [],
+        open_calls: Callable[[str], list[str]] = lambda _: [],
     ) -> None:
         """`members` is Raft's view of its group; `rng` makes ids; `usage` tells how full a node is."""
         self._operations = operations or Operations(store, clock, rng)
@@ -56,6 +57,7 @@ class ControlBase(control_pb2_grpc.ControlServicer):
         self._own_node_id = own_node_id
         self._usage = usage
         self._clones = clones
+        self._open_calls = open_calls
         self._streams: set[Stream] = set()
 
     async def _fresh(self) -> Store:

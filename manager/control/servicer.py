@@ -10,6 +10,7 @@ from flota.manager.control.networks import Networks
 from flota.manager.control.nodes import Nodes
 from flota.manager.control.notifiers import Notifiers
 from flota.manager.control.problems import ProblemCalls
+from flota.manager.control.reboots import RebootCalls
 from flota.manager.control.revisions import Histories
 from flota.manager.control.route_listing import Routes
 from flota.manager.control.secrets import Secrets
@@ -34,6 +35,7 @@ class Control(
     ProblemCalls,
     Tasks,
     Nodes,
+    RebootCalls,
     Notifiers,
     ClusterCalls,
     Backups,

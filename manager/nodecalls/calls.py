@@ -100,6 +100,10 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
         """Whether the node can be called now."""
         return node_id in self._listeners
 
+    def open_calls(self, node_id: str) -> list[str]:
+        """The methods of the calls to the node that have not ended."""
+        return [call.method for call in self._calls.values() if call.node_id == node_id]
+
     async def call(self, node_id: str, method: str, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Call `method` (its path) of a node; give its answers, serialised as the requests are.
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from flota.manager.availability import availability
+from flota.manager.availability import availability, awaits_reboot
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.scheduler.demand import followed_volumes, host_ports
@@ -13,6 +13,7 @@ from flota.specs.defaults import mode_of
 from flota.specs.volumes import writers
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import platform_fits
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy
 from flota.v1.volume_moves import outlasts_drain
 
@@ -40,9 +41,11 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
     if not serves(task):
         return False
     node = tables.nodes.get(task.node_id)
-    if node is None or node.status.state == NodeState.NODE_STATE_DOWN or not (task.evicted or is_draining(node)):
+    if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
         return False
-    if mode_of(service.spec) != "replicated" or task.spec.restart.condition == RestartPolicy.CONDITION_NONE:
+    if not (task.evicted or is_draining(node)):
+        return awaits_reboot(node) and not is_away(node) and moves_before_reboot(service, task, node, tables)
+    if not _gets_successor(service, task):
         return False
     if node.description.shutting_down:
         is_up = (other.status.state != NodeState.NODE_STATE_DOWN for other in _other_nodes(node, tables))
@@ -51,6 +54,22 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
         # Its daemon is stopped, so the task cannot stop first.
         return starts_first(service)
     return starts_first(service) or any(_may_run(task, node, other, tables) for other in _other_nodes(node, tables))
+
+
+def moves_before_reboot(service: Service, task: Task, node: Node, tables: ReadTables) -> bool:
+    """Whether the task leaves a node that is to be rebooted. The others run until the machine shuts down.
+
+    A task that has to be beside another service stays, because that one may.
+    """
+    if not _gets_successor(service, task) or not is_replica(task):
+        return False
+    if any(one.same for one in affinities_of(task.spec.placement.constraints)):
+        return False
+    return any(_may_run(task, node, other, tables) for other in _other_nodes(node, tables))
+
+
+def _gets_successor(service: Service, task: Task) -> bool:
+    return mode_of(service.spec) == "replicated" and task.spec.restart.condition != RestartPolicy.CONDITION_NONE
 
 
 def leaves_with_its_volume(task: Task, tables: ReadTables) -> bool:

@@ -1,6 +1,6 @@
 """Moves running tasks to other nodes, in their service's update order and at its pace.
 
-Moves for drains and evictions begin here (leaving.py says which), those of a rebalance in rebalance/loop.py. The new
+Moves for drains, reboots and evictions begin here (leaving.py says which), a rebalance's in rebalance/loop.py. The new
 task (`Task.moves`) is on standby until it has a node and its turn has come: at most `parallelism` slots are changing at
 a time, by a move or by an update, and each counts for `delay` after its new task runs.
 
@@ -14,6 +14,7 @@ once, moby#34139.)
 
 import math
 
+from flota.manager.availability import awaits_reboot
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import MOVE, short
@@ -134,7 +135,8 @@ def _cannot_wait(old: Task, world: World) -> bool:
 def _why(service: Service, old: Task, world: World) -> str:
     node = world.node(old.node_id)
     name = node_name(node) if node is not None else old.node_id
-    cause = f"on {name}: {old.evicted}" if old.evicted else f"{name} is drained"
+    state = "about to be rebooted" if node is not None and awaits_reboot(node) else "drained"
+    cause = f"on {name}: {old.evicted}" if old.evicted else f"{name} is {state}"
     return f"{cause}: starts {'before' if starts_first(service) else 'after'} {short(old.id)} stops"
 
 

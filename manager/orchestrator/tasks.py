@@ -6,7 +6,7 @@ Nothing here decides; nothing here writes. Semantics: SwarmKit's manager/orchest
 from random import Random
 from typing import TypeAlias
 
-from flota.manager.availability import availability, is_restarting
+from flota.manager.availability import availability, awaits_reboot, is_restarting
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, note
 from flota.v1 import log_drivers
@@ -127,6 +127,7 @@ def is_news_for_tasks(old: Node, node: Node) -> bool:
         or (old.status.state == down) != (node.status.state == down)
         or old.status.replace_after != node.status.replace_after
         or is_restarting(old) != is_restarting(node)
+        or awaits_reboot(old) != awaits_reboot(node)
         # There are constraints on it.
         or old.status.address != node.status.address
         or old.description != node.description

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
+from flota.manager.availability import awaits_reboot
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet, affinity_fits, has_data, missing_devices
 from flota.specs.constraints import RESERVED_FOR, is_admitted, node_fits
@@ -79,6 +80,8 @@ def _why_not_ready(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
     state = NodeState.Name(info.node.status.state)[len("NODE_STATE_") :].lower()
     if info.node.status.state == NodeState.NODE_STATE_READY and info.node.description.shutting_down:
         return "its machine is shutting down"
+    if info.node.status.state == NodeState.NODE_STATE_READY and awaits_reboot(info.node):
+        return "it is about to be rebooted"
     if info.node.status.state == NodeState.NODE_STATE_READY and info.id in nodes.set_aside:
         return "it has just returned, and its tasks are being accounted for"
     active = info.node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE

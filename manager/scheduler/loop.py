@@ -25,10 +25,11 @@ from flota.manager.scheduler.demand import SPREAD, Demand, bound_volumes
 from flota.manager.scheduler.flapping import avoided_by, avoiding, has_time
 from flota.manager.scheduler.kept_room import KeptRoom
 from flota.manager.scheduler.metrics import DECISIONS, LATENCY, PASS
+from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.placement import Group, Outcome, Placed, Placement, Why
 from flota.manager.scheduler.successions import Successions, waits_for_addresses
-from flota.manager.steps import sorted_in_steps
+from flota.manager.steps import go_through, sorted_in_steps
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.volumes import homes
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
@@ -37,6 +38,7 @@ from flota.specs.node_names import node_name
 from flota.specs.order import creation_order
 from flota.specs.ownership import queue_owner
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability, PlacementStrategy, TaskState
 from flota.v1.volume_moves import outlasts_drain
@@ -58,8 +60,10 @@ class Scheduler(WatchLoop):
     name = "scheduler"
     kinds = ("task", "node", "service", "cluster", "volume_home")
 
-    def __init__(self, store: Store, clock: Clock, rng: Random) -> None:
+    def __init__(self, store: Store, clock: Clock, rng: Random, trial: Transaction | None = None) -> None:
+        """With `trial` it is not run: it decides as if that transaction were committed (`read_tables`, `decide`)."""
         super().__init__(store, clock)
+        self._tables = store if trial is None else trial
         self._rng = rng
         self._forget_all()
 
@@ -67,8 +71,8 @@ class Scheduler(WatchLoop):
         self._nodes = NodeSet()
         self._placement = Placement(self._nodes, self._rng)
         self._affinities = Affinities(self._nodes)
-        self._successions = Successions(self._nodes, self._store)
-        self._kept = KeptRoom(self._nodes, self._store)
+        self._successions = Successions(self._nodes, self._tables)
+        self._kept = KeptRoom(self._nodes, self._tables)
         # Tasks to place now, and tasks for which there was no node; by id, oldest first.
         self._waiting: dict[str, Task] = {}
         self._stuck: dict[str, Task] = {}
@@ -77,14 +81,14 @@ class Scheduler(WatchLoop):
 
     def _begin(self) -> Iterator[None]:
         self._forget_all()
-        self._nodes.put_cluster(self._store.cluster)
-        for node in self._store.nodes:
+        self._nodes.put_cluster(self._tables.cluster)
+        for node in self._tables.nodes:
             self._nodes.put_node(node)
             yield
-        for service in self._store.services:
+        for service in self._tables.services:
             self._affinities.note(service)
             yield
-        tasks = yield from sorted_in_steps(self._store.tasks, lambda task: task.meta.version.index)
+        tasks = yield from sorted_in_steps(self._tables.tasks, lambda task: task.meta.version.index)
         for task in tasks:
             self._note_task(task, None)
             self._note_succession(task)
@@ -96,6 +100,13 @@ class Scheduler(WatchLoop):
             if task.desired_state <= _WANTED:
                 self._kept.note(task)
             yield
+
+    async def read_tables(self) -> NodeSnapshot:
+        """Prepare a scheduler that does not run for `decide`. The snapshot follows its decisions."""
+        await go_through(self._begin())
+        cluster = self._tables.cluster
+        strategy = cluster.spec.strategy if cluster is not None else SPREAD
+        return NodeSnapshot(self._nodes, self._affinities, strategy, self._tables.networks.get, self._tables)
 
     # Events.
 
@@ -123,7 +134,7 @@ class Scheduler(WatchLoop):
 
     def _note_task(self, task: Task, old: object) -> None:
         state = task.status.state
-        asks = state == TaskState.TASK_STATE_PENDING or waits_for_addresses(task, self._store)
+        asks = state == TaskState.TASK_STATE_PENDING or waits_for_addresses(task, self._tables)
         if asks and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
             known = self._stuck.pop(task.id, None)
             if known is not None and known.status.state == state and has_time(known) == has_time(task):
@@ -148,7 +159,7 @@ class Scheduler(WatchLoop):
         """A task of this one's slot may be on its way out now, or not any more. Global tasks keep to their node."""
         if not task.slot:
             return
-        in_slot = self._store.tasks.by("slot", (task.service_id, task.slot))
+        in_slot = self._tables.tasks.by("slot", (task.service_id, task.slot))
         live = [one for one in in_slot if one.desired_state <= _WANTED and one.status.state <= _WANTED]
         youngest = None if is_new else max(live, key=lambda one: creation_order(one.meta), default=None)
         for one in live:
@@ -171,6 +182,7 @@ class Scheduler(WatchLoop):
             and old.status == node.status
             and old.description == node.description
             and old.role == node.role
+            and old.reboot.phase == node.reboot.phase
         ):
             # A new certificate, say: nothing here depends on it, but commits name the version.
             info.version, info.node = node.meta.version.index, node
@@ -232,7 +244,7 @@ class Scheduler(WatchLoop):
 
     def _decide(self, tasks: Iterable[Task], now: float, outcome: Outcome) -> None:
         groups: dict[tuple[object, ...], Group] = {}
-        cluster = self._store.cluster
+        cluster = self._tables.cluster
         strategy = cluster.spec.strategy if cluster is not None else SPREAD
         by_id = {task.id: task for task in tasks}
         served = set()
@@ -260,7 +272,7 @@ class Scheduler(WatchLoop):
                 task.spec_version.index,
                 bound_volumes(task),
                 self._avoided_by(task),
-                homes.bindings(task, self._store),
+                homes.bindings(task, self._tables),
             )
             group = groups.get(key)
             if group is None:
@@ -285,16 +297,20 @@ class Scheduler(WatchLoop):
     def _place_on_former_node(self, task: Task, outcome: Outcome) -> bool:
         """Give a task the node of the one whose place it takes, even under pressure, if it fits there otherwise."""
         # After a failover or a failed move, the task's place is its volume's new home.
-        forced = (one for one in homes.homes_of(task, self._store) if one.HasField("promoted") or one.move.returning)
+        forced = (one for one in homes.homes_of(task, self._tables) if one.HasField("promoted") or one.move.returning)
         info = self._nodes.nodes.get(next((home.node_id for home in forced), task.former_node_id))
         if info is None or task.moves:
             return False
         has_room = self._has_room_on(task, info.id)
-        if not (has_room or task.room_after or info.node.description.pressures):
+        # A task that has crashed and fits nowhere else need not wait for the reboot of its node.
+        is_active = info.node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+        before_reboot = is_active and info.node.reboot.phase == NodeReboot.PHASE_MOVING
+        if not (has_room or task.room_after or info.node.description.pressures or before_reboot):
             return False
-        old = self._store.tasks.get(task.room_after)
+        old = self._tables.tasks.get(task.room_after)
         demand = replace(
             self._demand_of(task),
+            despite_drain=before_reboot,
             despite_pressure=True,
             despite_reserve=has_room,
             despite_default_maximum=old is not None and old.desired_state > _WANTED,
@@ -306,8 +322,8 @@ class Scheduler(WatchLoop):
 
     def _place_on_drained_home(self, task: Task, outcome: Outcome) -> bool:
         """A service runs at its volume's home for as long as the volume is being taken away from there."""
-        home = next(filter(outlasts_drain, homes.homes_of(task, self._store)), None)
-        node = self._store.nodes.get(home.node_id) if home is not None and not task.HasField("job_iteration") else None
+        home = next(filter(outlasts_drain, homes.homes_of(task, self._tables)), None)
+        node = self._tables.nodes.get(home.node_id) if home is not None and not task.HasField("job_iteration") else None
         if node is None or node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN:
             return False
         attempt = Outcome()
@@ -317,12 +333,12 @@ class Scheduler(WatchLoop):
         return bool(attempt.placed)
 
     def _demand_of(self, task: Task, strategy: "PlacementStrategy.ValueType" = SPREAD) -> Demand:
-        demand = self._affinities.of(task, Demand.of(task, strategy, self._store.networks.get))
-        demand = homes.bound(demand, task, self._store)
+        demand = self._affinities.of(task, Demand.of(task, strategy, self._tables.networks.get))
+        demand = homes.bound(demand, task, self._tables)
         return avoiding(demand, self._avoided_by(task))
 
     def _avoided_by(self, task: Task) -> frozenset[str]:
-        return avoided_by(task, self._nodes, self._store, self._clock.now())
+        return avoided_by(task, self._nodes, self._tables, self._clock.now())
 
     # For tasks that are about to be created.
 

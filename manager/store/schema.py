@@ -216,6 +216,7 @@ KINDS: dict[str, Kind] = {
                 "address": _node_addresses,
                 "hostname": lambda node: (node.description.hostname,) if node.description.hostname else (),
                 "tunnel_key": _tunnel_keys,
+                "reboot": lambda node: (node.reboot.phase,) if node.reboot.phase else (),
                 "volume": lambda node: {volume.name for volume in node.description.volumes},
             },
             display_name=lambda node: node.description.hostname,

@@ -12,6 +12,7 @@ from flota.manager.store import volume_summaries
 from flota.specs.git_sync import state_of
 from flota.specs.notifications import is_heartbeat
 from flota.specs.ownership import STACK
+from flota.specs.reboots import phase_word
 from flota.specs.schedules import run_name, state_word
 from flota.specs.services.replicas import replicas_of
 from flota.v1.backups_pb2 import BackupStatus
@@ -156,6 +157,7 @@ def of_node(node: Node, change: Change) -> Summary:
                 "state": lambda each: _word(NodeState.Name(each.status.state), "NODE_STATE_"),
                 "availability": lambda each: _word(NodeAvailability.Name(each.spec.availability), "NODE_AVAILABILITY_"),
                 "role": lambda each: _word(NodeRole.Name(each.role), "NODE_ROLE_"),
+                "reboot": lambda each: phase_word(each.reboot),
             },
         )
     )

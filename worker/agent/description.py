@@ -126,6 +126,7 @@ def describe(
         tls_info=_tls_info(identity) if identity is not None else None,
         data_path_address=config.data_path_address,
         boot_id=config.boot_id,
+        can_reboot=bool(config.reboot_command and config.boot_id),
         hardware_id=hardware_id(_PRODUCT_UUID),
         moved_at=config.moved_at,
         confirmed_at=config.confirmed_at,

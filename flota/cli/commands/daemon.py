@@ -88,6 +88,11 @@ from flota.cli.groups import Command
     metavar="HIGH:LOW",
     help="Remove unused images when the disk is HIGH % full, until LOW % (85:80; 0 = never).",
 )
+@click.option(
+    "--reboot-command",
+    metavar="COMMAND",
+    help="Command for `node reboot` (systemctl reboot if the daemon is a service of systemd, else none; '' = none).",
+)
 def daemon(
     label: tuple[str, ...],
     generic_resource: tuple[str, ...],

@@ -14,6 +14,7 @@ _LAZY = {
     "update": Lazy("flota.cli.commands.node_update", "update", "Change a node: availability, role, labels"),
     "promote": Lazy("flota.cli.commands.node_update", "promote", "Make nodes managers"),
     "demote": Lazy("flota.cli.commands.node_update", "demote", "Make nodes workers"),
+    "reboot": Lazy("flota.cli.commands.node_reboot", "reboot", "Reboot nodes, one at a time"),
     "handover": Lazy("flota.cli.commands.node_handover", "handover", "Move this node's tasks away before a shutdown"),
     "replace": Lazy("flota.cli.commands.node_replace", "replace", "Give a lost node's place and labels to another"),
     "rm": Lazy("flota.cli.commands.node_rm", "rm", "Remove nodes from the swarm"),

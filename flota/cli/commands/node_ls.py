@@ -27,6 +27,7 @@ _COLUMNS = (
 )
 # Shown when the swarm has any.
 _FLOATING = Column("FloatingAddresses", "FLOATING ADDRESSES")
+_REBOOT = Column("Reboot", "REBOOT")
 _MORE = {"Self": "", "TLSStatus": "TLS STATUS", "Address": "ADDRESS", "Labels": "LABELS"}
 
 
@@ -71,11 +72,10 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
     if form in (None, "", "table") and not quiet:
         for row in rows:
             row["ID"] = f"{row['ID']} {'*' if row['Self'] else ' '}"
-    floating = {_FLOATING.field: _FLOATING.header}
-    if there.cluster.floating_addresses and form in (None, "", "table"):
-        print_rows((*_COLUMNS, _FLOATING), rows, form, quiet, _MORE)
-    else:
-        print_rows(_COLUMNS, rows, form, quiet, _MORE | floating)
+    optional = {_FLOATING: bool(there.cluster.floating_addresses), _REBOOT: any(row["Reboot"] for row in rows)}
+    shown = [column for column, is_used in optional.items() if is_used and form in (None, "", "table")]
+    hidden = {column.field: column.header for column in optional if column not in shown}
+    print_rows((*_COLUMNS, *shown), rows, form, quiet, _MORE | hidden)
     if form in (None, "", "table") and not quiet:
         from flota.cli.doctor.node_tunnels import cut_off
         from flota.specs.node_identity import conflicts
@@ -109,4 +109,13 @@ def _row(node: Node, own_id: str, cluster: Cluster) -> dict[str, Any]:
         "Address": node.status.address,
         "Labels": labels_text(node.spec.annotations.labels),
         "FloatingAddresses": ", ".join(held) if node.status.state == NodeState.NODE_STATE_READY else "",
+        "Reboot": capital(_reboot(node)),
     }
+
+
+def _reboot(node: Node) -> str:
+    from flota.specs.reboots import phase_word
+
+    if (phase := phase_word(node.reboot)) not in ("", "done", "skipped"):
+        return phase
+    return "required" if node.description.reboot_required else ""

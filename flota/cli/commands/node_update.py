@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     cls=Command,
     examples=[
         "flota node update --availability drain w1",
+        "flota node update --availability drain --plan w1",
         "flota node update --availability drain --wait --wait-timeout 5m w1",
         "flota node update --label-add disk=ssd --label-rm old w1",
         "flota node update --role manager w1",
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     metavar="NAME",
     help='Run only global services and those with the constraint node.reserved-for==NAME ("" = all).',
 )
+@click.option("--plan", is_flag=True, help="With --availability drain: show what would happen, and change nothing.")
 @click.option("--wait", is_flag=True, help="With --availability drain: wait until tasks and volumes have left.")
 @click.option("--wait-timeout", metavar="DURATION", help="Time limit for --wait (none).")
 @click.argument("node", shell_complete=completion.nodes)
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
 async def update(
     session: Session,
     node: str,
+    plan: bool,
     wait: bool,
     wait_timeout: str | None,
     availability: str | None,
@@ -68,6 +71,8 @@ async def update(
         raise BadFlag("nothing to change: give --availability, --role, --label-add, --label-rm or --reserved-for")
     if (wait or wait_timeout) and availability != "drain":
         raise BadFlag("--wait goes with --availability drain only")
+    if plan and (availability != "drain" or any((wait, wait_timeout, role, label_add, label_rm, reserved_for))):
+        raise BadFlag("--plan goes with --availability drain alone")
     limit = None if wait_timeout is None else read_flag("wait-timeout", parse_duration, wait_timeout) / 1e9
     added = [read_flag("label-add", key_value, text) for text in label_add]
 
@@ -86,11 +91,17 @@ async def update(
             spec.annotations.labels[key] = value
 
     staying = await _paths_in_use(session, node) if availability == "drain" else {}
-    await change(session, node, apply)
+    if not plan:
+        await change(session, node, apply)
     for name, path in sorted(staying.items()):
         session.warn(
             f"volume {name} does not move: unless {path} is shared, its tasks go on without the data on {node}"
         )
+    if plan:
+        from flota.cli.swarm.maintenance import print_plans
+
+        await print_plans(session, [await lookup.node(session, node)], drain=True)
+        return
     click.echo(node)
     if wait or limit is not None:
         from flota.cli.swarm.draining import wait_until_empty

@@ -18,7 +18,7 @@ Control/GetNode Control/ListNodes Control/GetTask Control/ListTasks Control/GetS
 Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Control/GetNetwork Control/ListNetworks
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
 Control/GetStack Control/PlanStack Control/WatchStackRun Control/ListFollowedStacks Control/StackWebhook
-Control/ListUses Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
+Control/PlanMaintenance Control/ListUses Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
 VolumeCopies/ListHomes Sessions/CreateLink
 Backups/ListBackupTargets Backups/ListBackupStatuses
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
@@ -45,6 +45,7 @@ Tasks/Exec Tasks/Attach
 Control/CreateNotifier Control/ListNotifiers Control/RemoveNotifier Control/TestNotifier
 VolumeCopies/PromoteVolume
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
+Control/RebootNodes Control/CancelReboots
 NodeDisks/PruneImages NodeDisks/PruneBuildCache
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume
 Recoveries/PlanRecovery Recoveries/RecoverVolume Recoveries/StartRecoveredServices

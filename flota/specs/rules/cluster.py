@@ -12,6 +12,7 @@ from flota.specs.rules.names import check_annotations, check_duration, check_los
 from flota.specs.rules.routes import HOST, MAX_HOST, check_networks
 from flota.specs.rules.task import check_log_driver, unknown_keys
 from flota.specs.words import check_word
+from flota.v1.reboots_pb2 import RebootWindow
 from flota.v1.specs_pb2 import AcmeConfig, ClusterSpec
 from flota.v1.types_pb2 import NodeTunnels, OnLoss, Placement, PlacementStrategy, RebalancePolicy
 
@@ -26,6 +27,7 @@ MAX_REGISTRIES = 100
 # Bytes of a public key; one for RSA with 4096 bits has 800.
 LARGEST_KEY = 8192
 MAX_FLOATING_ADDRESSES = 100
+MAX_WINDOW_SECONDS = 7 * 86400
 
 # Bytes a second.
 SLOWEST_MOVE = 64 << 10
@@ -54,6 +56,9 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
     check_annotations(spec.annotations)
     with within("acme"):
         _check_acme(spec.acme)
+    if spec.HasField("reboot_window"):
+        with within("reboot_window"):
+            _check_reboot_window(spec.reboot_window)
     _check_floating_addresses(spec.floating_addresses)
     check_each("internal_domains", spec.internal_domains, _check_internal_domain)
     check_networks("trusted_proxies", "trusted proxy", spec.trusted_proxies)
@@ -112,6 +117,19 @@ def _check_acme(acme: AcmeConfig) -> None:
     for path, field, name in (("eab_secret", "EAB secret", acme.eab_secret), ("profile", "ACME profile", acme.profile)):
         if not re.fullmatch(r"[A-Za-z0-9_.-]{0,255}", name):
             raise SpecError.of(path, field, name, "a name of letters, digits, '_', '.' and '-' is needed")
+
+
+def _check_reboot_window(window: RebootWindow) -> None:
+    # Most commands never need cronsim and the time zones.
+    from flota.specs.cron import check_cron
+
+    if not window.cron:
+        raise SpecError("cron", "--reboot-for needs a --reboot-window, such as '0 3 * * 0'")
+    check_cron(window.cron, "")
+    check_duration("duration", "length of the maintenance window", window.duration)
+    if window.HasField("duration") and not 60 <= window.duration.seconds <= MAX_WINDOW_SECONDS:
+        length = f"{window.duration.seconds}s"
+        raise SpecError.of("duration", "length of the maintenance window", length, "allowed is 1m to 168h")
 
 
 def _check_internal_domain(domain: str) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 import structlog
 
 from flota.base.background import TaskGroup
+from flota.manager.availability import availability, awaits_reboot
 from flota.manager.controllers.addresses.grants import Grants, fits, successors
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.rpc.auth.callers import current_caller
@@ -165,8 +166,7 @@ def _with_doors(nodes: list[Node], cluster: Cluster) -> list[Node]:
 
 def _stays(node: Node) -> bool:
     """Whether the node is to stay in service."""
-    drained = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
-    return not drained and not node.description.shutting_down
+    return availability(node) != NodeAvailability.NODE_AVAILABILITY_DRAIN and not awaits_reboot(node)
 
 
 def _begin_term(tx: Transaction) -> None:

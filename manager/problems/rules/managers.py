@@ -12,6 +12,7 @@ from flota.manager.problems.model import (
 from flota.manager.problems.rules.nodes import is_lost
 from flota.specs.node_names import node_name
 from flota.specs.problems import NO_LEADER_CODE, RESTORE_QUORUM
+from flota.specs.reboots import is_expected_back
 from flota.v1.types_pb2 import NodeRole
 
 # No rule yields this code: managers and clients add it to their answers (`flota.specs.problems.no_leader`).
@@ -74,6 +75,7 @@ def unavailable_managers(view: View) -> Findings:
             problem = UNREACHABLE.problem(node, f"manager {name} is unreachable{risk}", fix, episode=episode)
             # Notifiers get `node-down` instead. A drained manager does not have that problem, but it still has a vote.
             problem.muted = is_lost(node)
+            problem.pending = is_expected_back(node)
             yield problem
         elif member.behind:
             # Any progress is a new episode, which restarts the grace period.

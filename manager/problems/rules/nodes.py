@@ -16,6 +16,7 @@ from flota.manager.problems.model import (
 )
 from flota.specs.node_identity import displaced_data, refused_clone, shared_hostname
 from flota.specs.node_names import node_name
+from flota.specs.reboots import is_expected_back
 from flota.v1.node_addresses import node_address
 from flota.v1.node_reach import is_private
 from flota.v1.objects_pb2 import Node
@@ -28,7 +29,8 @@ DOWN = Code(
     "node-down",
     "node",
     CRITICAL,
-    meaning="A node has stopped sending heartbeats. It has neither left the swarm nor been drained before.",
+    meaning="A node has stopped sending heartbeats. It has neither left the swarm nor been drained before. "
+    "During its [rolling reboot](reboots.md) the problem is pending.",
     remedy="Start the machine, and run `flota doctor` on it. If all managers have new addresses, run `flota swarm join "
     "NEW_ADDRESS` on it. If it is gone for good, run `flota node rm NODE`.",
     delay=10,
@@ -100,7 +102,7 @@ def down(view: View, node: Node) -> Findings:
             text, fix = f"{text}, when the managers got new addresses", f"on {name}: flota swarm join {address}"
         else:
             fix = f"start it, and run flota doctor there; if it is gone: flota node rm {name}"
-        yield DOWN.problem(node, text, fix)
+        yield DOWN.problem(node, text, fix, pending=is_expected_back(node))
         return
     yield DOWN.undecided(node)
     if status.state == NodeState.NODE_STATE_DOWN:

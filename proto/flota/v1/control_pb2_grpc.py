@@ -8,6 +8,7 @@ from flota.v1 import following_pb2 as flota_dot_v1_dot_following__pb2
 from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
 from flota.v1 import notifications_pb2 as flota_dot_v1_dot_notifications__pb2
 from flota.v1 import problems_pb2 as flota_dot_v1_dot_problems__pb2
+from flota.v1 import reboots_pb2 as flota_dot_v1_dot_reboots__pb2
 from flota.v1 import stack_pb2 as flota_dot_v1_dot_stack__pb2
 from flota.v1 import store_pb2 as flota_dot_v1_dot_store__pb2
 
@@ -59,6 +60,21 @@ class ControlStub:
                 '/flota.v1.Control/RemoveNode',
                 request_serializer=flota_dot_v1_dot_control__pb2.RemoveNodeRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.RemoveNodeResponse.FromString,
+                _registered_method=True)
+        self.RebootNodes = channel.unary_unary(
+                '/flota.v1.Control/RebootNodes',
+                request_serializer=flota_dot_v1_dot_reboots__pb2.RebootNodesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_reboots__pb2.RebootNodesResponse.FromString,
+                _registered_method=True)
+        self.CancelReboots = channel.unary_unary(
+                '/flota.v1.Control/CancelReboots',
+                request_serializer=flota_dot_v1_dot_reboots__pb2.CancelRebootsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_reboots__pb2.CancelRebootsResponse.FromString,
+                _registered_method=True)
+        self.PlanMaintenance = channel.unary_unary(
+                '/flota.v1.Control/PlanMaintenance',
+                request_serializer=flota_dot_v1_dot_reboots__pb2.PlanMaintenanceRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_reboots__pb2.MaintenancePlan.FromString,
                 _registered_method=True)
         self.GetTask = channel.unary_unary(
                 '/flota.v1.Control/GetTask',
@@ -385,6 +401,26 @@ class ControlServicer:
 
     def RemoveNode(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RebootNodes(self, request, context):
+        """Returns when the nodes are queued. Node.reboot shows the progress.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelReboots(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PlanMaintenance(self, request, context):
+        """What a reboot or a drain of a node would do now. Changes nothing.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -781,6 +817,21 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveNode,
                     request_deserializer=flota_dot_v1_dot_control__pb2.RemoveNodeRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.RemoveNodeResponse.SerializeToString,
+            ),
+            'RebootNodes': grpc.unary_unary_rpc_method_handler(
+                    servicer.RebootNodes,
+                    request_deserializer=flota_dot_v1_dot_reboots__pb2.RebootNodesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_reboots__pb2.RebootNodesResponse.SerializeToString,
+            ),
+            'CancelReboots': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelReboots,
+                    request_deserializer=flota_dot_v1_dot_reboots__pb2.CancelRebootsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_reboots__pb2.CancelRebootsResponse.SerializeToString,
+            ),
+            'PlanMaintenance': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanMaintenance,
+                    request_deserializer=flota_dot_v1_dot_reboots__pb2.PlanMaintenanceRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_reboots__pb2.MaintenancePlan.SerializeToString,
             ),
             'GetTask': grpc.unary_unary_rpc_method_handler(
                     servicer.GetTask,
@@ -1191,6 +1242,87 @@ class Control:
             '/flota.v1.Control/RemoveNode',
             flota_dot_v1_dot_control__pb2.RemoveNodeRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.RemoveNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RebootNodes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/RebootNodes',
+            flota_dot_v1_dot_reboots__pb2.RebootNodesRequest.SerializeToString,
+            flota_dot_v1_dot_reboots__pb2.RebootNodesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelReboots(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/CancelReboots',
+            flota_dot_v1_dot_reboots__pb2.CancelRebootsRequest.SerializeToString,
+            flota_dot_v1_dot_reboots__pb2.CancelRebootsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanMaintenance(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/PlanMaintenance',
+            flota_dot_v1_dot_reboots__pb2.PlanMaintenanceRequest.SerializeToString,
+            flota_dot_v1_dot_reboots__pb2.MaintenancePlan.FromString,
             options,
             channel_credentials,
             insecure,

@@ -9,6 +9,7 @@ from flota.v1 import following_pb2 as _following_pb2
 from flota.v1 import local_pb2 as _local_pb2
 from flota.v1 import notifications_pb2 as _notifications_pb2
 from flota.v1 import problems_pb2 as _problems_pb2
+from flota.v1 import reboots_pb2 as _reboots_pb2
 from flota.v1 import stack_pb2 as _stack_pb2
 from flota.v1 import store_pb2 as _store_pb2
 from grpc import aio as _aio
@@ -41,6 +42,11 @@ class ControlStub:
     ListNodes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListNodesRequest, _control_pb2.ListNodesResponse]
     UpdateNode: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateNodeRequest, _control_pb2.UpdateNodeResponse]
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveNodeRequest, _control_pb2.RemoveNodeResponse]
+    RebootNodes: _grpc.UnaryUnaryMultiCallable[_reboots_pb2.RebootNodesRequest, _reboots_pb2.RebootNodesResponse]
+    """Returns when the nodes are queued. Node.reboot shows the progress."""
+    CancelReboots: _grpc.UnaryUnaryMultiCallable[_reboots_pb2.CancelRebootsRequest, _reboots_pb2.CancelRebootsResponse]
+    PlanMaintenance: _grpc.UnaryUnaryMultiCallable[_reboots_pb2.PlanMaintenanceRequest, _reboots_pb2.MaintenancePlan]
+    """What a reboot or a drain of a node would do now. Changes nothing."""
     GetTask: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]
     ListTasks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]
     ConfirmTasks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ConfirmTasksRequest, _control_pb2.ConfirmTasksResponse]
@@ -119,6 +125,11 @@ class ControlAsyncStub(ControlStub):
     ListNodes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListNodesRequest, _control_pb2.ListNodesResponse]  # type: ignore[assignment]
     UpdateNode: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateNodeRequest, _control_pb2.UpdateNodeResponse]  # type: ignore[assignment]
     RemoveNode: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveNodeRequest, _control_pb2.RemoveNodeResponse]  # type: ignore[assignment]
+    RebootNodes: _aio.UnaryUnaryMultiCallable[_reboots_pb2.RebootNodesRequest, _reboots_pb2.RebootNodesResponse]  # type: ignore[assignment]
+    """Returns when the nodes are queued. Node.reboot shows the progress."""
+    CancelReboots: _aio.UnaryUnaryMultiCallable[_reboots_pb2.CancelRebootsRequest, _reboots_pb2.CancelRebootsResponse]  # type: ignore[assignment]
+    PlanMaintenance: _aio.UnaryUnaryMultiCallable[_reboots_pb2.PlanMaintenanceRequest, _reboots_pb2.MaintenancePlan]  # type: ignore[assignment]
+    """What a reboot or a drain of a node would do now. Changes nothing."""
     GetTask: _aio.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]  # type: ignore[assignment]
     ListTasks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]  # type: ignore[assignment]
     ConfirmTasks: _aio.UnaryUnaryMultiCallable[_control_pb2.ConfirmTasksRequest, _control_pb2.ConfirmTasksResponse]  # type: ignore[assignment]
@@ -218,6 +229,29 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveNodeResponse, _abc.Awaitable[_control_pb2.RemoveNodeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RebootNodes(
+        self,
+        request: _reboots_pb2.RebootNodesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_reboots_pb2.RebootNodesResponse, _abc.Awaitable[_reboots_pb2.RebootNodesResponse]]:
+        """Returns when the nodes are queued. Node.reboot shows the progress."""
+
+    @_abc_1.abstractmethod
+    def CancelReboots(
+        self,
+        request: _reboots_pb2.CancelRebootsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_reboots_pb2.CancelRebootsResponse, _abc.Awaitable[_reboots_pb2.CancelRebootsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PlanMaintenance(
+        self,
+        request: _reboots_pb2.PlanMaintenanceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_reboots_pb2.MaintenancePlan, _abc.Awaitable[_reboots_pb2.MaintenancePlan]]:
+        """What a reboot or a drain of a node would do now. Changes nothing."""
 
     @_abc_1.abstractmethod
     def GetTask(

@@ -76,6 +76,7 @@ VOLUME_LINEAGE = Feature(5, "the lineage of a volume")
 REMOTE_BUILDS = Feature(5, "a build that the leader runs on another node")
 RESERVED_NODES = Feature(5, "a reserved node")
 RUN_CONFIRMATIONS = Feature(5, "a question to a node whether a task still runs")
+REBOOTS = Feature(5, "a rolling reboot")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

@@ -6,6 +6,7 @@ Once stored an object is never changed in place; a change is a new message with 
 """
 
 from collections import abc as _abc
+from flota.v1 import reboots_pb2 as _reboots_pb2
 from flota.v1 import recovery_pb2 as _recovery_pb2
 from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import schedules_pb2 as _schedules_pb2
@@ -198,6 +199,8 @@ class NodeDescription(_message.Message):
     CLOSED_PUBLISHED_PORTS_FIELD_NUMBER: _builtins.int
     SYSTEM_RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     ENFORCES_POLICY_FIELD_NUMBER: _builtins.int
+    REBOOT_REQUIRED_FIELD_NUMBER: _builtins.int
+    CAN_REBOOT_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -225,6 +228,10 @@ class NodeDescription(_message.Message):
     """The part of resources.memory_bytes that is kept for the system and flota. Workers before 0.3.0 keep none."""
     enforces_policy: _builtins.bool
     """Its worker enforces allow_from, and the allow of published ports."""
+    reboot_required: _builtins.bool
+    """The file /run/reboot-required exists. Workers before 0.3.0 do not tell."""
+    can_reboot: _builtins.bool
+    """Its daemon has a reboot command, and its worker answers NodeReboots."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -323,10 +330,12 @@ class NodeDescription(_message.Message):
         closed_published_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         system_reserve_bytes: _builtins.int = ...,
         enforces_policy: _builtins.bool = ...,
+        reboot_required: _builtins.bool = ...,
+        can_reboot: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -683,6 +692,7 @@ class Node(_message.Message):
     FORMER_MACHINES_FIELD_NUMBER: _builtins.int
     DISPLACED_MACHINE_FIELD_NUMBER: _builtins.int
     OBSOLETE_COPIES_FIELD_NUMBER: _builtins.int
+    REBOOT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
     """The role it has; follows spec.desired_role."""
@@ -722,6 +732,10 @@ class Node(_message.Message):
     def obsolete_copies(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
         """Its copies of volumes that a user has removed: the copy's name → its created_at. No task waits for them. Feature level 5."""
 
+    @_builtins.property
+    def reboot(self) -> _reboots_pb2.NodeReboot:
+        """Its place in the queue of reboots, or the result of the last one. Feature level 5."""
+
     def __init__(
         self,
         *,
@@ -740,10 +754,11 @@ class Node(_message.Message):
         former_machines: _abc.Iterable[Global___FormerMachine] | None = ...,
         displaced_machine: Global___FormerMachine | None = ...,
         obsolete_copies: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
+        reboot: _reboots_pb2.NodeReboot | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "displaced_machine", b"displaced_machine", "manager_status", b"manager_status", "meta", b"meta", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "displaced_machine", b"displaced_machine", "manager_status", b"manager_status", "meta", b"meta", "reboot", b"reboot", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "obsolete_copies", b"obsolete_copies", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "obsolete_copies", b"obsolete_copies", "reboot", b"reboot", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ stands in the object around it (objects.proto).
 """
 
 from collections import abc as _abc
+from flota.v1 import reboots_pb2 as _reboots_pb2
 from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import routes_pb2 as _routes_pb2
 from flota.v1 import schedules_pb2 as _schedules_pb2
@@ -446,6 +447,7 @@ class ServiceSpec(_message.Message):
     LOST_AFTER_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
+    ALLOW_DOWNTIME_FIELD_NUMBER: _builtins.int
     rebalance: _types_pb2.RebalancePolicy.ValueType
     """Unspecified = the cluster's."""
     stopped: _builtins.bool
@@ -454,6 +456,8 @@ class ServiceSpec(_message.Message):
     """Not part of the endpoint: no task is replaced for it."""
     muted: _builtins.bool
     """Its trouble is reported to no notifier."""
+    allow_downtime: _builtins.bool
+    """The maintenance window may reboot a node although a task that is tied to it is down meanwhile."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -536,10 +540,11 @@ class ServiceSpec(_message.Message):
         lost_after: Global___LostAfter | None = ...,
         backups: _abc.Iterable[Global___BackupPlan] | None = ...,
         allow_from: _abc.Iterable[_builtins.str] | None = ...,
+        allow_downtime: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "follow_image", b"follow_image", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "schedule", b"schedule", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "annotations", b"annotations", "autoscale", b"autoscale", "backups", b"backups", "balance", b"balance", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "follow_image", b"follow_image", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "muted", b"muted", "rebalance", b"rebalance", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_downtime", b"allow_downtime", "allow_from", b"allow_from", "annotations", b"annotations", "autoscale", b"autoscale", "backups", b"backups", "balance", b"balance", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "follow_image", b"follow_image", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "muted", b"muted", "rebalance", b"rebalance", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_mode: _TypeAlias = _typing.Literal["replicated", "global", "replicated_job", "global_job"]  # noqa: Y015
     _WhichOneofArgType_mode: _TypeAlias = _typing.Literal["mode", b"mode"]  # noqa: Y015
@@ -1092,6 +1097,7 @@ class ClusterSpec(_message.Message):
     VOLUME_ON_LOSS_FIELD_NUMBER: _builtins.int
     VOLUME_MOVE_RATE_FIELD_NUMBER: _builtins.int
     NODE_TUNNELS_FIELD_NUMBER: _builtins.int
+    REBOOT_WINDOW_FIELD_NUMBER: _builtins.int
     strategy: _types_pb2.PlacementStrategy.ValueType
     """Of services that say nothing."""
     rebalance: _types_pb2.RebalancePolicy.ValueType
@@ -1156,6 +1162,10 @@ class ClusterSpec(_message.Message):
     def lost_after(self) -> Global___LostAfter:
         """Of services that say nothing. Unset = 15 s for jobs and single replicas, else as soon as the node is DOWN."""
 
+    @_builtins.property
+    def reboot_window(self) -> _reboots_pb2.RebootWindow:
+        """Unset = nodes are rebooted only on request."""
+
     def __init__(
         self,
         *,
@@ -1182,10 +1192,11 @@ class ClusterSpec(_message.Message):
         volume_on_loss: _types_pb2.OnLoss.ValueType = ...,
         volume_move_rate: _builtins.int = ...,
         node_tunnels: _types_pb2.NodeTunnels.ValueType = ...,
+        reboot_window: _reboots_pb2.RebootWindow | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "reboot_window", b"reboot_window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "insecure_registries", b"insecure_registries", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "node_tunnels", b"node_tunnels", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "registry_mirrors", b"registry_mirrors", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_move_rate", b"volume_move_rate", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "insecure_registries", b"insecure_registries", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "node_tunnels", b"node_tunnels", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "reboot_window", b"reboot_window", "registry_mirrors", b"registry_mirrors", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_move_rate", b"volume_move_rate", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,116 @@
+"""`flota node reboot`: have the leader reboot nodes, one at a time."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli import completion
+from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.groups import Command
+from flota.cli.session import Session, talks
+from flota.client import lookup
+
+if TYPE_CHECKING:
+    from flota.v1.objects_pb2 import Node
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota node reboot --needed",
+        "flota node reboot --plan w1",
+        "flota node reboot w1 w2 m1",
+        "flota node reboot --cancel",
+    ],
+)
+@click.option("--needed", is_flag=True, help="Reboot the nodes that require it (/run/reboot-required).")
+@click.option("--plan", is_flag=True, help="Show what would happen, without changing anything.")
+@click.option("--cancel", is_flag=True, help="Take nodes (default: all) out of the queue, or dismiss a failed reboot.")
+@click.option("-d", "--detach", is_flag=True, help="Return when the nodes are queued.")
+@click.option("--timeout", "within", metavar="DURATION", help="Time limit for each step of each node (15m).")
+@click.argument("nodes", nargs=-1, metavar="[NODE...]", shell_complete=completion.nodes)
+@talks
+async def reboot(
+    session: Session, nodes: tuple[str, ...], needed: bool, plan: bool, cancel: bool, detach: bool, within: str | None
+) -> None:
+    """Reboot nodes one at a time, workers first.
+
+    For each node the leader checks that the swarm can do without it, moves its tasks, reboots it, and waits until it is
+    back. Tasks that are tied to the node, such as the writers of its volumes, are down meanwhile. A node that does not
+    come back stops the queue. The reboots continue if this command is interrupted.
+    """
+    from flota.cli.service.scalars import read_flag
+    from flota.cli.swarm.maintenance import follow_reboots, print_plans
+    from flota.specs.node_names import node_name
+    from flota.specs.reboots import DEFAULT_TIMEOUT, in_order
+    from flota.specs.syntax.units import NANO, duration_message, parse_duration
+    from flota.v1.reboots_pb2 import RebootNodesRequest
+
+    if cancel and (needed or plan or detach or within):
+        raise BadFlag("--cancel takes only names of nodes")
+    if not cancel and needed == bool(nodes):
+        raise BadFlag("give either names of nodes or --needed")
+    limit = DEFAULT_TIMEOUT * NANO if within is None else read_flag("timeout", parse_duration, within)
+    await _check_supported(session)
+    chosen, left_out = await _requiring(session) if needed else (await lookup.every(session, lookup.node, nodes), [])
+    if cancel:
+        await _cancel(session, chosen)
+        return
+    # This command may end with the manager that it talks to.
+    own_id = (await session.info()).node_id
+    chosen = in_order({node.id: node for node in chosen}.values(), own_id)
+    if plan:
+        await print_plans(session, chosen, drain=False)
+    elif chosen:
+        ids = [node.id for node in chosen]
+        request = RebootNodesRequest(node_ids=ids, timeout=duration_message(limit), skip_refused=needed)
+        answer = await session.control.RebootNodes(request)
+        if detach:
+            click.echo("\n".join(map(node_name, chosen)))
+        else:
+            await follow_reboots(session, chosen, answer.requests, limit / NANO)
+    if left_out:
+        raise CommandFailed(
+            f"{', '.join(map(node_name, left_out))} still required a reboot after the last one, and was left out: see "
+            "/run/reboot-required.pkgs there"
+        )
+    if not chosen:
+        click.echo("No node reports that it requires a reboot.")
+
+
+async def _check_supported(session: Session) -> None:
+    """A leader of an earlier release does not know the calls. Raises CommandFailed."""
+    from flota.v1 import features
+    from flota.v1.control_pb2 import GetClusterRequest
+
+    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+    if not features.supports(cluster, features.REBOOTS):
+        raise CommandFailed(features.refusal(cluster, features.REBOOTS))
+
+
+async def _requiring(session: Session) -> tuple[list[Node], list[Node]]:
+    """The nodes that require a reboot: those that it may help, and those that the last one did not help."""
+    from flota.specs.node_names import node_name
+    from flota.specs.reboots import needs_reboot
+    from flota.v1 import features
+    from flota.v1.control_pb2 import ListNodesRequest
+
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    if old := sorted(node_name(node) for node in nodes if not features.supports(node, features.REBOOTS)):
+        session.warn(f"flota on {', '.join(old)} is too old to report whether a reboot is required")
+    requiring = [node for node in nodes if node.description.reboot_required]
+    return list(filter(needs_reboot, requiring)), [node for node in requiring if not needs_reboot(node)]
+
+
+async def _cancel(session: Session, nodes: list[Node]) -> None:
+    from flota.v1.reboots_pb2 import CancelRebootsRequest
+
+    answer = await session.control.CancelReboots(CancelRebootsRequest(node_ids=[node.id for node in nodes]))
+    for name in answer.cancelled:
+        click.echo(f"{name}: cancelled")
+    if answer.continuing:
+        raise CommandFailed(f"{answer.continuing} has been told to reboot already, which cannot be cancelled")
+    if not answer.cancelled:
+        click.echo("No reboot is queued.")

@@ -1,0 +1,110 @@
+"""Prints the plan of a reboot or a drain, and follows reboots until they have ended."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli.failures import CommandFailed
+from flota.cli.output.tables import Column, print_rows
+from flota.client.errors import status_of
+from flota.client.watch import Selector, View, watch_until
+from flota.specs.node_names import node_name
+from flota.specs.reboots import is_pending, phase_word
+from flota.v1.reboots_pb2 import NodeReboot, PlanMaintenanceRequest, PlannedTask
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+    from flota.v1.objects_pb2 import Node
+
+_COLUMNS = (Column("Task", "TASK"), Column("Outcome", "OUTCOME"), Column("Detail", "DETAIL"))
+_OUTCOMES = {
+    PlannedTask.OUTCOME_MOVES: "moves to",
+    PlannedTask.OUTCOME_NO_ROOM: "finds no room",
+    PlannedTask.OUTCOME_AWAY: "is away",
+    PlannedTask.OUTCOME_STOPS: "stops",
+}
+
+
+async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool) -> None:
+    """Each node's plan assumes that the others are up. Raises CommandFailed if one would not go through now."""
+    hindered = []
+    for number, node in enumerate(nodes):
+        plan = await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain))
+        if number:
+            click.echo()
+        click.echo(f"{'Drain' if drain else 'Reboot'} of {node_name(node)}:")
+        rows = [
+            {
+                "Task": one.name,
+                "Outcome": f"{_OUTCOMES.get(one.outcome, '')} {one.target}".strip(),
+                "Detail": one.reason,
+            }
+            for one in plan.tasks
+        ]
+        if rows:
+            print_rows(_COLUMNS, rows)
+        else:
+            click.echo("It runs no tasks.")
+        if plan.quorum:
+            click.echo(f"{'If it is switched off' if drain else 'While it reboots'}, {plan.quorum}.")
+        if plan.refusal:
+            click.echo(f"It cannot be rebooted: {plan.refusal}.")
+        for wait in () if plan.refusal else plan.waits:
+            click.echo(f"The reboot would wait: {wait}.")
+        if plan.refusal or plan.waits or any(one.outcome == PlannedTask.OUTCOME_NO_ROOM for one in plan.tasks):
+            hindered.append(node_name(node))
+    if hindered:
+        raise CommandFailed(f"{', '.join(hindered)} cannot be {'emptied' if drain else 'rebooted'} now")
+
+
+async def follow_reboots(session: Session, nodes: Sequence[Node], requests: Mapping[str, int], limit: float) -> None:
+    """Print the progress until no node is pending. Raises CommandFailed unless all have rebooted and are back.
+
+    The manager that this command talks to may be among the nodes, so it may be unreachable for `limit` seconds.
+    """
+    shown: dict[str, str] = {}
+    failures: dict[str, str] = {}
+    left = {node.id: node_name(node) for node in nodes}
+    time = asyncio.get_running_loop().time
+    lost_at: float | None = None
+
+    def is_over(view: View) -> bool:
+        nonlocal lost_at
+        lost_at = None
+        for node_id, name in list(left.items()):
+            node = view.nodes.get(node_id)
+            if node is not None and node.reboot.request < requests[node_id]:
+                continue
+            line = "removed from the swarm" if node is None else _progress(node.reboot)
+            if shown.get(node_id) != line:
+                shown[node_id] = line
+                click.echo(f"{name}: {line}")
+            if node is None or not is_pending(node):
+                del left[node_id]
+                if node is None or node.reboot.phase != NodeReboot.PHASE_DONE:
+                    failures[name] = line
+        return not left
+
+    while left:
+        try:
+            await watch_until(session, [Selector(kind="node")], is_over)
+        except Exception as error:
+            if status_of(error) != "UNAVAILABLE":
+                raise
+            if lost_at is None:
+                lost_at = time()
+                session.warn("no manager answers; the reboots continue without this command")
+            elif time() > lost_at + limit:
+                raise
+    if failures:
+        name, why = min(failures.items(), key=lambda one: not one[1].startswith("failed"))
+        raise CommandFailed(f"{len(nodes) - len(failures)} of {len(nodes)} nodes were rebooted; {name}: {why}")
+
+
+def _progress(reboot: NodeReboot) -> str:
+    word = "rebooted, and back in service" if reboot.phase == NodeReboot.PHASE_DONE else phase_word(reboot)
+    return f"{word}: {reboot.message}" if reboot.message else word

@@ -1,0 +1,210 @@
+"""Whether the swarm can do without a node, whether its tasks have left, and whether it is back. Pure."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from flota.manager.orchestrator.leaving import moves_before_reboot
+from flota.manager.orchestrator.started import ran_since
+from flota.manager.orchestrator.tasks import is_heard, serves
+from flota.manager.orchestrator.update.update_status import is_under_way
+from flota.manager.raft.interface import MemberStatus
+from flota.manager.store import ReadTables
+from flota.specs.constraints import service_fits
+from flota.specs.defaults import mode_of
+from flota.specs.node_names import node_name
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.restart_policy import STABLE_AFTER
+from flota.specs.services.service_tasks import is_idle, is_job
+from flota.v1 import features
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.reboots_pb2 import NodeReboot
+from flota.v1.task_states import is_replica, is_terminal, is_wanted, slot_name
+from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, RestartPolicy
+from flota.v1.volume_moves import is_unfinished
+
+# Log entries that a manager may lack and still count as caught up, as some are always in flight.
+_MAX_BEHIND = 100
+_BACKUP_CALLS = ("/flota.v1.NodeBackups/", "/flota.v1.NodeRestoreTests/")
+
+
+@dataclass(frozen=True)
+class Facts:
+    """What the leader knows only in memory."""
+
+    members: Sequence[MemberStatus] = ()
+    # The methods of the leader's calls that a node is answering, by the node's id.
+    open_calls: Callable[[str], Iterable[str]] = lambda _: ()
+
+
+@dataclass(frozen=True)
+class Quorum:
+    """The managers without one of them."""
+
+    # The other voters that take part, all voters, and how many a decision needs.
+    left: int
+    voters: int
+
+    @property
+    def needed(self) -> int:
+        return self.voters // 2 + 1
+
+    @property
+    def holds(self) -> bool:
+        return self.left >= self.needed
+
+    def __str__(self) -> str:
+        verdict = "holds" if self.holds else "would be lost"
+        return (
+            f"the quorum {verdict}: without it {self.left} of {self.voters} managers remain, and it takes {self.needed}"
+        )
+
+
+def quorum_without(node: Node, tables: ReadTables, facts: Facts) -> Quorum | None:
+    """None if the node is no manager."""
+    if not any(member.node_id == node.id for member in facts.members):
+        return None
+    voters = [member for member in facts.members if member.voter]
+    others = ((member, tables.nodes.get(member.node_id)) for member in voters if member.node_id != node.id)
+    staying = (member for member, other in others if other is not None and not other.description.shutting_down)
+    return Quorum(sum(map(_takes_part, staying)), len(voters))
+
+
+def _takes_part(member: MemberStatus) -> bool:
+    return member.leader or (member.reachable and member.behind <= _MAX_BEHIND)
+
+
+def refusal(node: Node, tables: ReadTables, facts: Facts) -> str:
+    """Why the node cannot be rebooted, however long the leader waits; empty if it can."""
+    if node.status.state == NodeState.NODE_STATE_DOWN:
+        return "it is down"
+    if not features.supports(node, features.REBOOTS):
+        return f"it runs flota {node.description.engine.version}, which cannot reboot on request: upgrade it"
+    if not node.description.can_reboot:
+        return "its daemon has no reboot command: run it under systemd, or set flota daemon --reboot-command"
+    if (quorum := quorum_without(node, tables, facts)) is None:
+        return ""
+    if quorum.voters - 1 < quorum.needed:
+        count = "the only manager" if quorum.voters == 1 else "one of two managers"
+        return f"it is {count}, so the swarm would lose its quorum: have three managers, or reboot it by hand"
+    if any(cluster.spec.encryption.auto_lock_managers for cluster in tables.clusters):
+        return "with autolock a manager comes back locked: reboot it by hand, and run flota swarm unlock there"
+    return ""
+
+
+def waits(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
+    """What keeps the node from being rebooted at the moment, apart from room for its tasks."""
+    if not is_heard(node):
+        yield "it is not ready"
+    if node.role != node.spec.desired_role:
+        yield "its role is changing"
+    if (quorum := quorum_without(node, tables, facts)) is not None and not quorum.holds:
+        yield str(quorum)
+    for other in tables.nodes:
+        if other.description.shutting_down and is_heard(other):
+            yield f"{node_name(other)} is shutting down"
+        elif _went_before(other, node) and not is_heard(other):
+            yield f"{node_name(other)}, which was rebooted before it, is not ready any longer"
+    yield from _work_in_progress(node, tables, facts)
+
+
+def _went_before(other: Node, node: Node) -> bool:
+    is_same_request = node.reboot.phase < NodeReboot.PHASE_DONE and other.reboot.request == node.reboot.request
+    return other.reboot.phase == NodeReboot.PHASE_DONE and is_same_request
+
+
+def _work_in_progress(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
+    for service in _services_on(node, tables):
+        if is_job(service):
+            yield f"job {service.spec.annotations.name} is running there"
+        elif is_under_way(service):
+            yield f"service {service.spec.annotations.name} is being updated"
+    for home in tables.volume_homes.by("moving", True):
+        if is_unfinished(home.move) and node.id in (home.move.source_id, home.move.target_id):
+            yield f"volume {home.name} is being moved"
+    for home in tables.volume_homes.by("node", node.id):
+        if home.restore.active:
+            yield f"volume {home.name} is being restored"
+    if any(method.startswith(_BACKUP_CALLS) for method in facts.open_calls(node.id)):
+        yield "a backup or restore is running there"
+
+
+def tasks_on(node: Node, tables: ReadTables) -> list[tuple[Service, Task]]:
+    """The node's tasks that have not ended, by name."""
+    tasks = sorted(tables.tasks.by("node", node.id), key=lambda task: (task.service_annotations.name, task.slot))
+    found = ((tables.services.get(task.service_id), task) for task in tasks if not is_terminal(task))
+    return [(service, task) for service, task in found if service is not None]
+
+
+def _services_on(node: Node, tables: ReadTables) -> Iterable[Service]:
+    return {service.id: service for service, _ in tasks_on(node, tables)}.values()
+
+
+def short_name(task: Task) -> str:
+    """web.2, or the service's name for a task of a global service."""
+    return ".".join(filter(None, (task.service_annotations.name, slot_name(task.slot))))
+
+
+def yet_to_leave(node: Node, tables: ReadTables) -> list[Task]:
+    """The tasks that have to move or to stop before the reboot."""
+    return [
+        task
+        for service, task in tasks_on(node, tables)
+        if not is_wanted(task) or moves_before_reboot(service, task, node, tables)
+    ]
+
+
+def ready_tasks(service: Service, tables: ReadTables) -> list[Task]:
+    """One task of each slot that serves, on a node that answers."""
+    tasks = (task for task in tables.tasks.by("service", service.id) if serves(task) and is_replica(task))
+    ready = (task for task in tasks if not task.status.unready and is_heard(tables.nodes.get(task.node_id)))
+    return list({task.slot or task.node_id: task for task in ready}.values())
+
+
+def ready_counts(node: Node, tables: ReadTables, now: float) -> dict[str, int]:
+    """For each service on the node: the ready tasks that it must have again after the reboot.
+
+    Of a global service only the node's own task counts.
+    """
+    counts = {}
+    for service in _services_on(node, tables):
+        if not is_job(service) and service.spec.task.restart.condition != RestartPolicy.CONDITION_NONE:
+            # A task in a crash loop runs at this moment only by chance.
+            tasks = _counted(service, node, tables)
+            counts[service.id] = sum(
+                not task.restarts.short_runs or now - ran_since(task) >= STABLE_AFTER for task in tasks
+            )
+    return counts
+
+
+def _counted(service: Service, node: Node, tables: ReadTables) -> list[Task]:
+    return [task for task in ready_tasks(service, tables) if task.slot or task.node_id == node.id]
+
+
+def missing_tasks(node: Node, tables: ReadTables) -> str:
+    """A service that has fewer ready tasks than before, unless a user wants it so; empty if there is none."""
+    for service_id, before in sorted(node.reboot.ready_before.items()):
+        service = tables.services.get(service_id)
+        if service is None or is_idle(service):
+            continue
+        if mode_of(service.spec) == "replicated":
+            wanted = replicas_of(service)
+        else:
+            is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+            wanted = int(is_active and service_fits(service.spec, node))
+        ready, expected = len(_counted(service, node, tables)), min(before, wanted)
+        if ready < expected:
+            return f"service {service.spec.annotations.name} has {ready} of {expected} ready tasks"
+    return ""
+
+
+def not_back(node: Node, tables: ReadTables, facts: Facts) -> str:
+    """What is still missing of a node that has booted; empty if it is back."""
+    if not is_heard(node) or node.description.shutting_down:
+        return "it has booted, but is not ready"
+    if node.role == NodeRole.NODE_ROLE_MANAGER:
+        member = next((member for member in facts.members if member.node_id == node.id), None)
+        if member is None or not (member.leader or member.reachable):
+            return "its manager is not reachable"
+        if not member.leader and (member.match < node.reboot.booted_index or not _takes_part(member)):
+            return "its manager has not caught up"
+    return missing_tasks(node, tables)

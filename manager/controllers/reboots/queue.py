@@ -1,0 +1,96 @@
+"""Changes to the queue of reboots: by users, and by the maintenance window. Pure."""
+
+import copy
+from collections.abc import Iterable
+
+from flota.manager.clock import timestamp
+from flota.manager.store import ReadTables, Transaction
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.cron import parse_cron
+from flota.specs.node_names import node_name
+from flota.specs.reboots import DEFAULT_WINDOW, is_expected_back, is_pending, needs_reboot
+from flota.v1.objects_pb2 import Node
+from flota.v1.reboots_pb2 import NodeReboot, RebootWindow
+
+
+def current(tables: ReadTables) -> Node | None:
+    """The node whose turn it is, or whose reboot has failed."""
+    phases = range(NodeReboot.PHASE_CHECKING, NodeReboot.PHASE_FAILED + 1)
+    return next((node for phase in phases for node in tables.nodes.by("reboot", phase)), None)
+
+
+def waiting(tables: ReadTables) -> list[Node]:
+    """The nodes whose turn has not come, in their order."""
+    nodes = tables.nodes.by("reboot", NodeReboot.PHASE_QUEUED)
+    return sorted(nodes, key=lambda node: (node.reboot.request, node.reboot.position, node.id))
+
+
+def write(tx: Transaction, node: Node, reboot: NodeReboot) -> None:
+    """Store the node's entry, if it differs."""
+    if reboot != node.reboot:
+        changed = copy.deepcopy(node)
+        changed.reboot.CopyFrom(reboot)
+        tx.update(changed)
+
+
+def in_phase(reboot: NodeReboot, phase: "NodeReboot.Phase.ValueType", now: float, message: str = "") -> NodeReboot:
+    """A copy that has just entered the phase."""
+    changed = copy.deepcopy(reboot)
+    changed.phase, changed.message = phase, message
+    changed.since.CopyFrom(timestamp(now))
+    if phase > NodeReboot.PHASE_FAILED:
+        changed.ClearField("ready_before")
+    return changed
+
+
+def enqueue(tx: Transaction, nodes: Iterable[tuple[int, Node]], request: NodeReboot, now: float) -> None:
+    """Queue the nodes at their positions. `request` has the fields that their entries share."""
+    opened = window_start(tx, now)
+    for position, node in nodes:
+        if is_pending(node):
+            continue
+        # A node that is tried again keeps the turn: its failed reboot may still happen.
+        is_retry = node.reboot.phase == NodeReboot.PHASE_FAILED
+        entry = in_phase(request, NodeReboot.PHASE_CHECKING if is_retry else NodeReboot.PHASE_QUEUED, now)
+        entry.position, entry.boot_id = position, node.description.boot_id
+        entry.flag_survived = node.reboot.flag_survived
+        if opened is not None:
+            entry.window.seconds = opened
+        write(tx, node, entry)
+
+
+def cancel(tx: Transaction, node: Node, now: float) -> None:
+    """Take the node out of the queue. Raises FailedPrecondition."""
+    if is_expected_back(node):
+        raise FailedPrecondition(
+            f"node {node_name(node)} has been told to reboot: that can be cancelled only after it has failed"
+        )
+    if not is_pending(node) and node.reboot.phase != NodeReboot.PHASE_FAILED:
+        raise FailedPrecondition(f"node {node_name(node)} has no reboot to cancel")
+    write(tx, node, in_phase(node.reboot, NodeReboot.PHASE_SKIPPED, now, "the reboot was cancelled"))
+
+
+def window_start(tables: ReadTables, now: float) -> int | None:
+    """When the maintenance window opened; None while it is closed."""
+    window = _window(tables)
+    if not window.cron:
+        return None
+    return parse_cron(window.cron).newest_between(now - (window.duration.seconds or DEFAULT_WINDOW), now)
+
+
+def next_window(tables: ReadTables, now: float) -> int | None:
+    """When the maintenance window opens next; None if there is none."""
+    window = _window(tables)
+    return parse_cron(window.cron).next_after(now) if window.cron else None
+
+
+def due_in_window(tables: ReadTables, now: float) -> list[Node]:
+    """The nodes that require a reboot, and that have had no turn in the open window."""
+    opened = window_start(tables, now)
+    if opened is None:
+        return []
+    return [node for node in tables.nodes if needs_reboot(node) and node.reboot.window.seconds != opened]
+
+
+def _window(tables: ReadTables) -> RebootWindow:
+    return next((cluster.spec.reboot_window for cluster in tables.clusters), RebootWindow())

@@ -1,0 +1,171 @@
+"""The state machine of the node whose turn it is. Pure: from the store, the time and the leader's facts.
+
+    QUEUED ─► CHECKING ─► MOVING ─► REBOOTING ─► RETURNING ─► DONE
+                 │           └──────────┴─► FAILED ◄─┘          ▲
+                 ▼                            └─────────────────┘  the node returns after all
+              SKIPPED
+
+Only CHECKING, in which nothing has been touched, gives up the turn when its time is over. Every later phase fails
+instead, and a failed node keeps the turn. A node that has booted for any other reason goes on to RETURNING.
+"""
+
+import copy
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from flota.manager.availability import LEADER_FOUND_WITHIN
+from flota.manager.clock import seconds, timestamp
+from flota.manager.controllers.reboots import checks, queue
+from flota.manager.controllers.reboots.checks import Facts
+from flota.manager.orchestrator.tasks import is_heard
+from flota.manager.store import ReadTables
+from flota.specs.reboots import has_booted
+from flota.specs.syntax.units import format_duration, nanoseconds_of
+from flota.v1.objects_pb2 import Node
+from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot
+
+# Seconds for which a node must stay back: a machine that soon crashes also starts well.
+SETTLE = 5.0
+
+
+class Action(Enum):
+    """What the controller does once the entry is stored."""
+
+    NOTHING = auto()
+    # The node is the leader. Another manager has to watch it reboot.
+    TRANSFER_LEADERSHIP = auto()
+    REBOOT = auto()
+
+
+@dataclass(frozen=True)
+class Step:
+    """The node's entry as it is to be stored, and what to do then."""
+
+    entry: NodeReboot
+    action: Action = Action.NOTHING
+
+
+@dataclass(frozen=True)
+class Situation:
+    """Everything that a step depends on. Times are wall seconds."""
+
+    tables: ReadTables
+    facts: Facts
+    now: float
+    leads_since: float = 0.0
+    # The index of the newest transaction.
+    index: int = 0
+
+
+def needs_plan(node: Node) -> bool:
+    """Whether `decide` needs a plan of the node's reboot."""
+    return node.reboot.phase == NodeReboot.PHASE_CHECKING and not has_booted(node)
+
+
+def decide(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
+    """The next step for the node of `queue.current`."""
+    if has_booted(node):
+        return Step(_after_boot(node, at))
+    match node.reboot.phase:
+        case NodeReboot.PHASE_CHECKING if plan is not None:
+            return Step(_check(node, at, plan))
+        case NodeReboot.PHASE_MOVING:
+            return _move(node, at)
+        case NodeReboot.PHASE_REBOOTING:
+            return _reboot(node, at)
+        case NodeReboot.PHASE_RETURNING:
+            return Step(_wait(node.reboot, at, "it reports the boot id that it had before"))
+    return Step(node.reboot)
+
+
+def _check(node: Node, at: Situation, plan: MaintenancePlan) -> NodeReboot:
+    entry = node.reboot
+    if why := plan.refusal or _why_not_unattended(node, at):
+        return queue.in_phase(entry, NodeReboot.PHASE_SKIPPED, at.now, why)
+    if plan.waits:
+        return _wait(entry, at, plan.waits[0], NodeReboot.PHASE_SKIPPED)
+    moving = queue.in_phase(entry, NodeReboot.PHASE_MOVING, at.now)
+    moving.ready_before.update(checks.ready_counts(node, at.tables, at.now))
+    moving.tasks_left = len(checks.tasks_on(node, at.tables))
+    return moving
+
+
+def _why_not_unattended(node: Node, at: Situation) -> str:
+    if not node.reboot.unattended:
+        return ""
+    if not node.description.reboot_required:
+        return "it no longer requires a reboot"
+    return "the maintenance window has closed" if queue.window_start(at.tables, at.now) is None else ""
+
+
+def _move(node: Node, at: Situation) -> Step:
+    entry = copy.deepcopy(node.reboot)
+    if why := checks.refusal(node, at.tables, at.facts):
+        return Step(queue.in_phase(entry, NodeReboot.PHASE_FAILED, at.now, why))
+    left = checks.yet_to_leave(node, at.tables)
+    if len(left) < entry.tasks_left:
+        entry.tasks_left = len(left)
+        entry.since.CopyFrom(timestamp(at.now))
+    if left:
+        others = f" and {len(left) - 1} more tasks have" if len(left) > 1 else " has"
+        return Step(_wait(entry, at, f"{checks.short_name(left[0])}{others} not left it"))
+    if why := checks.missing_tasks(node, at.tables) or next(checks.waits(node, at.tables, at.facts), ""):
+        return Step(_wait(entry, at, why))
+    if _leads(node, at):
+        return _transfer(entry, at)
+    return Step(queue.in_phase(entry, NodeReboot.PHASE_REBOOTING, at.now))
+
+
+def _reboot(node: Node, at: Situation) -> Step:
+    if not is_heard(node) or node.description.shutting_down:
+        return Step(_wait(node.reboot, at, "it has not come back"))
+    # The last leader may have died between this phase's start and its call, and with it a vote.
+    if (quorum := checks.quorum_without(node, at.tables, at.facts)) is not None and not quorum.holds:
+        return Step(_wait(node.reboot, at, str(quorum)))
+    if _leads(node, at):
+        return _transfer(node.reboot, at)
+    entry = _wait(node.reboot, at, "it has not shut down")
+    return Step(entry, Action.REBOOT if entry.phase == NodeReboot.PHASE_REBOOTING else Action.NOTHING)
+
+
+def _leads(node: Node, at: Situation) -> bool:
+    return any(member.leader and member.node_id == node.id for member in at.facts.members)
+
+
+def _transfer(entry: NodeReboot, at: Situation) -> Step:
+    waiting = _wait(entry, at, "it is still the leader")
+    return Step(waiting, Action.TRANSFER_LEADERSHIP if waiting.phase == entry.phase else Action.NOTHING)
+
+
+def _after_boot(node: Node, at: Situation) -> NodeReboot:
+    entry = copy.deepcopy(node.reboot)
+    if not entry.booted_index:
+        if entry.phase != NodeReboot.PHASE_FAILED:
+            entry = queue.in_phase(entry, NodeReboot.PHASE_RETURNING, at.now)
+        entry.booted_index, entry.flag_survived = at.index, node.description.reboot_required
+        return entry
+    if why := checks.not_back(node, at.tables, at.facts):
+        entry.ClearField("back_since")
+        if entry.phase != NodeReboot.PHASE_FAILED:
+            return _wait(entry, at, why)
+        entry.message = why
+    elif not entry.HasField("back_since"):
+        entry.back_since.CopyFrom(timestamp(at.now))
+        entry.message = entry.message if entry.phase == NodeReboot.PHASE_FAILED else ""
+    elif at.now >= max(seconds(entry.back_since), at.tables.waits_restart_at, at.leads_since) + SETTLE:
+        return queue.in_phase(entry, NodeReboot.PHASE_DONE, at.now)
+    return entry
+
+
+def _wait(
+    entry: NodeReboot, at: Situation, why: str, otherwise: "NodeReboot.Phase.ValueType" = NodeReboot.PHASE_FAILED
+) -> NodeReboot:
+    """The entry with the reason for its wait, or in the phase `otherwise` if its time is over."""
+    timeout = nanoseconds_of(entry.timeout)
+    deadline = max(seconds(entry.since), at.tables.waits_restart_at) + timeout / 1e9
+    # A new leader first has to hear from the nodes.
+    if at.now >= max(deadline, at.leads_since + LEADER_FOUND_WITHIN):
+        return queue.in_phase(entry, otherwise, at.now, f"after {format_duration(timeout)}, {why}")
+    waiting = copy.deepcopy(entry)
+    waiting.message = why
+    return waiting

@@ -1,0 +1,46 @@
+"""Problems of nodes that require a reboot, or whose reboot has failed."""
+
+from flota.manager.problems.model import ADVICE, CRITICAL, Code, Findings, View, each_node
+from flota.specs.node_names import node_name
+from flota.specs.reboots import has_booted, is_pending
+from flota.v1.objects_pb2 import Node
+from flota.v1.reboots_pb2 import NodeReboot
+from flota.v1.types_pb2 import NodeState
+
+REBOOT_REQUIRED = Code(
+    "reboot-required",
+    "node",
+    ADVICE,
+    meaning="A node has the file `/run/reboot-required`, which packages such as the kernel create when they are "
+    "upgraded. The text says why its last reboot was skipped, or that the file has survived it.",
+    remedy="Run `flota node reboot NODE`, or set a [maintenance window](reboots.md#maintenance-window).",
+)
+REBOOT_FAILED = Code(
+    "reboot-failed",
+    "node",
+    CRITICAL,
+    meaning="A [rolling reboot](reboots.md) has stopped at a node: its tasks did not leave, its reboot command failed, "
+    "or it did not come back in time. No other node is rebooted.",
+    remedy="The problem ends when the node is back or removed. `flota node reboot NODE` tries again, and `flota node "
+    "reboot --cancel NODE` lets other nodes be rebooted without it.",
+)
+
+
+@each_node
+def reboots(view: View, node: Node) -> Findings:
+    name, reboot = node_name(node), node.reboot
+    if reboot.phase == NodeReboot.PHASE_FAILED:
+        text = f"the reboot of node {name} has failed, and no other node is rebooted: {reboot.message}"
+        is_up = node.status.state == NodeState.NODE_STATE_READY
+        first = "remove the cause" if is_up else "start the machine"
+        if is_up and not has_booted(node):
+            yield REBOOT_FAILED.problem(node, text, f"{first}; flota node reboot {name}")
+        else:
+            yield REBOOT_FAILED.problem(node, text, f"{first}; to go on without it: flota node reboot --cancel {name}")
+    elif node.description.reboot_required and not is_pending(node):
+        text, fix = f"node {name} requires a reboot", f"flota node reboot {name}"
+        if reboot.flag_survived:
+            text, fix = f"{text} again right after one", f"on {name}: cat /run/reboot-required.pkgs"
+        elif reboot.phase == NodeReboot.PHASE_SKIPPED and not has_booted(node):
+            text = f"{text}, and was skipped: {reboot.message}"
+        yield REBOOT_REQUIRED.problem(node, text, fix)

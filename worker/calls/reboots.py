@@ -1,0 +1,66 @@
+"""The NodeReboots service: runs this node's reboot command for the leader.
+
+The command comes from the daemon (flota/node/reboot_command.py), and there is no default here. It only has to begin an
+orderly shutdown: flota-handover.service then stops the containers that are left.
+"""
+
+import asyncio
+import shlex
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from flota.base import programs
+from flota.base.background import cancel
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.reboots_pb2 import RebootRequest, RebootResponse
+from flota.v1.reboots_pb2_grpc import NodeRebootsServicer
+
+_log = structlog.get_logger("reboot")
+# Debian's and Ubuntu's packages create it when an upgrade takes effect only after a reboot.
+_FLAG = Path("/run/reboot-required")
+_COMMAND_TIMEOUT = 300.0
+
+
+def is_reboot_required() -> bool:
+    """Whether an upgraded package has asked for a reboot."""
+    return _FLAG.exists()
+
+
+class RebootServicer(NodeRebootsServicer):
+    """One per worker. `stop` it."""
+
+    def __init__(self, command: Sequence[str], boot_id: str, is_shutting_down: Callable[[], bool]) -> None:
+        self._command, self._boot_id, self._is_shutting_down = list(command), boot_id, is_shutting_down
+        self._request = 0
+        # The command's run for that request, which gives its error. It outlives the call, as the leader may change.
+        self._run: asyncio.Task[str] | None = None
+
+    async def Reboot(self, request: RebootRequest, context: Any) -> RebootResponse:
+        """Raises FailedPrecondition."""
+        if not self._command:
+            raise FailedPrecondition("its daemon has no reboot command")
+        if not request.boot_id or request.boot_id != self._boot_id or self._is_shutting_down():
+            return RebootResponse()
+        if self._run is None or (self._run.done() and request.request != self._request):
+            self._run = asyncio.create_task(self._run_command(), name="the reboot command")
+        self._request = request.request
+        if error := await asyncio.shield(self._run):
+            raise FailedPrecondition(f"its reboot command ({shlex.join(self._command)}) failed: {error}")
+        return RebootResponse()
+
+    async def _run_command(self) -> str:
+        _log.warning("rebooting this machine for the leader", command=shlex.join(self._command))
+        try:
+            done = await programs.run(self._command, timeout=_COMMAND_TIMEOUT)
+        except OSError as error:
+            return error.strerror or str(error) or "it did not end"
+        # A signal may come from the shutdown itself.
+        return done.last_error if done.code > 0 else ""
+
+    async def stop(self) -> None:
+        """End the command if it still runs."""
+        if self._run is not None:
+            await cancel(self._run)
