@@ -104,6 +104,7 @@ nav:
           - reference/volume-copies.md
           - reference/backups.md
           - reference/recovery.md
+          - reference/reboots.md
       - Cluster:
           - reference/installation.md
           - reference/upgrades.md

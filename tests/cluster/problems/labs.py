@@ -23,7 +23,7 @@ LABS = {
     "conditions": (1, 3),
     "services": (1, 1),
     "advice": (1, 3),
-    "nodes": (1, 6),
+    "nodes": (1, 7),
     "managers": (3, 0),
     # Its leader's loops obey `LoopFaults(scene.folder)`.
     "controllers": (1, 0),

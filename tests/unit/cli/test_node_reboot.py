@@ -1,0 +1,152 @@
+"""`flota node reboot`, and the plan of a drain, against the real controller."""
+
+import copy
+
+import pytest
+
+from flota.manager.controllers.reboots import steps
+from flota.manager.controllers.reboots.loop import Reboots
+from flota.rpc.errors import FailedPrecondition
+
+
+class Machines:
+    """Boot at once when they are told to, unless their command fails."""
+
+    def __init__(self, daemon):
+        self.daemon, self.cluster, self.failing, self.told = daemon, daemon.cluster, set(), []
+
+    async def _describe(self, name, **fields):
+        def change(tx):
+            node = copy.deepcopy(self.cluster.node(name))
+            for field, value in fields.items():
+                setattr(node.description.engine if field == "version" else node.description, field, value)
+            tx.update(node)
+
+        await self.cluster.store.update(change)
+
+    def describe(self, name, **fields):
+        self.daemon.run(self._describe(name, **fields))
+
+    async def __call__(self, node_id, request):
+        name = self.cluster.store.nodes.get(node_id).description.hostname
+        if name in self.failing:
+            raise FailedPrecondition("its reboot command failed")
+        self.told.append(name)
+        await self._describe(name, boot_id=request.boot_id + "+")
+
+    def obey(self):
+        cluster = self.cluster
+        loop = Reboots(cluster.store, cluster.clock, cluster.random, self.daemon.control.reboot_facts, None, self)
+        self.daemon.begin_soon(loop.run())
+
+
+@pytest.fixture
+def machines(swarm, monkeypatch):
+    monkeypatch.setattr(steps, "SETTLE", 0.0)
+    monkeypatch.setattr(Reboots, "batch_delay", 0.0)
+    machines = Machines(swarm)
+    for name in ("m1", "w1", "w2"):
+        if name != "m1":
+            swarm.run(swarm.cluster.add_node(name))
+        machines.describe(name, version="0.3.0", boot_id="first", can_reboot=True)
+    return machines
+
+
+def test_it_succeeds_when_all_nodes_are_back(machines, flota):
+    machines.obey()
+    ran = flota("node", "reboot", "w2", "w1", "w2")
+    assert (ran.status, machines.told, ran.lines[-1]) == (0, ["w1", "w2"], "w2: rebooted, and back in service")
+    # The result of the last request is not taken for this one's.
+    machines.failing.add("w1")
+    ran = flota("node", "reboot", "w1", "w2")
+    assert ran.status == 1
+    assert "0 of 2 nodes were rebooted; w1: failed: its reboot command failed" in ran.err
+    assert flota("node", "ls", "--format", "{{.Reboot}}").lines == ["", "Failed", ""]
+    assert "--cancel w1" in flota("node", "reboot", "w2").err
+    assert flota("node", "reboot", "--cancel").lines == ["w1: cancelled"]
+    assert flota("node", "reboot", "w2").status == 0
+
+
+def test_needed_reboots_what_it_can_and_fails_for_the_rest(machines, flota):
+    machines.obey()
+    assert "REBOOT" not in flota("node", "ls").out
+    assert flota("node", "reboot", "--needed").lines == ["No node reports that it requires a reboot."]
+    machines.describe("w2", version="0.2.0")
+    for name in ("m1", "w1"):
+        machines.describe(name, reboot_required=True)
+    assert flota("node", "ls").lines[0].endswith("REBOOT")
+    ran = flota("node", "reboot", "--needed")
+    assert (ran.status, machines.told) == (1, ["w1"])
+    assert "flota on w2 is too old to report" in ran.err
+    assert "1 of 2 nodes were rebooted; m1: skipped: it is the only manager" in ran.err
+    machines.describe("m1", reboot_required=False)
+    ran = flota("node", "reboot", "--needed")
+    assert (ran.status, machines.told) == (1, ["w1"])
+    assert "w1 still required a reboot after the last one" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("fields", "words", "why"),
+    [
+        ({}, "w1 m1", "node m1 cannot be rebooted: it is the only manager"),
+        ({"version": "0.2.0", "can_reboot": False}, "w1 w2", "it runs flota 0.2.0, which cannot reboot on request"),
+        ({"can_reboot": False}, "w1 w2", "its daemon has no reboot command"),
+        ({}, "w1 w9", "w9"),
+        ({}, "", "either names of nodes or --needed"),
+        ({}, "--needed w1", "either names of nodes or --needed"),
+        ({}, "--cancel --plan", "--cancel takes only names"),
+        ({}, "--cancel w1", "node w1 has no reboot to cancel"),
+        ({}, "--timeout 0s w1", "allowed is 1s to 24h"),
+        ({}, "--timeout soon w1", "--timeout"),
+    ],
+)
+def test_a_refused_request_queues_nothing(machines, flota, fields, words, why):
+    machines.describe("w2", **fields)
+    ran = flota("node", "reboot", *words.split())
+    assert (ran.status > 0, why in ran.err) == (True, True), ran.err
+    assert not any(node.reboot.phase for node in machines.cluster.store.nodes)
+
+
+def test_queued_nodes_are_cancelled(machines, flota):
+    assert flota("node", "reboot", "--detach", "w1", "w2").lines == ["w1", "w2"]
+    assert flota("node", "reboot", "--cancel", "w2").lines == ["w2: cancelled"]
+    assert flota("node", "ls", "--format", "{{.Reboot}}").lines == ["", "Queued", ""]
+
+
+def test_nothing_is_stored_below_feature_level_5(machines, flota):
+    machines.daemon.set_level(4)
+    for words in (("node", "reboot", "w1"), ("swarm", "update", "--reboot-window", "@weekly")):
+        assert "needs feature level 5" in flota(*words).err
+
+
+def test_the_window_is_checked_set_and_removed(machines, flota):
+    def update(*flags):
+        return flota("swarm", "update", *flags)
+
+    assert "needs a --reboot-window" in update("--reboot-for", "1h").err
+    assert "the hour is '25'" in update("--reboot-window", "0 25 * * 0").err
+    assert "allowed is 1m to 168h" in update("--reboot-window", "@weekly", "--reboot-for", "1s").err
+    assert update("--reboot-window", "CRON_TZ=Europe/Madrid 0 3 * * 0", "--reboot-for", "1h").status == 0
+    assert machines.cluster.store.cluster.spec.reboot_window.duration.seconds == 3600
+    assert update("--reboot-window", "").status == 0
+    assert not machines.cluster.store.cluster.spec.HasField("reboot_window")
+
+
+def test_plans_name_each_tasks_outcome(machines, flota):
+    flota("service", "create", "-d", "--name", "web", "--constraint", "node.role==worker", "busybox")
+    flota("service", "create", "-d", "--name", "pinned", "--constraint", "node.hostname==w1", "busybox")
+    for name in ("web", "pinned"):
+        machines.daemon.run(machines.cluster.add_task(name, 1, "w1"))
+    ran = flota("node", "reboot", "--plan", "w1")
+    assert (ran.status, [line.split()[:4] for line in ran.lines[2:]]) == (
+        0,
+        [["pinned.1", "is", "away", "its"], ["web.1", "moves", "to", "w2"]],
+    )
+    ran = flota("node", "update", "--availability", "drain", "--plan", "w1")
+    assert (ran.status, "finds no room" in ran.lines[2], "moves to w2" in ran.lines[3]) == (1, True, True)
+    assert flota("node", "ls", "--format", "{{.Availability}}{{.Reboot}}").lines == ["Active"] * 3
+    ran = flota("node", "reboot", "--plan", "m1")
+    assert (ran.status, "While it reboots, the quorum would be lost" in ran.out) == (1, True)
+    assert "--plan goes with" in flota("node", "update", "--availability", "pause", "--plan", "w1").err
+    flota("node", "update", "--availability", "pause", "w1")
+    assert "it is paused, so pinned.1 would not start again" in flota("node", "reboot", "w1").err

@@ -1,0 +1,47 @@
+"""Only a service of a machine's own systemd gets the real reboot command. No command is run here."""
+
+import os
+import sys
+
+import pytest
+
+from flota.lab import machine
+from flota.node import reboot_command as module
+from flota.node.paths import CannotStart
+from flota.node.reboot_command import reboot_command
+
+SERVICE = {"SYSTEMD_EXEC_PID": str(os.getpid())}
+
+
+@pytest.fixture
+def systemd(monkeypatch, tmp_path):
+    """This process looks like a child of systemd."""
+    monkeypatch.setattr(module, "_SYSTEMD", tmp_path)
+    monkeypatch.setattr(os, "getppid", lambda: 1)
+
+
+def test_a_service_of_systemd_has_the_default(systemd):
+    assert reboot_command(None, SERVICE) == ("systemctl", "reboot")
+    assert reboot_command("", SERVICE) == reboot_command(None, SERVICE | {"FLOTA_REBOOT_COMMAND": ""}) == ()
+
+
+def test_no_other_daemon_has_it(systemd, monkeypatch, tmp_path):
+    assert reboot_command(None, {}) == ()
+    assert reboot_command(None, {"SYSTEMD_EXEC_PID": str(os.getpid() + 1)}) == ()
+    assert reboot_command(None, SERVICE | {"FLOTA_IN_LAB": "1"}) == ()
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "getppid", lambda: 4711)
+        assert reboot_command(None, SERVICE) == ()
+    monkeypatch.setattr(module, "_SYSTEMD", tmp_path / "missing")
+    assert reboot_command(None, SERVICE) == ()
+
+
+def test_a_lab_sets_its_own_whatever_its_creator_has(systemd, monkeypatch):
+    monkeypatch.setenv("FLOTA_REBOOT_COMMAND", "inherited")
+    assert reboot_command(None, machine.environment() | SERVICE) == (sys.executable, "-P", "-m", "flota.lab.power_off")
+
+
+def test_the_flag_comes_first_and_is_split_into_words():
+    assert reboot_command("echo 'a b'", {"FLOTA_REBOOT_COMMAND": "other"}) == ("echo", "a b")
+    with pytest.raises(CannotStart, match='invalid --reboot-command "echo \'a": no closing quotation'):
+        reboot_command("echo 'a", {})

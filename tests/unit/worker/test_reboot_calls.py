@@ -1,0 +1,44 @@
+"""A worker runs its reboot command once for each request, and only in the boot that was meant."""
+
+import asyncio
+
+import pytest
+
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.reboots_pb2 import RebootRequest
+from flota.worker.calls.reboots import RebootServicer
+
+
+def ask(servicer, request=1, boot_id="now"):
+    return servicer.Reboot(RebootRequest(boot_id=boot_id, request=request), None)
+
+
+async def test_the_command_runs_once_for_each_request_even_if_its_call_ends(tmp_path):
+    runs = tmp_path / "runs"
+    servicer = RebootServicer(["sh", "-c", f"echo >> {runs}"], "now", lambda: False)
+    first = asyncio.create_task(ask(servicer))
+    await asyncio.sleep(0)
+    first.cancel()
+    await asyncio.gather(ask(servicer), ask(servicer))
+    assert runs.read_text() == "\n"
+    await ask(servicer, request=2)
+    assert runs.read_text() == "\n\n"
+
+
+@pytest.mark.parametrize(("boot_id", "is_shutting_down"), [("earlier", False), ("", False), ("now", True)])
+async def test_a_late_call_runs_nothing(tmp_path, boot_id, is_shutting_down):
+    await ask(RebootServicer(["touch", str(tmp_path / "run")], "now", lambda: is_shutting_down), boot_id=boot_id)
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("command", "why"),
+    [([], "no reboot command"), (["/missing"], "No such file"), (["sh", "-c", "echo denied >&2; exit 1"], ": denied")],
+)
+async def test_a_command_that_fails_says_why(command, why):
+    with pytest.raises(FailedPrecondition, match=why):
+        await ask(RebootServicer(command, "now", lambda: False))
+
+
+async def test_a_command_that_the_shutdown_kills_has_not_failed():
+    await ask(RebootServicer(["sh", "-c", "kill $$"], "now", lambda: False))
