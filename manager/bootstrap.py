@@ -16,12 +16,14 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.auth.unlock_keys import new_unlock_key
 from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, Pools, overlap, spare_range
+from flota.specs.reboots import is_pending
 from flota.v1.address_ranges import Range, parsed
 from flota.v1.features import LEVEL
 from flota.v1.ids import new_id
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.network_options import DEFAULT_NETWORK, apply_default
 from flota.v1.objects_pb2 import Certificate, Cluster, Network, Node
+from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.specs_pb2 import CaConfig, ClusterSpec
 from flota.v1.types_pb2 import Driver, IpamConfig, NodeRole, NodeTunnels, OnLoss
 
@@ -186,6 +188,7 @@ def restored_identity(cluster: Cluster) -> IssuedIdentity:
 
 def begin_anew(tx: Transaction, node_id: str) -> None:
     """After a new cluster was forced: lost managers become workers, should they ever return."""
+    _stop_reboots(tx)
     for node in list(tx.nodes):
         if node.id == node_id or NodeRole.NODE_ROLE_MANAGER not in (node.role, node.spec.desired_role):
             continue
@@ -193,4 +196,13 @@ def begin_anew(tx: Transaction, node_id: str) -> None:
         changed.role = changed.spec.desired_role = NodeRole.NODE_ROLE_WORKER
         changed.certificate.state = Certificate.STATE_ROTATE
         changed.ClearField("manager_status")
+        tx.update(changed)
+
+
+def _stop_reboots(tx: Transaction) -> None:
+    """A queue from before a disaster must not continue by itself. One failed reboot empties it."""
+    unfinished = (node for node in tx.nodes if is_pending(node) or node.reboot.phase == NodeReboot.PHASE_FAILED)
+    if (first := max(unfinished, key=lambda node: node.reboot.phase, default=None)) is not None:
+        changed = copy.deepcopy(first)
+        changed.reboot.phase, changed.reboot.message = NodeReboot.PHASE_FAILED, "the swarm was restored meanwhile"
         tx.update(changed)

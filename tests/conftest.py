@@ -22,9 +22,9 @@ _LONGEST = 60
 # How long an example takes says something about the machine, not about the property.
 _PATIENT = [HealthCheck.too_slow, HealthCheck.filter_too_much]
 
-# No test's command follows the developer's context to a real swarm.
+# No test's command follows the developer's context to a real swarm, and no test's daemon can reboot this machine.
 os.environ["FLOTA_IN_LAB"] = "1"
-for _variable in ("FLOTA_CONTEXT", "FLOTA_CREDENTIALS"):
+for _variable in ("FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "FLOTA_REBOOT_COMMAND"):
     os.environ.pop(_variable, None)
 
 settings.register_profile(

@@ -1,13 +1,12 @@
 """Rolling reboots: queue nodes, cancel, and plan a reboot or a drain. controllers/reboots/ does the work."""
 
-from functools import partial
 from typing import Any
 
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.reboots import checks, queue
 from flota.manager.controllers.reboots.plan import plan_drain, plan_reboot
 from flota.manager.operations.lookup import find
-from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Transaction
+from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.node_names import node_name
 from flota.specs.reboots import DEFAULT_TIMEOUT, is_expected_back, is_pending
@@ -64,15 +63,16 @@ class RebootCalls(ControlBase):
         entry.timeout.seconds = timeout
         answer = RebootNodesResponse()
 
-        def change(tx: Transaction, start: int) -> dict[str, int]:
-            some = ids[start : start + MAX_CHANGES_PER_TRANSACTION]
+        def change(tx: Transaction) -> dict[str, int]:
+            start = len(answer.requests)
+            some = queue.first_batch(find(tx.nodes, "node", id) for id in ids[start:])
             if why := self._why_stopped(tx, set(ids)):
                 raise FailedPrecondition(why)
-            queue.enqueue(tx, enumerate((find(tx.nodes, "node", id) for id in some), start), entry, self._clock.now())
-            return {id: find(tx.nodes, "node", id).reboot.request for id in some}
+            queue.enqueue(tx, enumerate(some, start), entry, self._clock.now())
+            return {node.id: find(tx.nodes, "node", node.id).reboot.request for node in some}
 
-        for start in range(0, len(ids), MAX_CHANGES_PER_TRANSACTION):
-            answer.requests.update(await self._commit(partial(change, start=start)))
+        while len(answer.requests) < len(ids):
+            answer.requests.update(await self._commit(change))
         return answer
 
     def _why_stopped(self, tx: Transaction, node_ids: set[str]) -> str:
@@ -101,7 +101,7 @@ class RebootCalls(ControlBase):
         def some(tx: Transaction) -> list[Node]:
             # The current node is last, so that no other one gets its turn in between.
             nodes = [*queue.waiting(tx), *filter(None, [queue.current(tx)])]
-            return cancel(tx, [node for node in nodes if not is_expected_back(node)][:MAX_CHANGES_PER_TRANSACTION])
+            return cancel(tx, queue.first_batch(node for node in nodes if not is_expected_back(node)))
 
         def cancel(tx: Transaction, nodes: list[Node]) -> list[Node]:
             for node in nodes:

@@ -17,7 +17,7 @@ from flota.manager.controllers.reboots.plan import plan_reboot
 from flota.manager.controllers.reboots.steps import Action, Situation, Step
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.nodecalls import NodeCalls
-from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, Store, Transaction
+from flota.manager.store import Event, Store, Transaction
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
 from flota.specs.node_names import node_name
 from flota.specs.reboots import DEFAULT_TIMEOUT, in_order, phase_word
@@ -108,7 +108,7 @@ class Reboots(KeyedController[str]):
             if current.reboot.phase == NodeReboot.PHASE_FAILED:
                 # Otherwise they would reboot at whatever hour the failed node returns.
                 why = f"the reboot of {node_name(current)} has failed"
-                for node in waiting[:MAX_CHANGES_PER_TRANSACTION]:
+                for node in queue.first_batch(waiting):
                     queue.write(tx, node, queue.in_phase(node.reboot, NodeReboot.PHASE_SKIPPED, now, why))
         elif waiting:
             queue.write(tx, waiting[0], queue.in_phase(waiting[0].reboot, NodeReboot.PHASE_CHECKING, now))
@@ -120,7 +120,7 @@ class Reboots(KeyedController[str]):
 
     def _fill_window(self, tx: Transaction, due: list[Node], now: float) -> None:
         leader = next((member.node_id for member in self._facts().members if member.leader), "")
-        nodes = in_order(due, leader)[:MAX_CHANGES_PER_TRANSACTION]
+        nodes = queue.first_batch(in_order(due, leader))
         request = NodeReboot(request=self._store.index + 1, unattended=True)
         request.timeout.seconds = DEFAULT_TIMEOUT
         queue.enqueue(tx, enumerate(nodes), request, now)

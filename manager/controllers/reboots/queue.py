@@ -4,13 +4,16 @@ import copy
 from collections.abc import Iterable
 
 from flota.manager.clock import timestamp
-from flota.manager.store import ReadTables, Transaction
+from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, ReadTables, Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.cron import parse_cron
 from flota.specs.node_names import node_name
 from flota.specs.reboots import DEFAULT_WINDOW, is_expected_back, is_pending, needs_reboot
 from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import NodeReboot, RebootWindow
+
+# Of the nodes in one transaction.
+_MAX_BYTES = 1_000_000
 
 
 def current(tables: ReadTables) -> Node | None:
@@ -23,6 +26,18 @@ def waiting(tables: ReadTables) -> list[Node]:
     """The nodes whose turn has not come, in their order."""
     nodes = tables.nodes.by("reboot", NodeReboot.PHASE_QUEUED)
     return sorted(nodes, key=lambda node: (node.reboot.request, node.reboot.position, node.id))
+
+
+def first_batch(nodes: Iterable[Node]) -> list[Node]:
+    """As many of the first nodes as one transaction can write."""
+    batch: list[Node] = []
+    size = 0
+    for node in nodes:
+        size += node.ByteSize()
+        if batch and (len(batch) == MAX_CHANGES_PER_TRANSACTION or size > _MAX_BYTES):
+            break
+        batch.append(node)
+    return batch
 
 
 def write(tx: Transaction, node: Node, reboot: NodeReboot) -> None:

@@ -5,6 +5,7 @@ import inspect
 
 import pytest
 
+from flota.manager.bootstrap import begin_anew
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.reboots_pb2 import CancelRebootsRequest, PlannedTask
 from flota.v1.types_pb2 import NodeAvailability, TaskState
@@ -116,9 +117,9 @@ async def test_a_node_that_never_returns_stops_the_queue_for_good_and_is_a_probl
     fleet.never_returns.add("w1")
     await fleet.require_reboot("w2")
     await fleet.request("w1", "w2")
-    await open_window(fleet)
+    await open_window(fleet, "@hourly")
     await fleet.until(lambda: fleet.phase("w1") == "failed", within=1000)
-    await asyncio.sleep(DAY)
+    await asyncio.sleep(3600)
     await fleet.kill_leader()
     await asyncio.sleep(3600)
     assert fleet.told == ["w1"]
@@ -169,7 +170,9 @@ async def test_a_node_that_does_not_reboot_takes_tasks_again_and_can_be_retried(
 
 @story()
 async def test_a_move_that_never_ends_fails_without_a_reboot_and_the_task_runs_on(fleet):
-    site = await fleet.deploy(web(1, start_first=True), on="w1")
+    spec = web(1, start_first=True)
+    spec.task.restart.delay.seconds = 60
+    site = await fleet.deploy(spec, on="w1")
     [before] = fleet.up(site)
     fleet.faults.refuses = 1.0
     await fleet.request("w1", "w2")
@@ -224,7 +227,7 @@ async def test_the_next_node_waits_for_the_database_of_the_last(fleet):
     await fleet.until(lambda: fleet.phase("w1") == "rebooting")
     fleet.faults.refuses = 1.0
     await fleet.until_idle()
-    assert (fleet.told, fleet.node("w1").reboot.message) == (["w1"], "after 15m0s, service db has 0 of 1 ready tasks")
+    assert (fleet.told, fleet.node("w1").reboot.message) == (["w1"], "service db has 0 of 1 ready tasks")
 
 
 @story(managers=1, workers=2, cpus=2)
@@ -256,6 +259,25 @@ async def test_a_reboot_waits_for_a_backup_and_for_an_update(fleet):
     assert (fleet.phase("w1"), fleet.node("w1").reboot.message) == ("checking", "service web is being updated")
     await fleet.until_idle()
     assert fleet.told == ["w1"]
+
+
+@story(managers=1)
+async def test_a_restored_swarm_does_not_continue_its_queue(fleet):
+    fleet.stop_leader()
+    await fleet.request("w1", "w2")
+    await fleet.store.update(lambda tx: begin_anew(tx, fleet.ids["m1"]))
+    fleet.start_leader()
+    await fleet.until_idle()
+    assert (fleet.told, {fleet.phase("w1"), fleet.phase("w2")}) == ([], {"failed", "skipped"})
+
+
+@story()
+async def test_a_request_that_is_too_large_for_one_transaction_keeps_its_order(fleet):
+    for id in fleet.ids.values():
+        await fleet.change_node(id, lambda node: node.spec.annotations.labels.update(large="x" * 400_000))
+    await fleet.request(*ALL)
+    await fleet.until_idle()
+    assert fleet.told == list(ALL)
 
 
 @story()
