@@ -14,7 +14,7 @@ _FILES = (
     *("audit", "backups", "ca", "checks", "containers", "control", "disks", "dispatcher", "images"),
     *("load", "local", "logs", "raft", "tasks", "upgrades", "users", "volumes"),
     "volume_transfers",
-    "sessions",
+    *("sessions", "reboots"),
     *("volume_copies", "volume_rounds"),
 )
 _MODULES = [import_module(f"flota.v1.{name}_pb2") for name in _FILES]

@@ -64,7 +64,8 @@ def kill_leader(lab, nodes):
     ],
 )
 def test_five_nodes_reboot_in_turn_and_no_request_fails(make_lab, kills):
-    lab, kills = make_lab(3, 2), dict(kills)
+    # /proc does not show the environment of a forked daemon.
+    lab, kills = make_lab(3, 2, forked=False), dict(kills)
     m1 = lab.nodes["m1"]
     for node in lab.nodes.values():
         environment = node.exec(["cat", f"/proc/{node.daemon}/environ"]).stdout.split("\0")
