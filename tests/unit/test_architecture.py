@@ -77,7 +77,7 @@ LAYERS = {
 # Programs of other rooms that a room starts as child processes. An import check cannot see these dependencies.
 STARTS = {
     "flota.cli": {"flota.lab", "flota.node", "flota.simulation"},
-    "flota.lab": {"flota.node"},
+    "flota.lab": {"flota.cli", "flota.node"},
     "flota.manager": {"flota.checkout"},
 }
 

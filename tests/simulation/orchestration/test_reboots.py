@@ -170,16 +170,16 @@ async def test_a_node_that_does_not_reboot_takes_tasks_again_and_can_be_retried(
 
 @story()
 async def test_a_move_that_never_ends_fails_without_a_reboot_and_the_task_runs_on(fleet):
-    spec = web(1, start_first=True)
-    spec.task.restart.delay.seconds = 60
-    site = await fleet.deploy(spec, on="w1")
+    site = await fleet.deploy(web(1, start_first=True), on="w1")
     [before] = fleet.up(site)
-    fleet.faults.refuses = 1.0
+    # No new task gets anywhere.
+    fleet.faults.step = DAY, DAY
     await fleet.request("w1", "w2")
     await fleet.until_idle()
     assert (fleet.told, fleet.node("w1").reboot.message) == ([], "after 15m0s, web.1 has not left it")
     assert [task.id for task in fleet.up(site)] == [before.id]
     await fleet.control.CancelReboots(CancelRebootsRequest(node_ids=["w1"]), None)
+    await fleet.remove(site)
     await fleet.request("w2")
     await fleet.until_idle()
     assert fleet.told == ["w2"]

@@ -28,7 +28,7 @@ def test_node_ls_marks_self_and_the_leader(swarm: Daemon, flota: Flota) -> None:
     assert json.loads(flota("node", "ls", "--filter", "name=m1", "--format", "json").out) == {
         "ID": m1, "Self": True, "Hostname": "m1", "Status": "Ready", "Availability": "Active",
         "ManagerStatus": "Leader", "EngineVersion": "0.1.0", "TLSStatus": "Unknown", "Address": "10.0.0.1",
-        "Labels": "", "FloatingAddresses": "",
+        "Labels": "", "FloatingAddresses": "", "Reboot": "",
     }  # fmt: skip
 
 
