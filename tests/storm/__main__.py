@@ -81,7 +81,7 @@ def _storm(part, chosen, seed, minutes, evidence, seeded=None):
         # The lab's nodes see /var/tmp.
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="storm-", dir="/var/tmp")))
         python = disks.release(folder / "release", disks.THIRD) / "bin/python" if part == "upgrade" else None
-        replacements = seeded.replacements() if seeded else {}
+        replacements = (year.SHORT_HISTORY if part == "year" else {}) | (seeded.replacements() if seeded else {})
         lab, hardware = stack.enter_context(machines.booted(replacements, python, tls_clocks=part == "year"))
         storm = kind(stack.enter_context(Swarm(lab)), folder, seed, hardware)
         if seeded:

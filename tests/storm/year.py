@@ -23,6 +23,8 @@ _STEPS = growth.QUARTERS * _STEPS_A_QUARTER
 _STEP = 366 * 86400 // _STEPS
 # Enough for one descriptor that is leaked at each to count as growth.
 _ROTATIONS_A_QUARTER = 3
+# The managers' history of events has to be full after a quarter, and has no setting. Applied like a seeded bug.
+SHORT_HISTORY = {"flota.manager.store.watch": [("retained: int = 10_000", "retained: int = 400")]}
 
 
 @dataclass
@@ -54,8 +56,8 @@ class YearStorm(Storm):
 
     def _begin_others(self):
         """Omits the schedule and the canaries, whose checks assume a clock that does not step."""
-        # With the default, the history of tasks would still be filling up when the year ends.
-        self.flota("swarm", "update", "--task-history-limit", "1")
+        # With the defaults, the history of tasks and the Raft log would still be filling up when the year ends.
+        self.flota("swarm", "update", "--task-history-limit", "1", "--snapshot-interval", "100")
 
     def _year(self, seconds):
         self._daemons = {name: inventory.daemons(node) for name, node in self.lab.nodes.items()}

@@ -23,3 +23,8 @@ def test_the_bug_applies_to_the_code(bug):
     source = Path(find_spec(f"flota.{bug.module}").origin).read_text()
     assert source.count(bug.old) == 1, "the code has changed: adapt this bug in tests/storm/bugs.py"
     compile(source.replace(bug.old, bug.new), bug.module, "exec")
+
+
+def test_the_short_history_of_the_year_applies_to_the_code():
+    for module, [(old, _)] in year.SHORT_HISTORY.items():
+        assert Path(find_spec(module).origin).read_text().count(old) == 1
