@@ -1,4 +1,4 @@
-"""Fetches a branch's newest commit into an empty folder: nothing is kept that a force-push could contradict.
+"""Fetches one commit into an empty folder: nothing is kept that a force-push could contradict.
 
 A folder that already has a checkout keeps it: the leader reads a commit again when it has a node for its builds.
 """
@@ -30,11 +30,11 @@ class Checkout:
     def top(self) -> Path:
         return self.folder / "files"
 
-    async def fetch(self, branch: str) -> None:
-        """Raises GitError."""
+    async def fetch(self, reference: str) -> None:
+        """`reference` is the full name of a branch, or a commit's id. Raises GitError."""
         if not self.top.exists():
             await self._git("init", "--quiet", "--bare", "--template=")
-            await self._git("fetch", "--quiet", "--depth=1", "--no-tags", "--", self.remote.url, f"refs/heads/{branch}")
+            await self._git("fetch", "--quiet", "--depth=1", "--no-tags", "--", self.remote.url, reference)
         self.commit = (await self._git("rev-parse", "FETCH_HEAD^{commit}")).decode().strip()
 
     async def fill(self) -> None:

@@ -28,6 +28,7 @@ from flota.v1.types_pb2 import Mount
 _PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED)
 # The number of unset variables that an error names.
 _MAX_NAMED = 8
+_BUILD_FAILED = "the build failed: "
 
 
 async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
@@ -38,7 +39,7 @@ async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
     answer, output = ReadCommitResponse(), BuildOutput()
     try:
         _keep_logins(request.registry_logins, private)
-        await checkout.fetch(spec.branch)
+        await checkout.fetch(request.commit or f"refs/heads/{spec.branch}")
         await checkout.fill()
         stack = _load(request, checkout, output, answer)
         answer.built.update(await build_all(stack, checkout, request, output))
@@ -53,7 +54,8 @@ async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
     except (ComposeError, ClientError) as error:
         answer.error = str(error)
     except grpc.aio.AioRpcError as error:
-        answer.error, answer.may_pass = f"the build failed: {error.details()}", error.code() in _PASSING
+        answer.error = _BUILD_FAILED + (error.details() or "").removeprefix(_BUILD_FAILED)
+        answer.may_pass = error.code() in _PASSING
     answer.commit, answer.error = checkout.commit, one_line(answer.error.replace(f"{checkout.top}/", ""))
     answer.build_output.extend(output.lines())
     return answer

@@ -36,7 +36,7 @@ def after_reading(status: FollowStatus, read: ReadCommitResponse) -> FollowStatu
 def with_same_content(status: FollowStatus, commit: str) -> FollowStatus:
     """A commit that changes nothing of the stack shares the outcome of the one before it."""
     changed = copy.deepcopy(status)
-    if status.run.commit:
+    if status.run.commit and not status.run.rebuilds:
         changed.run.commit = commit
     elif status.failed_commit:
         changed.failed_commit = commit

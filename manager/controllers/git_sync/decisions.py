@@ -84,6 +84,15 @@ def is_to_deploy(status: FollowStatus, head: str, *, has_lost_image: bool = Fals
     return head != status.failed_commit and (head != status.commit or again)
 
 
+def may_rebuild(status: FollowStatus, head: str) -> bool:
+    """Whether a lost image may be rebuilt from the running commit, because the branch's newest commit has failed.
+
+    Not while services keep values of failed commits: deploying the running one could downgrade a database.
+    """
+    is_whole = bool(status.commit and status.drift_checked) and not status.mixed
+    return head == status.failed_commit and is_whole and not (status.run.id or status.outdated or status.applies_all)
+
+
 def failed(status: FollowStatus, commit: str, why: str, build_output: Iterable[str] = ()) -> FollowStatus:
     """The commit is not tried again."""
     changed = copy.deepcopy(status)
@@ -105,10 +114,13 @@ def refused(status: FollowStatus, commit: str, why: str, build_output: Iterable[
 def completed(status: FollowStatus, revision: int) -> FollowStatus:
     """The status after the run of a commit has succeeded and recorded `revision`."""
     changed = copy.deepcopy(status)
-    for field in ("run", "built", "unfinished", "mixed", "drift", "build_output"):
+    for field in ("run", "built", "unfinished", "mixed", "drift"):
         changed.ClearField(field)
     changed.commit, changed.revision = status.run.commit, revision
-    changed.failed_commit = changed.failure = changed.error = changed.drift_checked = ""
+    changed.error = changed.drift_checked = ""
+    if not status.run.rebuilds:
+        changed.failed_commit = changed.failure = ""
+        changed.ClearField("build_output")
     changed.built.update(status.run.built)
     changed.kept[:] = status.run.kept
     return changed
@@ -118,7 +130,11 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, now: fl
     """The status after its run, which made `revision`."""
     own, changed = status.run, copy.deepcopy(status)
     changed.ClearField("run")
-    if run is None:
+    if own.rebuilds and (run is None or run.failure):
+        changed.drift_checked = ""
+        if run is not None:
+            changed.failure = f"{status.failure}; deploying a rebuilt image failed: {run.failure}"[:_MAX_TEXT]
+    elif run is None:
         # A leader failed between the decision and the run: the commit is read again.
         changed.asked, changed.content = status.asked + 1, ""
         changed.outdated = True

@@ -74,6 +74,8 @@ class StackSyncer:
         self._reading_for: FollowedStack | None = None
         # Builds in a row that newer commits have ended, and an event for the task that watches for such commits.
         self._ended_builds, self._recheck = 0, asyncio.Event()
+        # The lost images for which this leader has deployed a rebuild. If that has failed, it is not repeated.
+        self._rebuilt: set[str] = set()
 
     def poll_within(self, delay: float) -> None:
         """Make the next poll due in `delay` seconds at the latest."""
@@ -131,8 +133,12 @@ class StackSyncer:
                 head = await self._head(stack, op, credentials)
                 built = stack.status.built
                 usable = {key: image for key, image in built.items() if not self._is_lost(image.rpartition("@")[2])}
-                if decisions.is_to_deploy(stack.status, head, has_lost_image=len(usable) < len(built)):
+                lost = {image for key, image in built.items() if key not in usable}
+                if decisions.is_to_deploy(stack.status, head, has_lost_image=bool(lost)):
                     await self._deploy(stack, op, credentials, head, usable)
+                elif lost - self._rebuilt and self._compares and decisions.may_rebuild(stack.status, head):
+                    await self._rebuild(stack, op, credentials, usable)
+                    self._rebuilt = lost
                 elif head == stack.status.commit and self._compares and not stack.status.checks_variables:
                     await self._adopt(stack, op, credentials, usable)
                 elif stack.status.commit:
@@ -166,11 +172,17 @@ class StackSyncer:
         return features.supports(self._store.trial().cluster, features.COMMIT_DIFFERENCES)
 
     async def _read(
-        self, stack: FollowedStack, op: Operation, credentials: bytes, head: str, built: dict[str, str]
+        self,
+        stack: FollowedStack,
+        op: Operation,
+        credentials: bytes,
+        head: str,
+        built: dict[str, str],
+        commit: str = "",
     ) -> ReadCommitResponse:
-        """Read the branch's newest commit. Raises GitError for a failure that says nothing about the commit."""
+        """Read `commit`, or else the newest. Raises GitError for a failure that says nothing about the commit."""
         tx, spec, status = self._store.trial(), stack.spec, stack.status
-        request = ReadCommitRequest(name=stack.name, spec=spec, git_credentials=credentials, built=built)
+        request = ReadCommitRequest(name=stack.name, spec=spec, git_credentials=credentials, built=built, commit=commit)
         request.age_identities = secret_data(tx, op, spec.age_secret)
         request.registry_logins = secret_data(tx, op, spec.registry_secret)
         request.variables_file = secret_data(tx, op, spec.variables_secret)
@@ -184,8 +196,12 @@ class StackSyncer:
             raise _Superseded
         self._reading_for = stack
         queue = queue_of(op.caller_in(tx), stack.name)
-        reading = asyncio.create_task(self._repositories.read(request, head, queue, self._show), name="read a commit")
-        watching = asyncio.create_task(self._until_newer_commit(stack, op, credentials), name="watch a branch")
+        reading = asyncio.create_task(
+            self._repositories.read(request, commit or head, queue, self._show), name="read a commit"
+        )
+        watching = asyncio.create_task(
+            self._until_newer_commit(stack, op, credentials, head if commit else ""), name="watch a branch"
+        )
         try:
             await asyncio.wait([reading, watching], return_when=asyncio.FIRST_COMPLETED)
             if not reading.done():
@@ -207,11 +223,14 @@ class StackSyncer:
         self.preparation = preparation
         self._recheck.set()
 
-    async def _until_newer_commit(self, stack: FollowedStack, op: Operation, credentials: bytes) -> None:
-        """Poll while a commit is being built, and return when the branch has another one. A poll is then due."""
+    async def _until_newer_commit(self, stack: FollowedStack, op: Operation, credentials: bytes, known: str) -> None:
+        """Poll during a build, and return when the branch has another commit than `known`, or else the one being built.
+
+        A poll is then due.
+        """
         while self.preparation is None or self.preparation.stage != Preparation.STAGE_BUILDING:
             await self._until_recheck(None)
-        commit, asked = self.preparation.commit, stack.status.asked
+        commit, asked = known or self.preparation.commit, stack.status.asked
         not_before = self._clock.now() + decisions.build_grace(self._ended_builds)
         while True:
             if asked != (asked := self._stored(stack).status.asked):
@@ -286,6 +305,25 @@ class StackSyncer:
                 return decisions.refused(_with_run(status, stack.status.run, status.outdated), read.commit, refusal)
 
             await self._write(stack, refused)
+
+    async def _rebuild(self, stack: FollowedStack, op: Operation, credentials: bytes, built: dict[str, str]) -> None:
+        """Build and deploy the running commit again, although the branch has moved on. Raises GitError, FlotaError."""
+        commit = stack.status.commit
+        read = await self._read(stack, op, credentials, stack.status.failed_commit, built, commit)
+        if read.error:
+            raise GitError(f"a lost image of commit {short(commit)} cannot be built again: {read.error}")
+        await self._resolve(read.stack, stack.name, op)
+        run = FollowStatus.Run(id=op.new_id(), commit=commit, built=read.built, kept=stack.status.kept, rebuilds=True)
+
+        def decided(status: FollowStatus) -> FollowStatus:
+            if status.suspended or not decisions.may_rebuild(status, stack.status.failed_commit):
+                raise _Superseded
+            return _with_run(status, run, outdated=False)
+
+        await self._write(stack, decided)
+        await self._submit(
+            stack, op, run, DeployInput(spec=read.stack), f"commit {short(commit)} of {stack.spec.branch}"
+        )
 
     async def _baseline(self, stack: FollowedStack, *, restores: bool = False) -> Baseline | None:
         """What the files are compared with now; None if the whole file is applied."""

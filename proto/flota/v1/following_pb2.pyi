@@ -157,6 +157,7 @@ class FollowStatus(_message.Message):
         BUILT_FIELD_NUMBER: _builtins.int
         KEPT_FIELD_NUMBER: _builtins.int
         UNDOES_DRIFT_FIELD_NUMBER: _builtins.int
+        REBUILDS_FIELD_NUMBER: _builtins.int
         STATE_FIELD_NUMBER: _builtins.int
         REASON_FIELD_NUMBER: _builtins.int
         id: _builtins.str
@@ -166,6 +167,8 @@ class FollowStatus(_message.Message):
         goes_back: _builtins.bool
         undoes_drift: _builtins.bool
         """It goes back only in the fields that were changed by hand."""
+        rebuilds: _builtins.bool
+        """It deploys the running commit again for a lost image, and the newer commit that has failed stays failed."""
         state: _stack_pb2.Release.State.ValueType
         """The state of its release while that is held or rolls back, and the reason."""
         reason: _builtins.str
@@ -185,12 +188,13 @@ class FollowStatus(_message.Message):
             built: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
             kept: _abc.Iterable[_builtins.str] | None = ...,
             undoes_drift: _builtins.bool = ...,
+            rebuilds: _builtins.bool = ...,
             state: _stack_pb2.Release.State.ValueType = ...,
             reason: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "id", b"id", "kept", b"kept", "reason", b"reason", "revision", b"revision", "state", b"state", "undoes_drift", b"undoes_drift"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "id", b"id", "kept", b"kept", "reason", b"reason", "rebuilds", b"rebuilds", "revision", b"revision", "state", b"state", "undoes_drift", b"undoes_drift"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -808,6 +812,7 @@ class ReadCommitRequest(_message.Message):
     VARIABLES_FILE_FIELD_NUMBER: _builtins.int
     CHECKS_VARIABLES_FIELD_NUMBER: _builtins.int
     ALLOWED_UNSET_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     git_credentials: _builtins.bytes
     """The contents of the spec's secrets."""
@@ -824,6 +829,8 @@ class ReadCommitRequest(_message.Message):
     """The content of the spec's `variables_secret`."""
     checks_variables: _builtins.bool
     """Whether an unset variable is an error, unless it is in `allowed_unset`."""
+    commit: _builtins.str
+    """The commit to read. Empty = the branch's newest."""
     @_builtins.property
     def spec(self) -> Global___FollowSpec: ...
     @_builtins.property
@@ -854,10 +861,11 @@ class ReadCommitRequest(_message.Message):
         variables_file: _builtins.bytes = ...,
         checks_variables: _builtins.bool = ...,
         allowed_unset: _abc.Iterable[_builtins.str] | None = ...,
+        commit: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "folder", b"folder", "git_credentials", b"git_credentials", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "name", b"name", "private_folder", b"private_folder", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "folder", b"folder", "git_credentials", b"git_credentials", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "name", b"name", "private_folder", b"private_folder", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -36,13 +36,14 @@ def read(tmp_path: Path, monkeypatch):
             given = {"GIT_PROJECT_ROOT": str(tmp_path), "GIT_HTTP_EXPORT_ALL": "1", "PATH_INFO": path}
             given |= {"QUERY_STRING": query, "REQUEST_METHOD": self.command, "PATH": os.environ["PATH"]}
             given |= {"CONTENT_TYPE": self.headers.get("Content-Type", "")}
+            given |= {"GIT_PROTOCOL": self.headers.get("Git-Protocol", "")}
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             answer = subprocess.run(["git", "http-backend"], env=given, input=body, capture_output=True).stdout
             return self.wfile.write(b"HTTP/1.0 200 OK\r\n" + answer)
 
         do_POST = do_GET
 
-    def commit_and_read(files, login=b"ci:token\n", submodule="", secret=b"", **fields):
+    def commit_and_read(files, login=b"ci:token\n", submodule="", secret=b"", later=None, **fields):
         repository = Repository(tmp_path / "shop")
         repository.commit(files)
         if submodule:
@@ -53,6 +54,9 @@ def read(tmp_path: Path, monkeypatch):
         )
         request = ReadCommitRequest(name="shop", spec=spec, git_credentials=login, age_identities=str(KEY).encode())
         request.checks_variables, request.variables_file = True, secret
+        if later:
+            request.commit = repository.git("rev-parse", "HEAD").strip()
+            repository.commit(later)
         for field in ("folder", "private_folder"):
             (tmp_path / field).mkdir()
             setattr(request, field, str(tmp_path / field))
@@ -181,3 +185,8 @@ def test_without_a_path_the_file_is_the_one_that_compose_prefers_and_warnings_ar
     warnings = "\n".join(read(files, paths=[]).stack.warnings)
     for expected in ("docker-compose.yml is ignored", "compose.override.yml is ignored", "container_name"):
         assert expected in warnings
+
+
+def test_an_older_commit_is_read_by_its_id(read):
+    answer = read({"compose.yml": WEB % "hostname: older"}, later={"compose.yml": "services: 1"})
+    assert (answer.error, answer.stack.services[0].task.container.hostname) == ("", "older")

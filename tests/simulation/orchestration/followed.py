@@ -61,7 +61,7 @@ class Servers:
         return self.branch, ""
 
     async def read(self, request, head, queue, show):
-        commit, self.reads = self.branch, self.reads + 1
+        commit, self.reads = request.commit or self.branch, self.reads + 1
         show(Preparation(commit=commit, stage=Preparation.STAGE_BUILDING, node="w1"))
         self.building.append(commit)
         try:

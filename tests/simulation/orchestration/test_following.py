@@ -239,6 +239,25 @@ async def test_a_lost_image_is_built_again_without_a_new_commit():
         assert (dict(world.status.built), world.servers.reads) == ({"inputs": f"app@{second}"}, 3)
 
 
+@pytest.mark.parametrize("failing", [shop("bad"), "services: 1"])
+@on_virtual_time
+async def test_a_lost_image_is_built_again_while_the_newest_commit_has_failed(failing):
+    async with followed() as world:
+        await world.follow(shop(1))
+        await world.push(failing)
+        failure, reads = world.status.failure, world.servers.reads
+        world.servers.lost.add(world.servers.built[0])
+        # Longer than the time between polls, which find the failed commit.
+        world.servers.build_seconds = 200
+        await asyncio.sleep(1200)
+        _, second = world.servers.built
+        assert (dict(world.status.built), world.servers.reads) == ({"inputs": f"app@{second}"}, reads + 1)
+        assert (world.state, world.status.failure, world.container().env) == (("failed", "c1"), failure, ["V=1"])
+        world.servers.build_seconds = 1
+        await world.push(shop(3))
+        assert (world.state, world.container().env) == (("synced", "c3"), ["V=3"])
+
+
 @on_virtual_time
 async def test_pruning_keeps_the_secrets_that_the_following_needs():
     async with followed() as world:
