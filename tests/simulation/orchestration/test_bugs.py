@@ -15,8 +15,8 @@ from tests.simulation.virtual_time import run
 FIRST = {
     "ForgetsReservedCpu": 3,
     "ForgetsGenericResources": 4,
-    "ForgetsConstraints": 1,
-    "NeverEvicts": 33,
+    "ForgetsConstraints": 4,
+    "NeverEvicts": 42,
     "ForgetsWhatConsensusRefused": 15,
     "AnUpdateForgetsTheOneBefore": 11,
 }

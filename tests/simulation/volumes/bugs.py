@@ -69,17 +69,17 @@ async def _in_use_or_not(self, name):
 
 
 BUGS = {
-    "LeaseCountsFromItsAnswer": (5, "two writers", [(Leases, "_extend", _extend_from_now)]),
-    "NoMargin": (3, "two writers", [(rules, "margin", lambda lease: 0.0)]),
+    "LeaseCountsFromItsAnswer": (12, "two writers", [(Leases, "_extend", _extend_from_now)]),
+    "NoMargin": (8, "two writers", [(rules, "margin", lambda lease: 0.0)]),
     "NewLeaderDoesNotWait": (1, "two writers", [(rules.Grants, "withdraw_expired", _withdraw_what_it_has_not_granted)]),
-    "GrantsBesideAHolder": (1, "two writers", [(rules, "is_free_for", lambda task, _: rules.leased_volumes(task))]),
+    "GrantsBesideAHolder": (11, "two writers", [(rules, "is_free_for", lambda task, _: rules.leased_volumes(task))]),
     "PromotesBesideAWriter": (0, "two writers", [
         (promotion, "choose", lambda some, tables, node_id="": promotion.Promotion(
             tuple(some), promotion._copy(some, tables, node_id), promotion._writers(some, tables))),
     ]),
     "StatesTooYoungAnAge": (0, "older state", [(plan, "record", _record_its_end)]),
     "PromotesAnOlderCopy": (1, "older copy", [(promotion, "_copy", _the_oldest_copy)]),
-    "AppliesEachVolumeByItself": (9, "different moments", _passes_with(held=False)),
+    "AppliesEachVolumeByItself": (15, "different moments", _passes_with(held=False)),
     "StartsEmptyOnALostDisk": (8, "older state", [
         (homes, "_is_insured", lambda home, tables: False), (homes, "_has_data", lambda home: False),
     ]),

@@ -125,10 +125,10 @@ def test_no_task_starts_on_less_data_than_flota_knows_of(seed):
 
 # Name → the seed at which the search begins, and what is replaced.
 BUGS = {
-    "DoesNotSearchBackups": (3, [(homes, "backup_searches", lambda *_: ())]),
-    "IgnoresForgottenCopies": (1, [(forgotten_copies, "holders", lambda *_: [])]),
+    "DoesNotSearchBackups": (13, [(homes, "backup_searches", lambda *_: ())]),
+    "IgnoresForgottenCopies": (10, [(forgotten_copies, "holders", lambda *_: [])]),
     "IgnoresMarks": (0, [(marks, "fault", lambda _: "")]),
-    "IgnoresLineage": (18, [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")]),
+    "IgnoresLineage": (33, [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")]),
 }
 
 
