@@ -82,8 +82,11 @@ class BuildSteps:
         diff_ids = (*below.diff_ids, diff_id)
         # Only the highest layer is opened: the others are there.
         image = FoundImage(b"", ImageConfig(diff_ids=diff_ids), (lambda: Extent(tar),) * len(diff_ids))
-        async with self._layers.provided(image) as layers:
-            return self._above(below, list(layers)[-1])
+        chain = chain_ids(diff_ids)
+        with self._layers.pinned(chain):
+            self._layers.mark_private(chain)
+            async with self._layers.provided(image):
+                return self._above(below, chain[-1])
 
     def _above(self, below: Snapshot, chain_id: str) -> Snapshot:
         self._pins.enter_context(self._layers.pinned([chain_id]))

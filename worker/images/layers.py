@@ -84,6 +84,8 @@ class Layers:
         self._records: dict[str, LayerRecord] = {}
         # Reference counts of callers that are about to use a layer.
         self._pinned: Counter[str] = Counter()
+        # Pinned layers that are private although the catalogue does not have them yet.
+        self._private: set[str] = set()
         self._unpacking: dict[str, asyncio.Future[None]] = {}
         self._limiter = FairLimiter(_AT_ONCE)
         self._early_places = _EARLY
@@ -150,9 +152,14 @@ class Layers:
     def __contains__(self, chain_id: str) -> bool:
         return chain_id in self._records
 
+    def mark_private(self, chain: Sequence[str]) -> None:
+        """Treat these pinned layers as private until the catalogue has them."""
+        self._private.update(chain)
+
     def is_private(self, chain_id: str) -> bool:
         """Whether the layer is here, but only as part of what was built for a stack or cached by a build."""
-        return chain_id in self._catalogue().private_layers
+        catalogue = self._catalogue()
+        return chain_id in (catalogue.private_layers if chain_id in catalogue.index.layers else self._private)
 
     def record(self, chain_id: str) -> LayerRecord:
         """Of a layer that is used or pinned."""
@@ -181,6 +188,7 @@ class Layers:
         used = self._catalogue().index.layers
         unused = [one for one in self._records if one not in used and self._pinned[one] <= 0]
         self._pinned = +self._pinned
+        self._private &= self._pinned.keys()
         for name in [self._records.pop(chain_id).directory for chain_id in unused]:
             self._to_delete += [self.directory / name, self.recipes / name]
         self._delete()

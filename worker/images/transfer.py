@@ -15,6 +15,7 @@ from flota.base import conditions
 from flota.base.background import TaskGroup, to_the_end
 from flota.base.own_memory import reusing_large_blocks
 from flota.rpc.errors import Unavailable
+from flota.specs.image_ownership import has_owner
 from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import FoundImage
 from flota.worker.images.arrival import ArrivingLayer
@@ -34,6 +35,8 @@ _STALL_POLL_INTERVAL, _STALL_TIMEOUT = 2.0, 30.0
 _STALL_TTL = 15.0
 
 Store = Callable[[FoundImage], Coroutine[Any, Any, str]]
+# Fetches a layer from its origin, given its digest, its size, and a function for progress.
+_Fetch = Callable[[str, int, Callable[[int, str], None]], Coroutine[Any, Any, None]]
 
 
 class Transfers:
@@ -57,7 +60,11 @@ class Transfers:
         """
         diff_ids = image.config.diff_ids
         chain = chain_ids(diff_ids)
+        is_private = trusted and has_owner(image.config.labels, [str(name) for name in image.names])
+        partial_blobs = self._partial_blobs.private() if is_private else self._partial_blobs
         with self._layers.pinned(chain), reusing_large_blocks():
+            if is_private:
+                self._layers.mark_private(chain)
             missing = {
                 number: blobs[number]
                 for number, one in enumerate(chain)
@@ -72,9 +79,10 @@ class Transfers:
                     progress.say(digest, "Already exists")
             held = {*progress.sizes, *(diff_ids[number] for number in missing)}
             keep = False
-            self._partial_blobs.hold(held)
+            partial_blobs.hold(held)
             try:
-                return await self._fetch(origin, self._with_arriving(image, missing), progress)
+                image = _with_arriving(image, missing, partial_blobs)
+                return await self._fetch(origin, image, progress, partial_blobs, is_private)
             except RegistryUnavailable:
                 self._layers.keep_for_retry(chain)
                 keep = True
@@ -84,33 +92,24 @@ class Transfers:
                 keep = True
                 raise
             finally:
-                await to_the_end(self._partial_blobs.release(held, keep=keep))
+                await to_the_end(partial_blobs.release(held, keep=keep))
 
-    def _with_arriving(self, image: FoundImage, missing: dict[int, tuple[str, int]]) -> FoundImage:
-        blob = self._partial_blobs.blob
-        # An image may have the same layer twice.
-        by_digest = {
-            digest: ArrivingLayer(blob(digest), blob(image.config.diff_ids[number]), size)
-            for number, (digest, size) in missing.items()
-        }
-        arriving = {number: by_digest[digest] for number, (digest, _) in missing.items()}
-        openers = (arriving[number].open if number in arriving else one for number, one in enumerate(image.layers))
-        return replace(image, layers=tuple(openers), arriving=arriving)
-
-    async def _fetch(self, origin: Origin, image: FoundImage, progress: Transfer) -> str:
+    async def _fetch(
+        self, origin: Origin, image: FoundImage, progress: Transfer, partial_blobs: PartialBlobs, is_private: bool
+    ) -> str:
         (name,), layers = image.names, list(dict.fromkeys(image.arriving.values()))
         async with AsyncExitStack() as stack:
-            stack.enter_context(self.offers.offering(name, layers))
+            stack.enter_context(self.offers.offering(name, layers, is_private=is_private))
             relay = None
             if self.nodes is not None:
                 manifests = [one for one in (*image.indexes, image.manifest) if one and name.digest]
-                relay = Relay(self.nodes, origin, self._partial_blobs, str(name), image.id, manifests)
+                relay = Relay(self.nodes, origin, partial_blobs, str(name), image.id, manifests)
                 await stack.enter_async_context(aclosing(relay))
             try:
                 async with TaskGroup() as group:
-                    places = asyncio.Semaphore(_AT_ONCE)
+                    places, fetch = asyncio.Semaphore(_AT_ONCE), partial(origin.layer, partial_blobs)
                     for layer in layers:
-                        group.create_task(self._layer(layer, relay, origin, progress, places))
+                        group.create_task(self._layer(layer, relay, fetch, progress, places))
                     watchdog = group.create_task(_report_stalls(name, layers, progress))
                     stored = group.create_task(self._store(image))
                     # At once, not when the last request has ended: other nodes wait for these layers.
@@ -123,7 +122,7 @@ class Transfers:
             return stored.result()
 
     async def _layer(
-        self, layer: ArrivingLayer, relay: Relay | None, origin: Origin, progress: Transfer, places: asyncio.Semaphore
+        self, layer: ArrivingLayer, relay: Relay | None, fetch: _Fetch, progress: Transfer, places: asyncio.Semaphore
     ) -> None:
         digest = layer.packed.digest
         note = partial(progress.note, digest)
@@ -135,10 +134,22 @@ class Transfers:
                 await relay.fetch(layer, note)
             if not layer.is_verified:
                 layer.fill(layer.packed)
-                await origin.layer(self._partial_blobs, digest, layer.size, note)
+                await fetch(digest, layer.size, note)
         layer.end()
         progress.done[digest] = layer.size
         progress.say(digest, "Download complete")
+
+
+def _with_arriving(image: FoundImage, missing: dict[int, tuple[str, int]], partial_blobs: PartialBlobs) -> FoundImage:
+    blob = partial_blobs.blob
+    # An image may have the same layer twice.
+    by_digest = {
+        digest: ArrivingLayer(blob(digest), blob(image.config.diff_ids[number]), size)
+        for number, (digest, size) in missing.items()
+    }
+    arriving = {number: by_digest[digest] for number, (digest, _) in missing.items()}
+    openers = (arriving[number].open if number in arriving else one for number, one in enumerate(image.layers))
+    return replace(image, layers=tuple(openers), arriving=arriving)
 
 
 async def _report_stalls(name: ImageReference, layers: Sequence[ArrivingLayer], progress: Transfer) -> None:

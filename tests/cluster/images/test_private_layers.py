@@ -1,5 +1,8 @@
 """An image that only lists the digests of another stack's layers does not get their files."""
 
+import asyncio
+from collections.abc import AsyncIterator
+
 import pytest
 
 from flota.specs.image_ownership import BUILT_FOR, namespace_of
@@ -9,6 +12,9 @@ from flota.worker.images.nodes.offers import Wanted
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry
 from tests.unit.images.making import MadeImage, docker_save, parts, sha256, tar
+from tests.unit.images.nodes import Cluster, cluster
+
+__all__ = ["cluster"]
 
 pytestmark = pytest.mark.needs("root")
 
@@ -73,3 +79,32 @@ async def test_a_node_relays_them_only_for_their_own_image(store: ImageStore) ->
     assert await relayed(f"registry.example.com/bank@{BANK.id}") == sha256(SOURCE)
     assert await relayed("registry.example.com/bank:1") == sha256(SOURCE)
     assert await relayed(f"registry.example.com/shop@{UNLABELLED.digest}") == ""
+
+
+async def test_a_pull_gets_none_of_them_from_a_copy_that_is_under_way(
+    cluster: Cluster, registry: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
+    top = tar([("top", b"")])
+    built = MadeImage([BASE, SOURCE, top], {"Labels": {BUILT_FOR: "bank"}})
+    await load(one, built, "bank:1")
+    read, resume = one.shared.layer, asyncio.Event()
+
+    async def layer(diff_id: str, offset: int) -> AsyncIterator[bytes]:
+        if diff_id == sha256(top):
+            await resume.wait()
+        async for part in read(diff_id, offset):
+            yield part
+
+    monkeypatch.setattr(one.shared, "layer", layer)
+    copying = asyncio.create_task(two.provide(f"bank:1@{built.id}"))
+    async with asyncio.timeout(60):
+        while not any(two.layers_directory.glob("*/app.py")):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    registry.push(Claiming(UNLABELLED), "shop/claim:1")
+    try:
+        with pytest.raises(BadImage, match=f"layer {sha256(SOURCE)}: it is damaged"):
+            await two.pull(f"{registry.address}/shop/claim:1")
+    finally:
+        resume.set()
+        assert (await copying).id == built.id

@@ -53,13 +53,13 @@ class Offers:
     """The arriving layers of all pulls."""
 
     def __init__(self) -> None:
-        self._arriving: list[tuple[ImageReference, ArrivingLayer]] = []
+        self._arriving: list[tuple[ImageReference, ArrivingLayer, bool]] = []
         self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     @contextmanager
-    def offering(self, name: ImageReference, layers: Sequence[ArrivingLayer]) -> Iterator[None]:
-        """Offer the layers of an image for as long as the block lasts."""
-        offers = [(name, layer) for layer in layers]
+    def offering(self, name: ImageReference, layers: Sequence[ArrivingLayer], *, is_private: bool) -> Iterator[None]:
+        """Offer the layers of an image for as long as the block lasts; those of a private one only by its name."""
+        offers = [(name, layer, is_private) for layer in layers]
         self._arriving += offers
         try:
             yield
@@ -77,7 +77,8 @@ class Offers:
         """The layer, if it is arriving and may be given; of several pulls, from the one that fetches it."""
         found = [
             layer
-            for name, layer in self._arriving
-            if layer.packed.digest == wanted.digest and wanted.may_come_from(name)
+            for name, layer, is_private in self._arriving
+            if layer.packed.digest == wanted.digest
+            and (name == wanted.name if is_private else wanted.may_come_from(name))
         ]
         return max(found, key=lambda layer: layer.blob is not None, default=None)

@@ -1,12 +1,14 @@
 """Files of partly fetched blobs, which survive interrupted pulls and restarts.
 
-    STATE/images/partial/HEX    the blob of that digest, or its beginning
+    STATE/images/partial/HEX            the blob of that digest, or its beginning
+                        /private-HEX    the same for an image that was built for a stack
 
 A file's size is the progress; its digest is checked once it is complete. It is kept until the image that needed it is
 stored, for a day if the pull is not retried, and not at all when the disk is full.
 """
 
 import asyncio
+import copy
 import hashlib
 import os
 import re
@@ -25,7 +27,7 @@ from flota.base.wall_time import date_before
 KEPT = 86_400.0
 _STEP = 16 << 20
 _PIECE = 1 << 20
-_HEX = re.compile(r"[0-9a-f]{64}")
+_NAME = re.compile(r"(private-)?[0-9a-f]{64}")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -112,7 +114,14 @@ class PartialBlobs:
     def __init__(self, directory: Path, threads: Executor) -> None:
         self._directory = directory
         self._threads = threads
-        self._held: dict[str, Blob] = {}
+        self._held: dict[Path, Blob] = {}
+        self._prefix = ""
+
+    def private(self) -> "PartialBlobs":
+        """A view with files of its own, so that no pull gets one of its blobs by naming the digest."""
+        view = copy.copy(self)
+        view._prefix = "private-"
+        return view
 
     def open(self) -> None:
         """Blocks. Raises OSError."""
@@ -120,25 +129,25 @@ class PartialBlobs:
 
     def path(self, digest: str) -> Path:
         """The file of a blob, complete or not."""
-        return self._directory / digest.removeprefix("sha256:")
+        return self._directory / (self._prefix + digest.removeprefix("sha256:"))
 
     def hold(self, digests: Collection[str]) -> None:
         """Add a reference to each blob: referenced blobs are not removed."""
         for digest in digests:
-            self._held.setdefault(digest, Blob(digest, self.path(digest))).users += 1
+            self._held.setdefault(self.path(digest), Blob(digest, self.path(digest))).users += 1
 
     def blob(self, digest: str) -> Blob:
         """A held blob."""
-        return self._held[digest]
+        return self._held[self.path(digest)]
 
     async def release(self, digests: Collection[str], *, keep: bool) -> None:
         """Drop a reference to each blob; without `keep`, those without other references are deleted."""
         gone = []
         for digest in digests:
-            held = self._held[digest]
+            held = self._held[self.path(digest)]
             held.users -= 1
             if held.users == 0:
-                del self._held[digest]
+                del self._held[self.path(digest)]
                 if not keep:
                     gone += self._set_aside(self.path(digest))
         if gone:
@@ -147,8 +156,8 @@ class PartialBlobs:
     @asynccontextmanager
     async def writing(self, digest: str) -> AsyncIterator[Part]:
         """The file of a held blob, with the data of earlier pulls; one writer at a time. Raises OSError."""
-        async with self._held[digest].writing:
-            part = Part(self._held[digest], self._threads)
+        async with self._held[self.path(digest)].writing:
+            part = Part(self._held[self.path(digest)], self._threads)
             try:
                 await part.recall()
                 yield part
@@ -157,28 +166,28 @@ class PartialBlobs:
 
     def proved(self, digest: str) -> bool:
         """Whether a held blob is complete and verified."""
-        return self._held[digest].proved
+        return self._held[self.path(digest)].proved
 
     def prove(self, digest: str) -> None:
         """Mark a held blob as complete and verified."""
-        self._held[digest].proved = True
+        self._held[self.path(digest)].proved = True
 
     async def collect(self, age: float) -> int:
         """Remove unreferenced blobs that have not grown for `age` seconds; the bytes freed. Raises OSError."""
-        held = {self.path(digest).name for digest in self._held}
+        held = {path.name for path in self._held}
         before = date_before(age)
 
         def old() -> list[tuple[Path, int]]:
             found = []
             for one in os.scandir(self._directory):
                 with suppress(FileNotFoundError):
-                    if one.name not in held and (one.stat().st_mtime <= before or not _HEX.fullmatch(one.name)):
+                    if one.name not in held and (one.stat().st_mtime <= before or not _NAME.fullmatch(one.name)):
                         found.append((Path(one.path), one.stat().st_size))
             return found
 
         found = await to_the_end(_in_thread(self._threads, old))
         # Another pull may have taken a reference meanwhile.
-        held = {self.path(digest).name for digest in self._held}
+        held = {path.name for path in self._held}
         found = [(path, size) for path, size in found if path.name not in held]
         gone = [aside for path, _ in found for aside in self._set_aside(path)]
         await to_the_end(_in_thread(self._threads, lambda: _delete(gone)))
