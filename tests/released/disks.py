@@ -5,6 +5,7 @@ import subprocess
 import sys
 import sysconfig
 import tarfile
+import tomllib
 import venv
 from pathlib import Path
 from typing import NamedTuple
@@ -72,3 +73,14 @@ def release(directory: Path, commit: str = FIRST) -> Path:
     )
     command.chmod(0o755)
     return environment
+
+
+def give_own_version(directory: Path) -> None:
+    """Make the release in `directory` report its own version, by which managers know what its worker supports.
+
+    Otherwise it finds the metadata of today's flota among the libraries.
+    """
+    version = tomllib.loads((directory / "source/pyproject.toml").read_text())["project"]["version"]
+    own = directory / "environment" / Path(sysconfig.get_path("purelib")).relative_to(sys.prefix)
+    (metadata := own / f"flota-{version}.dist-info").mkdir()
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: flota\nVersion: {version}\n")

@@ -14,6 +14,7 @@ def on_the_wire(lab: Lab, *command: str, input: str = "") -> str:
 def go_back(lab: Lab, node: str, directory: Path, release: str = disks.SECOND) -> Path:
     """Downgrade a node to an earlier release, with the lab's image. Returns that release's environment."""
     earlier, image = disks.release(directory, release), str(directory / "busybox.tar")
+    disks.give_own_version(directory)
     lab.nodes["m1"].flota("image", "save", "-o", image, "busybox:latest")
     lab.upgrade(node, earlier)
     lab.nodes[node].flota("image", "load", "-i", image)

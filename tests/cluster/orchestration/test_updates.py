@@ -60,7 +60,7 @@ def test_an_update_waits_for_a_node_that_is_late_to_notice_an_exit(make_lab, tmp
         unnoticed_exit_after_create(service)
     # This lab has the worker of an earlier release that test_reboots.py lacks.
     refused = lab.nodes["m1"].exec(["flota", "node", "reboot", "w1"], check=False)
-    assert "node w1 cannot be rebooted" in refused.stderr
+    assert "it runs flota 0.2.0, which cannot reboot on request" in refused.stderr
 
 
 def is_running(task):
