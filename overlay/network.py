@@ -12,6 +12,7 @@ for as long as the manager sends it. Containers outlive the worker, so `stop` le
 
 import asyncio
 import os
+import socket
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from random import Random, SystemRandom
@@ -19,6 +20,7 @@ from random import Random, SystemRandom
 import structlog
 
 from flota.base.background import cancel, essential, lasting
+from flota.overlay.addresses import task_namespace
 from flota.overlay.attached_tasks import AttachedTasks
 from flota.overlay.data_path.listeners import ListenerCheck
 from flota.overlay.data_path.prober import DataPathProber
@@ -31,7 +33,7 @@ from flota.overlay.firewall import source_guard
 from flota.overlay.ingress.loader import Publisher
 from flota.overlay.ingress.namespace import Ingress
 from flota.overlay.ingress.proxies import Proxies
-from flota.overlay.kernel import namespaces
+from flota.overlay.kernel import dialing, namespaces
 from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.kernel.own_addresses import interface_of, source_toward
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads, open_home
@@ -41,7 +43,7 @@ from flota.overlay.load_balancing.loader import Balancer
 from flota.overlay.model import Model
 from flota.overlay.policy.loader import Policies
 from flota.overlay.reconciler import Reconciler
-from flota.overlay.sandbox import Sandbox
+from flota.overlay.sandbox import Sandbox, is_on_host
 from flota.overlay.vxlan.segments import Segments
 from flota.overlay.vxlan.underlay import Underlay
 from flota.overlay.wan.tunnels import Wan
@@ -244,6 +246,11 @@ class Network:
     async def adopt(self, task_ids: set[str], known: Iterable[Task] = ()) -> None:
         """After a restart: serve these tasks again, and remove the namespaces of all others."""
         await self._attached.adopt(task_ids, known)
+
+    async def connect(self, task: Task, address: str, port: int) -> socket.socket:
+        """A TCP connection from inside the task's network namespace, for the caller to close. Raises OSError."""
+        namespace = None if is_on_host(task) else task_namespace(self._run_directory, task.id)
+        return await dialing.connect(namespace, self._underlay.home, address, port)
 
     # Queries.
 

@@ -19,7 +19,7 @@ import structlog
 from flota.base.background import cancel
 from flota.overlay.addresses import task_namespace
 from flota.overlay.ingress.proxy_protocol import Target, header, listener, targets_of
-from flota.overlay.kernel import namespaces
+from flota.overlay.kernel import dialing, namespaces
 from flota.v1.objects_pb2 import Task
 
 _log = structlog.get_logger("overlay")
@@ -122,10 +122,7 @@ class Proxies:
         seen, own = client.writer.get_extra_info("peername"), client.writer.get_extra_info("sockname")
         sock = None
         try:
-            with namespaces.entered(task_namespace(self._run_directory, task_id), self._home):
-                sock = socket.socket(socket.AF_INET6 if ":" in own[0] else socket.AF_INET)
-            sock.setblocking(False)
-            await asyncio.get_running_loop().sock_connect(sock, (own[0], target.port))
+            sock = await dialing.connect(task_namespace(self._run_directory, task_id), self._home, own[0], target.port)
             program = Stream(*await asyncio.open_connection(sock=sock, limit=_CHUNK))
         except BaseException:
             client.writer.transport.abort()
