@@ -16,7 +16,7 @@ from flota.manager.clock import MAX_SKEW, seconds, timestamp
 from flota.manager.steps import go_through
 from flota.manager.store import Store, Transaction
 from flota.manager.store.schema import StoreObject
-from flota.v1.objects_pb2 import Task
+from flota.v1.objects_pb2 import Task, VolumeHome
 
 # The beginnings and ends of waits, by the leader's clock. These are clamped.
 WAITS = frozenset({
@@ -28,10 +28,12 @@ WAITS = frozenset({
     "Notifier.paid_until", "Notifier.sent_at", "Problem.since", "RestoreTest.failed_at", "RestoreTest.passed_at",
     "ScaleStatus.Change.at", "SetAside.reported_at", "Task.not_before", "Task.released_at", "Task.resumed_at",
     "Task.running_since", "TaskStatus.applied_at", "UpdateStatus.completed_at", "UpdateStatus.resumed_at",
-    "UpdateStatus.retried_at", "UpdateStatus.started_at", "VolumeCopy.taken_at", "VolumeMove.began_at",
+    "UpdateStatus.retried_at", "UpdateStatus.started_at", "VolumeMove.began_at",
     "VolumeMove.ready_at", "VolumeMove.since", "VolumeMove.stopped_at",
     "Task.confirmation_asked_at", "Task.confirmed_until", "NodeReboot.since", "NodeReboot.back_since",
 })  # fmt: skip
+# Ages that promise how little data is lost. Clamping would make a copy look newer, so its age becomes unknown.
+AGES = frozenset({"VolumeCopy.taken_at"})
 # Times of day, and what is compared with the dates of certificates or backups. Schedules and backup plans follow a
 # corrected clock by their own rules.
 CALENDAR = frozenset({
@@ -79,6 +81,10 @@ def _rewrite(tx: Transaction, found: StoreObject, clamped: dict[float, float], n
     if thing is None:
         return
     written_at = seconds(found.meta.updated_at)
+    if isinstance(thing, VolumeHome):
+        for one in (thing.promoted, *thing.copies):
+            if seconds(one.taken_at) > now + MAX_SKEW:
+                one.ClearField("taken_at")
     for stamp in _waits(thing):
         if (at := seconds(stamp)) > written_at:
             stamp.CopyFrom(timestamp(now + at - written_at))

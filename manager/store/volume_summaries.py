@@ -25,9 +25,10 @@ def of_copies(home: VolumeHome, old: object) -> tuple[str, dict[str, str]] | Non
     if not isinstance(old, VolumeHome):
         return None
     named = {"name": home.name, "node": home.hostname}
-    if home.promoted != old.promoted:
+    if home.promoted != old.promoted and home.epoch != old.epoch:
         age = seconds(home.meta.updated_at) - seconds(home.promoted.taken_at)
-        return "promote", named | {"node.old": old.hostname, "age": f"{max(age, 0):.0f}s"}
+        stated = f"{max(age, 0):.0f}s" if home.promoted.HasField("taken_at") else "unknown"
+        return "promote", named | {"node.old": old.hostname, "age": stated}
     if gone := [former for former in old.former_homes if former not in home.former_homes]:
         return "set-aside", named | {"node": gone[0].hostname, "epoch": str(gone[0].epoch)}
     if bool(home.copy_trouble) != bool(old.copy_trouble):

@@ -52,14 +52,14 @@ class Homes:
         return shape | ({"CopiesBehind": home.copy_trouble} if home.copy_trouble else {})
 
     def _copy(self, copy: VolumeCopy) -> dict[str, Any]:
-        from flota.specs.docker_api.values import iso_time
+        from flota.specs.docker_api.values import time_of
 
         return {
             "Node": copy.hostname,
             "NodeID": copy.node_id,
             "Epoch": copy.epoch,
             "Serial": copy.serial,
-            "TakenAt": iso_time(copy.taken_at),
+            "TakenAt": time_of(copy, "taken_at"),
             "Age": age_of(copy, self._now),
         }
 
@@ -85,4 +85,6 @@ def age_of(copy: VolumeCopy, now: Timestamp) -> str:
     """Rounded up to seconds: 12s, 1m30s."""
     from flota.specs.syntax.units import NANO, format_duration
 
+    if not copy.HasField("taken_at"):
+        return "unknown"
     return format_duration(math.ceil(max(now.ToNanoseconds() - copy.taken_at.ToNanoseconds(), 0) / NANO) * NANO)

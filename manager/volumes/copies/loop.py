@@ -156,8 +156,11 @@ class Copies(KeyedController[_Key]):
         # A retry comes later than the poll that enqueued this job.
         if not self._is_failover_due(group):
             return
+        current_at = rounds.current_at if (rounds := self._rounds.get(group.key)) is not None else 0.0
         try:
-            await self.promote(lambda: promotion.choose_unattended(group, self._store, self._clock.now()), True)
+            await self.promote(
+                lambda: promotion.choose_unattended(group, self._store, self._clock.now(), current_at), True
+            )
         except FlotaError as error:
             if group.key in self._lost_since:
                 self._refusals[group.key] = str(error)

@@ -117,8 +117,11 @@ def is_awaited(group: plan.Group, tables: ReadTables, now: float) -> bool:
     return any(not task.node_id and task.desired_state <= TaskState.TASK_STATE_COMPLETE for task in tasks)
 
 
-def choose_unattended(group: plan.Group, tables: ReadTables, now: float) -> Promotion:
-    """As `choose`, but only if every writer is known to have stopped, and little is lost. Raises FailedPrecondition."""
+def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current_at: float = 0.0) -> Promotion:
+    """As `choose`, but only if every writer is known to have stopped, and little is lost. Raises FailedPrecondition.
+
+    `current_at` is a time at which the copies were not behind, or 0. It dates a copy that another clock has stamped.
+    """
     promotion = choose(group.homes, tables)
     name, copy = group.homes[0].name, promotion.copy
     advice = f"`flota volume promote {name}` goes on from the copy"
@@ -128,7 +131,12 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float) -> Prom
         raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service; {advice}")
     node = tables.nodes.get(group.node_id)
     lost_at = seconds(node.status.since) if node is not None and not plan.is_ready(node) else now
-    if lost_at - seconds(copy.taken_at) > (limit := max(_PERIODS * every(group.mount), _LEAST_AGE)):
+    taken_at = seconds(copy.taken_at)
+    if current_at and taken_at <= tables.waits_restart_at and copy.epoch == group.homes[0].epoch:
+        taken_at = max(taken_at, current_at - plan.oldest_allowed(group.mount))
+    if not taken_at:
+        raise FailedPrecondition(f"the age of the copy is unknown; {advice}")
+    if lost_at - taken_at > (limit := max(_PERIODS * every(group.mount), _LEAST_AGE)):
         raise FailedPrecondition(f"the copy was more than {limit:g} s old when the home was lost; {advice}")
     return promotion
 

@@ -30,6 +30,8 @@ class Rounds:
 
     def __init__(self, store: Store, clock: Clock, nodes: CopyNodes, group: plan.Group) -> None:
         self.since = clock.now()
+        # The same time if the copies were not behind then, or 0.
+        self.current_at = 0.0 if any(home.copy_trouble for home in group.homes) else self.since
         # Why the last round failed, on any node; empty if it did not.
         self.fault = ""
         self._store = store

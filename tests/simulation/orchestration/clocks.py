@@ -1,4 +1,4 @@
-"""Gives a simulated swarm's leader a wall clock that can step, behind the manager's real handling of steps."""
+"""Steps of the wall clocks in a simulated swarm. The leader's is behind the manager's real handling of steps."""
 
 import asyncio
 
@@ -6,9 +6,23 @@ from flota.manager.clock import SteadyClock
 from flota.manager.clock_steps import ClockSteps
 from flota.simulation.virtual_time import VirtualClock
 
+YEAR = 365 * 86400
+
+
+def any_step(rng):
+    """A second to a year, forward or back."""
+    return rng.choice([-1, 1]) * YEAR ** rng.random()
+
+
+async def step_workers_clocks(world, rng):
+    """Step a random worker's clock every few seconds, until cancelled."""
+    while True:
+        await asyncio.sleep(rng.expovariate(1 / 5))
+        rng.choice(world.machines).clock_offset = any_step(rng)
+
 
 class LeadersClock:
-    """`world.clock` becomes the leader's. The workers' clocks stay right."""
+    """`world.clock` becomes the leader's."""
 
     def __init__(self, world):
         self._world, self._wall, self._tasks = world, VirtualClock(), []

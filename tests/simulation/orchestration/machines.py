@@ -9,6 +9,7 @@ import math
 import signal
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 # Seconds that a worker waits for an answer, and at most between two attempts to open a session.
 _TIMEOUT, _RETRY = 1.0, 2.0
+# The machine whose worker runs the calling code.
+CURRENT: ContextVar[Machine] = ContextVar("machine")
 
 
 @dataclass
@@ -158,6 +161,8 @@ class Machine:
         self.report_delay = 0.0
         # Seconds from the end of a program until the worker learns of it.
         self.exit_delay = 0.0
+        # Seconds by which its wall clock is ahead.
+        self.clock_offset = 0.0
         self.kernel = self.kernel_kind(self)
         # The tasks that its balancers lead to.
         self.balanced: set[str] = set()
@@ -240,6 +245,7 @@ class Machine:
     # Its worker.
 
     async def _run(self) -> None:
+        CURRENT.set(self)
         self._reporter, self._resume = Reporter(), ""
         autonomy = Autonomy(self.id, None, None, None, self._reporter, lambda: self._session is not None)
         parts = replace(self.kernel.parts(), managers_take_over=autonomy.managers_take_over)

@@ -7,6 +7,7 @@ from random import Random
 from flota.manager.orchestrator.update import update_status
 from flota.specs.services.service_tasks import is_job, place_of
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, TaskState, UpdateConfig
+from tests.simulation.orchestration.clocks import step_workers_clocks
 from tests.simulation.orchestration.machines import Machine
 from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults
@@ -154,12 +155,14 @@ def is_calm(world: Weather) -> bool:
     return all(machine.balanced == running for machine in world.machines)
 
 
-async def weather(seed: int) -> Weather:
+async def weather(seed: int, clock_steps: bool = False) -> Weather:
     world = Weather(seed, Faults(stop=(0.01, 5.0), crash_after=300.0 if seed % 3 == 2 else 0.0))
     world.ledger.latency, world.ledger.fails = (0.001, 0.02), 0.02
     async with world.alive(4):
         storm = Storm(world)
         await storm.deploy()
+        if clock_steps:
+            world.spawn(step_workers_clocks(world, Random(seed)))
         for _ in range(25):
             storm.act()
             await asyncio.sleep(storm.rng.expovariate(1 / 6.0))

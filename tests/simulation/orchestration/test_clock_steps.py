@@ -1,4 +1,4 @@
-"""The leader's wall clock steps, or a new leader's differs from the last one's, in the middle of every kind of wait."""
+"""A wall clock steps, or a new leader's differs from the last one's, in the middle of every kind of wait."""
 
 import asyncio
 from random import Random
@@ -6,10 +6,12 @@ from random import Random
 import pytest
 
 from flota.v1.types_pb2 import RestartPolicy, TaskState, UpdateStatus
-from tests.simulation.orchestration.clocks import LeadersClock
+from tests.simulation.orchestration.clocks import YEAR, LeadersClock, any_step, step_workers_clocks
+from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.orchestration.stories import story
+from tests.simulation.orchestration.storms import weather
+from tests.simulation.virtual_time import run
 
-YEAR = 365 * 86400
 BACK, FORWARD = [-20, -600, -YEAR], [20, 600, YEAR]
 each_way = pytest.mark.parametrize("how", ["step", "fail_over"])
 each_step = pytest.mark.parametrize("seconds", BACK + FORWARD)
@@ -40,7 +42,7 @@ async def test_a_run_once_service_runs_once_per_version(world, how, seconds):
     await getattr(clock, how)(seconds)
     await world.update(service_id, set_version(2))
     await asyncio.sleep(40)
-    assert [list(run.task.spec.container.env) for run in world.runs(service_id)] == [[], ["V=2"]]
+    assert [list(one.task.spec.container.env) for one in world.runs(service_id)] == [[], ["V=2"]]
 
 
 @each_way
@@ -57,7 +59,7 @@ async def test_an_update_monitors_each_task_for_the_whole_time_and_completes(wor
     await getattr(clock, how)(seconds)
     await world.until(lambda: state_of(world, service_id) == UpdateStatus.STATE_COMPLETED, within=60)
     assert elapsed() - began >= 20
-    assert [list(run.task.spec.container.env) for run in world.runs(service_id)] == [[], [], ["V=2"], ["V=2"]]
+    assert [list(one.task.spec.container.env) for one in world.runs(service_id)] == [[], [], ["V=2"], ["V=2"]]
 
 
 @each_way
@@ -118,12 +120,18 @@ async def test_a_lost_nodes_task_is_replaced_after_lost_after(world, how, second
 async def test_updates_and_jobs_finish_once_under_a_series_of_steps(world, seed):
     clock, rng = LeadersClock(world), Random(seed)
     service_id = await world.deploy(world.spec("web", 2))
+    world.spawn(step_workers_clocks(world, Random(seed)))
     for version in range(4):
         job_id = await world.create(world.job(f"job{version}"))
         await world.update(service_id, set_version(version))
         for _ in range(2):
             await asyncio.sleep(rng.uniform(0, 6))
-            await rng.choice([clock.step, clock.fail_over])(rng.choice([-1, 1]) * YEAR ** rng.random())
+            await rng.choice([clock.step, clock.fail_over])(any_step(rng))
         await asyncio.sleep(40)
         assert state_of(world, service_id) == UpdateStatus.STATE_COMPLETED
         assert (len(world.runs(job_id)), len(world.runs(service_id))) == (1, 2 * (version + 2))
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_a_storm_keeps_the_promises_while_the_workers_clocks_step(seed):
+    run(weather(seed, clock_steps=True))

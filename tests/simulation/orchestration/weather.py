@@ -20,7 +20,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeState
 from flota.worker.tasks import controller
 from tests.simulation.orchestration.ledger import BY_LEADER, Ledger
-from tests.simulation.orchestration.machines import Machine, Program
+from tests.simulation.orchestration.machines import CURRENT, Machine, Program
 from tests.simulation.orchestration.promises import Promises
 from tests.simulation.orchestration.world import World
 
@@ -45,7 +45,12 @@ class Weather(World):
     @asynccontextmanager
     async def alive(self, nodes: int = 3, cpus: int = 64, memory: int = 1 << 40) -> AsyncIterator["Weather"]:
         # Workers stamp their reports with the machine's clock, and the managers judge the length of a run by that.
-        with patch.multiple(controller, wall_time=self.clock.now, wall_time_ns=lambda: int(self.clock.now() * 1e9)):
+        right_time = self.clock.now
+
+        def wall_time() -> float:
+            return right_time() + (machine.clock_offset if (machine := CURRENT.get(None)) else 0.0)
+
+        with patch.multiple(controller, wall_time=wall_time, wall_time_ns=lambda: int(wall_time() * 1e9)):
             async with super().alive(nodes, cpus, memory):
                 self.spawn(self.promises.watch())
                 await asyncio.sleep(1)

@@ -34,6 +34,8 @@ class Promises:
         self._may_lack_from = defaultdict(lambda: math.inf)
         self._files = []
         self._homes = {}
+        # The time that was stated for each copy when it was recorded, on the event loop's clock, which never steps.
+        self._taken_at = {}
         self._broken = []
 
     def close(self):
@@ -74,10 +76,14 @@ class Promises:
         """After every transaction."""
         for home in self._world.store.volume_homes:
             old, self._homes[home.id] = self._homes.get(home.id, home), home
-            if home.promoted != old.promoted:
+            for copy in home.copies:
+                age = self._world.clock.now() - seconds(copy.taken_at)
+                self._taken_at.setdefault((home.id, copy.epoch, copy.serial), asyncio.get_running_loop().time() - age)
+            if home.promoted != old.promoted and home.epoch != old.epoch:
+                taken_at = self._taken_at.get((home.id, home.promoted.epoch, home.promoted.serial), -math.inf)
                 self.promotions += 1
                 for name in home.writers:
-                    self._may_lack_from[name] = min(self._may_lack_from[name], seconds(home.promoted.taken_at))
+                    self._may_lack_from[name] = min(self._may_lack_from[name], taken_at)
                 if any((copy.epoch, copy.serial) > (home.promoted.epoch, home.promoted.serial) for copy in old.copies):
                     self._break(f"an older copy of {home.name} is promoted")
             elif home.epoch != old.epoch:
@@ -96,7 +102,7 @@ class Promises:
         for file in files:
             os.write(file, f"{row}\n".encode())
         self._written[row] = program.machine
-        self._history[program.task.service_annotations.name].append((row, self._world.clock.now()))
+        self._history[program.task.service_annotations.name].append((row, asyncio.get_running_loop().time()))
 
     def check_nothing_is_destroyed(self):
         kept = {row for path in self._world.folder.glob("*/volumes/*/_data/rows") for row in path.read_text().split()}

@@ -1,4 +1,6 @@
-"""The wall clocks step forward and back. No backup is skipped, and retention does not remove too much."""
+"""The wall clocks step forward and back. No backup is skipped, retention does not remove too much, and a copy is
+promoted or refused as it would be without the step. test_storms.py has steps during moves and leases.
+"""
 
 import asyncio
 from itertools import pairwise
@@ -8,9 +10,12 @@ import pytest
 from flota.base.restic import repository
 from flota.manager.volumes.backups import statuses
 from flota.v1.backups_pb2 import BackupLocation
+from tests.simulation.orchestration.clocks import YEAR, LeadersClock
+from tests.simulation.orchestration.homes import machines
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.virtual_time import run
 from tests.simulation.volumes.disasters import World
+from tests.simulation.volumes.stories import home, with_volume
 
 PERIOD, KEPT = 30, 3
 OFFSETS = [0, 45, -45, 3600, -3600, 400 * 86400, -400 * 86400]
@@ -59,3 +64,29 @@ def test_a_storm_finds_the_bug(harm, monkeypatch):
     with pytest.raises(ExceptionGroup) as caught:
         run(storm(0))
     assert harm in str(caught.value.exceptions[0])
+
+
+@pytest.mark.parametrize("seconds", [-YEAR, -30, YEAR])
+@with_volume("copies=2,every=5s,on-loss=copy")
+async def test_a_current_copy_is_promoted_by_a_leader_with_another_clock(world, service_id, seconds):
+    clock, [machine] = LeadersClock(world), machines(world, service_id)
+    holder = world.machine(home(world).copies[0].node_id)
+    await machine.lose_power()
+    await clock.fail_over(seconds)
+    await world.until(lambda: [one.machine for one in world.programs(service_id)] == [holder], within=60)
+
+
+@pytest.mark.parametrize("seconds", [-YEAR, -3600, YEAR])
+@with_volume("copies=2,every=5s,on-loss=copy", nodes=2)
+async def test_a_step_does_not_make_an_old_copy_look_new(world, service_id, seconds):
+    clock, [machine] = LeadersClock(world), machines(world, service_id)
+    holder = world.machine(home(world).copies[0].node_id)
+    await holder.lose_power()
+    await asyncio.sleep(700)
+    await clock.step(seconds)
+    await asyncio.sleep(5)
+    await machine.lose_power()
+    holder.boot()
+    await asyncio.sleep(60)
+    assert "no copy is promoted" in home(world).copy_trouble
+    assert not world.programs(service_id)

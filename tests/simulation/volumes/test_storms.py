@@ -12,6 +12,7 @@ import pytest
 from flota.manager.volumes.copies.plan import common_copies
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.simulation.orchestration import storms
+from tests.simulation.orchestration.clocks import LeadersClock, any_step, step_workers_clocks
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
@@ -73,6 +74,23 @@ class Storm(storms.Storm):
             await self.world.on_the_leader(self.world.service.PromoteVolume(PromoteVolumeRequest(name="files"), None))
 
 
+class SteppingStorm(Storm):
+    """Clocks also step: the leader's, the workers', and from one leader to the next."""
+
+    def __init__(self, world):
+        super().__init__(world)
+        self._clock = LeadersClock(world)
+        world.spawn(step_workers_clocks(world, self.rng))
+
+    def act(self):
+        if self.rng.random() < 0.4:
+            self.world.spawn(self._clock.step(any_step(self.rng)))
+        super().act()
+
+    async def new_leader(self, _):
+        await self._clock.fail_over(any_step(self.rng))
+
+
 def is_well(world, service_ids):
     homes = list(world.store.volume_homes)
     is_copied = len(homes) == 3 and all(home.copies and not home.copy_trouble for home in homes)
@@ -80,16 +98,17 @@ def is_well(world, service_ids):
     return runs and is_copied and not any(home.former_homes for home in homes)
 
 
-async def storm(seed, seconds=120):
+async def storm(seed, kind=Storm, seconds=120):
     async with World(seed).alive(4) as world:
         await set_swarm(world, level=5)
         world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.03
-        weather = Storm(world)
+        weather = kind(world)
         weather.services = [await deploy(world, name, mounts) for name, mounts in SERVICES.items()]
         await world.until(lambda: is_well(world, weather.services))
         world.spawn(weather.operate())
-        end = world.clock.now() + seconds
-        while world.clock.now() < end:
+        elapsed = asyncio.get_running_loop().time
+        end = elapsed() + seconds
+        while elapsed() < end:
             weather.act()
             await asyncio.sleep(weather.rng.expovariate(1 / 6))
         await weather.end()
@@ -107,6 +126,11 @@ async def storm(seed, seconds=120):
 @pytest.mark.parametrize("seed", seeds(2))
 def test_storm(seed):
     run(storm(seed))
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_storm_with_clock_steps(seed):
+    run(storm(seed, SteppingStorm))
 
 
 def broken_promise(seed):

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import flota.manager
-from flota.manager.stored_times import CALENDAR, DISPLAY, WAITS, timestamp_fields
+from flota.manager.stored_times import AGES, CALENDAR, DISPLAY, WAITS, timestamp_fields
 from flota.v1.store_pb2 import Object
 
 # Modules of the manager that may read the machine's clock. All others get a Clock.
@@ -23,8 +23,8 @@ WALL_CLOCK_READERS = {
 
 
 def test_every_stored_timestamp_is_in_one_list_of_stored_times_py():
-    assert timestamp_fields(Object.DESCRIPTOR) == WAITS | CALENDAR | DISPLAY
-    assert len(WAITS | CALENDAR | DISPLAY) == len(WAITS) + len(CALENDAR) + len(DISPLAY)
+    lists = (WAITS, AGES, CALENDAR, DISPLAY)
+    assert sorted(timestamp_fields(Object.DESCRIPTOR)) == sorted(name for names in lists for name in names)
 
 
 def test_only_the_listed_modules_read_the_wall_clock():
