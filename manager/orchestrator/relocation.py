@@ -26,6 +26,7 @@ from flota.manager.orchestrator.restart import (
     schedule,
     stopped_at,
     succeed,
+    waits,
     why_ended,
 )
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, successor_of
@@ -156,6 +157,9 @@ def _continue(
         # Lost, or to be stopped at once: the restart rules see that its successor is there already.
         return []
     if has_ended(new, world):
+        if needed and is_terminal(new) and waits(new, world.now):
+            decision.wake(seconds(new.not_before))
+            return []
         return [_give_up(service, slot, old, new, needed, world)]
     if new.spec != old.spec and is_outdated(service, new, world.node(new.node_id)):
         return drop(service, [new], _SHUTDOWN, world, "its spec is outdated", MOVE)

@@ -70,6 +70,25 @@ def test_a_move_that_fails_is_tried_again_after_the_restart_delay_and_the_old_ta
     run(story())
 
 
+def test_a_move_that_every_node_rejects_waits_for_the_restart_delay_between_attempts() -> None:
+    async def story() -> None:
+        async with World(103).alive(2) as world:
+            spec = web(1, start_first=True)
+            spec.task.restart.delay.seconds = 20
+            web_id = await world.create(spec)
+            await world.until(lambda: len(world.up(web_id)) == 1)
+            [first] = world.up(web_id)
+            world.faults.refuses = 1.0
+            with world.store.watch("task") as changes:
+                await world.set_availability(first.node_id, DRAIN)
+                await asyncio.sleep(50)
+                attempts = {event.object.id for event in changes.drain() if event.object.moves}
+            assert 2 <= len(attempts) <= 4
+            assert [task.id for task in world.up(web_id)] == [first.id]
+
+    run(story())
+
+
 def test_a_new_spec_in_the_middle_of_a_drain_supersedes_the_task_that_was_on_its_way() -> None:
     async def story() -> None:
         async with World(104, Faults(step=(2.0, 4.0))).alive(3) as world:
