@@ -9,12 +9,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Literal
 
 from flota.v1.backups_pb2 import BackupRepository
 
 _URL_FORMS = "/DIRECTORY, sftp://USER@HOST[:PORT]/DIRECTORY or s3:https://HOST[:PORT]/BUCKET[/PREFIX] is needed"
 _MAX_URL = 1024
+MAX_REASON = 400
 _HOST = r"(?P<host>[A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.]+\])(?::(?P<port>[0-9]{1,5}))?"
 _SFTP = re.compile(rf"sftp://(?P<user>[A-Za-z0-9_][A-Za-z0-9._-]*)@{_HOST}(?P<path>/.*)")
 _S3 = re.compile(rf"s3:https?://{_HOST}(?P<path>/[A-Za-z0-9][^?#%]*)")
@@ -111,6 +113,20 @@ def ssh_options(repository: BackupRepository, stack: ExitStack) -> list[str]:
 
 
 @contextmanager
+def _ssh_log() -> Iterator[str]:
+    """A file for ssh's messages, which explain a failure in the block. restic may exit before it has passed them on."""
+    with ExitStack() as stack:
+        path = _memory_file(stack, b"")
+        try:
+            yield path
+        except ResticError as error:
+            lines = Path(path).read_text(errors="replace").strip().splitlines()
+            if lines and type(error) is ResticError:
+                raise ResticError(f"ssh: {lines[-1].strip()[:MAX_REASON]}") from None
+            raise
+
+
+@contextmanager
 def restic_settings(repository: BackupRepository) -> Iterator[tuple[list[str], dict[str, str]]]:
     """restic's options and environment, valid within the block. Raises ResticError, OSError."""
     check_access(repository)
@@ -123,7 +139,7 @@ def restic_settings(repository: BackupRepository) -> Iterator[tuple[list[str], d
         if address.kind == "directory":
             options += ["--repo", f"local:{address.path}/{below}"]
         elif address.kind == "sftp":
-            ssh = " ".join(["ssh", *ssh_options(repository, stack)])
+            ssh = " ".join(["ssh", "-E", stack.enter_context(_ssh_log()), *ssh_options(repository, stack)])
             command = f"{ssh} -p {address.port} -l {address.user} {address.host} -s sftp"
             options += ["--repo", f"sftp:target:{address.path}/{below}", "--option", f"sftp.command={command}"]
         else:

@@ -9,12 +9,11 @@ from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
 from flota.base.programs import DEVNULL, PIPE, Child
-from flota.base.restic.access import ResticError
+from flota.base.restic.access import MAX_REASON, ResticError
 
 # SIGINT is the only signal after which restic 0.14 removes its lock.
 _WRAPPER = ("setpriv", "--pdeathsig", "INT", "nice", "-n", "10")
 _MAX_ERRORS = 16 << 10
-_MAX_REASON = 400
 _PROGRESS = ("total_files", "files_done", "bytes_done")
 _INCOMPLETE = 3
 
@@ -58,7 +57,7 @@ async def run(
     finally:
         await to_the_end(_stop(child, reading))
     if status == _INCOMPLETE:
-        raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:_MAX_REASON], last)
+        raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:MAX_REASON], last)
     if status:
         raise ResticError(reason(errors) or f"{command[0]} ended with status {status}")
     return last
@@ -90,5 +89,5 @@ def reason(errors: bytes | bytearray) -> str:
     for prefix in ("subprocess ssh: ", "ignoring error for ", "Fatal: ", "unable to create lock", ""):
         if found := [line for line in lines if line.startswith(prefix)]:
             line = found[-1].removeprefix("subprocess ").removeprefix("ignoring error for ")
-            return line.removeprefix("Fatal: ")[:_MAX_REASON]
+            return line.removeprefix("Fatal: ")[:MAX_REASON]
     return ""
