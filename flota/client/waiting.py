@@ -89,11 +89,14 @@ class Waiter:
             while True:
                 await watch_until(self._session, selectors, self._is_stable, self._next_check)
                 if await are_confirmed(self._session, [self._stability]):
-                    return
+                    break
         except Stuck as stuck:
             raise NotConverged(await failure_report(self._session, str(stuck), stuck.task_id, stuck.advice)) from None
         finally:
             self._display.close()
+        for convergence in self._services.values():
+            for warning in convergence.warnings():
+                self._session.warn(warning)
 
     def _is_stable(self, view: View) -> bool:
         for service_id, convergence in self._services.items():

@@ -35,6 +35,7 @@ TOLERATED_FAILURES = 3
 # Seconds that stand for no limit: a release command and a canary have their own.
 _AT_THE_GATE = 365 * 86400.0
 
+_MAX_NAMES = 5
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 _MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 _PAUSED = {UpdateStatus.STATE_PAUSED: "update", UpdateStatus.STATE_ROLLBACK_PAUSED: "rollback"}
@@ -196,6 +197,21 @@ class Convergence:
             return []
         running = (task for task in self._current().values() if task.status.state == TaskState.TASK_STATE_RUNNING)
         return [task.id for task in running if self._counts(task) and task.id not in self.doubted]
+
+    def warnings(self) -> list[str]:
+        """What a successful wait has to add: unreachable nodes on which the previous version may still run."""
+        names = sorted({
+            self._hostname(task)
+            for task in self.tasks.values()
+            if task.status.state == TaskState.TASK_STATE_RUNNING
+            and self._is_unreachable(task)
+            and is_outdated(self.service, task, self.nodes[task.node_id])
+        })  # fmt: skip
+        if not names:
+            return []
+        more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+        where = f"unreachable node{'s' * (len(names) > 1)} {', '.join(names[:_MAX_NAMES])}{more}"
+        return [f"service {self.service.spec.annotations.name}: an earlier version may still run on {where}"]
 
     def advice(self) -> list[str]:
         """What the user can do about a failed update: lines that end with a command."""

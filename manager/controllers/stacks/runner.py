@@ -280,6 +280,9 @@ class Runner:
             event = changes.convergence_event(await self._services_to_judge(run))
             await self._begin_wait(run, event)
         await self._wait(run, Wait(dict.fromkeys(sorted(event.waits_for), Goal.STABLE)))
+        for service in list(filter(None, map(self._store.services.get, sorted(event.waits_for)))):
+            self._unreported += waits.convergence_of(self._store, service, None).warnings()
+            await asyncio.sleep(0)
 
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:
             _end_wait(tx, op, run)

@@ -239,6 +239,20 @@ def test_a_global_service_wants_what_its_nodes_have() -> None:
     assert not watch(web).progress().converged
 
 
+def test_success_names_the_unreachable_nodes_that_may_run_an_earlier_version() -> None:
+    web = service()
+    getattr(web.spec, "global").SetInParent()
+    task = Tasks(web)
+    old, ended = task(0, node="old", version=4), task(0, SHUTDOWN, SHUTDOWN, node="ended", version=4)
+    convergence = watch(web, task(0), old, ended, task(0, node="current"))
+    assert convergence.warnings() == []
+    for name in ("old", "ended", "current"):
+        node = convergence.nodes[name] = Node(id=name)
+        node.status.state, node.description.hostname = NodeState.NODE_STATE_DOWN, name
+    assert convergence.progress().converged
+    assert convergence.warnings() == ["service web: an earlier version may still run on unreachable node old"]
+
+
 def test_a_job_counts_what_this_run_has_completed() -> None:
     job = service()
     job.spec.replicated_job.total_completions = 3
