@@ -16,7 +16,9 @@ from flota.manager.clock import MAX_SKEW, seconds, timestamp
 from flota.manager.steps import go_through
 from flota.manager.store import Store, Transaction
 from flota.manager.store.schema import StoreObject
+from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Task, VolumeHome
+from flota.v1.stack_pb2 import StackBatch, StackRun
 
 # The beginnings and ends of waits, by the leader's clock. These are clamped.
 WAITS = frozenset({
@@ -41,7 +43,7 @@ CALENDAR = frozenset({
     "RemovedVolume.removed_at", "RestoreTest.due_at", "ScheduleStatus.next_at", "ScheduleStatus.planned_until",
     "ScheduleStatus.queued", "User.expires_at", "NodeReboot.window",
 })  # fmt: skip
-# Records for people, and readings of other nodes' clocks. Of Meta, only a task's creation time is clamped.
+# Records for people, and readings of other nodes' clocks.
 DISPLAY = frozenset({
     "Alert.since", "AuditRecord.at", "BackupSearch.time", "BackupSnapshot.time", "ContainerStatus.first_ended_at",
     "ContainerStatus.running_at", "ContainerStatus.started_at", "Decision.at", "FormerMachine.got_at",
@@ -50,6 +52,8 @@ DISPLAY = frozenset({
     "Service.rebalance_asked", "ServiceRevision.since", "Task.running_since_on_node", "TaskStatus.timestamp",
     "User.created_at", "User.renewed_at", "Volume.created_at", "VolumeLineage.created_at",
 })  # fmt: skip
+# The kinds whose Meta is clamped too, because waits count from it.
+_TIMED_BY_META = (Task, Notifier, StackRun, StackBatch)
 # Seconds between two clamped events. It keeps their order, and is just above the resolution of a float.
 _TICK = 1e-6
 
@@ -65,7 +69,8 @@ async def clamp(store: Store, now: float) -> int:
 
     def find() -> Iterator[None]:
         for thing in store.everything():
-            if (written_at := seconds(thing.meta.updated_at)) > now + MAX_SKEW and _has_waits(thing.DESCRIPTOR):
+            written_at = seconds(thing.meta.updated_at)
+            if written_at > now + MAX_SKEW and (isinstance(thing, _TIMED_BY_META) or _has_waits(thing.DESCRIPTOR)):
                 ahead.append(thing)
                 events.update(at for at in map(seconds, _waits(thing)) if now < at <= written_at)
             yield
@@ -94,7 +99,7 @@ def _rewrite(tx: Transaction, found: StoreObject, clamped: dict[float, float], n
 
 
 def _waits(message: Message) -> Iterator[Timestamp]:
-    if isinstance(message, Task):
+    if isinstance(message, _TIMED_BY_META):
         yield message.meta.created_at
     for field, value in message.ListFields():
         if (content := _content_of(field)) is not None and (_name_of(field) in WAITS or _has_waits(content)):

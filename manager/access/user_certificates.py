@@ -13,6 +13,7 @@ from flota.manager.ca.certificates import BACKDATE, Signer
 from flota.manager.ca.service import certificate_life
 from flota.manager.clock import seconds, timestamp
 from flota.rpc.auth.authentication import issued_by, key_digest
+from flota.rpc.auth.x509_facts import lifetime
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import User
@@ -53,7 +54,8 @@ def is_of_newest_root(cluster: Cluster, certificate: x509.Certificate) -> bool:
 
 def is_due(cluster: Cluster, user: User, certificate: x509.Certificate, now: float) -> bool:
     """After a third of its life, so that two thirds are left for a long absence; at once after a rotation."""
-    begin, end = (certificate.not_valid_before_utc + BACKDATE).timestamp(), certificate.not_valid_after_utc.timestamp()
-    if now >= begin + (end - begin) / 3:
+    begin, end = lifetime(certificate)
+    begin += BACKDATE
+    if now >= (begin + (end - begin) / 3).timestamp():
         return True
     return key_digest(certificate) not in user.keys or not is_of_newest_root(cluster, certificate)

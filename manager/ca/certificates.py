@@ -28,8 +28,8 @@ NODE_LIFE = datetime.timedelta(days=90)
 MINIMUM_NODE_LIFE = datetime.timedelta(hours=1)
 # Certificates are valid from an hour ago, for clocks that are behind.
 BACKDATE = datetime.timedelta(hours=1)
-# The notBefore of roots and node certificates. One that was issued while the clock was ahead would otherwise become
-# invalid when the clock is corrected, and its node could not even ask for another one.
+# The notBefore of roots, and of certificates of nodes and users. One that was issued while the clock was ahead would
+# otherwise become invalid when the clock is corrected, and its owner could not even ask for another one.
 EARLIEST = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 # Bytes of a request; one with a key as they are has some 400.
 LARGEST_REQUEST = 8192
@@ -131,9 +131,8 @@ class Signer:
         """
         end = now + max(life, MINIMUM_NODE_LIFE)
         subject = (cluster_id, USER_OU, name, *([user_serial] if user_serial else []))
-        certificate = self._certificate(
-            request_pem, subject, [x509.DNSName(USER_OU)], [ExtendedKeyUsageOID.CLIENT_AUTH], now - BACKDATE, end
-        )
+        names, purposes = [x509.DNSName(USER_OU)], [ExtendedKeyUsageOID.CLIENT_AUTH]
+        certificate = self._certificate(request_pem, subject, names, purposes, now - BACKDATE, end, outlasts_clock=True)
         return self._with_chain(certificate), f"{certificate.serial_number:x}", end
 
     def sign_server(

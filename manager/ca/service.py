@@ -27,6 +27,9 @@ from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Certificate, Cluster, Node
 from flota.v1.types_pb2 import NodeRole
 
+# Removed nodes that stay refused after their certificates seem to have expired: the leader's clock may be ahead.
+KEPT_REMOVALS = 100
+
 
 class NodeCa(ca_pb2_grpc.NodeCaServicer):
     """Signs; every certificate it gives out stands in the node's object first."""
@@ -128,7 +131,8 @@ def certificate_life(cluster: Cluster) -> datetime.timedelta:
 def refusing(cluster: Cluster, node: Node, now: float) -> Cluster:
     """The cluster with the node among the removed ones, for as long as its certificate would be good."""
     changed = copy.deepcopy(cluster)
-    for id in [id for id, until in changed.removed_nodes.items() if seconds(until) < now]:
+    expired = sorted((seconds(until), id) for id, until in changed.removed_nodes.items() if seconds(until) < now)
+    for _, id in expired[:-KEPT_REMOVALS]:
         del changed.removed_nodes[id]
     until = now + certificate_life(cluster).total_seconds()
     if node.certificate.certificate_chain:

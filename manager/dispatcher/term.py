@@ -359,6 +359,7 @@ class Term:
     def _note_node(self, node: Node, event: Event) -> None:
         if event.kind == StoreAction.KIND_REMOVE:
             self._clones.forget(node.id)
+            self.usage.pop(node.id, None)
             session = self._presence.forget(node.id)
             if session is not None:
                 session.end(NotFound(f"node {node.id} was removed from this cluster"))

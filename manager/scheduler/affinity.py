@@ -53,6 +53,8 @@ class Affinities:
     def _set_avoids(self, service_id: str, names: frozenset[str]) -> None:
         for name in self._avoids.pop(service_id, ()):
             self._avoided_by[name].discard(service_id)
+            if not self._avoided_by[name]:
+                del self._avoided_by[name]
         for name in names:
             self._avoided_by.setdefault(name, set()).add(service_id)
         if names:

@@ -100,7 +100,8 @@ def garbage(
         age = now - used
         layers: Sequence[str] = ()
         if (image := index.images.get(name)) is not None:
-            if (image.pulled and 0 < rules.max_age < age) or (wanted > 0 and age >= spared[name]):
+            # A use far in the future was recorded under a wrong clock, and is not a recent one.
+            if (image.pulled and 0 < rules.max_age < age) or (wanted > 0 and abs(age) >= spared[name]):
                 found.images.append(name)
                 layers = image.layers
         elif age > CACHE_AGE or wanted > 0:

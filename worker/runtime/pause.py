@@ -16,6 +16,7 @@ from flota.worker.runtime.oci import Program
 # Seconds: a process freezes when it next returns from the kernel, which a slow disk or server may delay.
 _STOP_LIMIT = 10.0
 _STOP_PAUSE = 0.002
+_RUN_LIMIT = 30.0
 
 
 class Freezer:
@@ -100,6 +101,10 @@ class Freezer:
             frozen.set()
 
     async def _run(self, verb: str, container_id: str) -> None:
-        done = await processes.run(self._program.arguments(verb, container_id))
+        failure = f"{self._program.name} could not {verb} container {container_id}"
+        try:
+            done = await processes.run(self._program.arguments(verb, container_id), limit=_RUN_LIMIT)
+        except TimeoutError:
+            raise ContainerError(f"{failure} within {_RUN_LIMIT:g} s") from None
         if done.code != 0:
-            raise ContainerError(f"{self._program.name} could not {verb} container {container_id}: {done.output}")
+            raise ContainerError(f"{failure}: {done.output}")

@@ -10,7 +10,7 @@ import os
 import stat
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from flota.base import programs
@@ -124,7 +124,9 @@ async def _ended(process: subprocess.Popen[bytes]) -> None:
         await finished(process, _KILL_LIMIT)
     except TimeoutError:
         process.kill()
-        process.wait()
+        # One that is stuck in a file system survives this. `subprocess` reaps it later.
+        with suppress(TimeoutError):
+            await finished(process, _KILL_LIMIT)
 
 
 async def finished(process: subprocess.Popen[bytes], limit: float) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 
 import structlog
 
@@ -55,7 +56,8 @@ class Teardown:
         with self._parts.endings.one():
             if task.service_id:
                 # Drain connections: the other tasks of the service take over.
-                await self._parts.networks.close(self._id)
+                with self._overdue_after(CLEAN_UP_TIMEOUT):
+                    await self._parts.networks.close(self._id)
             self.had_ended = not self.skip_grace_period and not containers.is_alive(self._id)
             try:
                 if grace > 0:
@@ -122,13 +124,18 @@ class Teardown:
         )
 
     async def _retry(self, work: Callable[[], Awaitable[None]]) -> None:
+        hanging = f"it cannot be removed: detaching or unmounting it has not ended after {CLEAN_UP_TIMEOUT:g} s"
+        report = partial(conditions.report, Code.TASK_STUCK, self._id, hanging, after=0)
         try:
             while True:
+                overdue = asyncio.get_running_loop().call_later(CLEAN_UP_TIMEOUT, report)
                 try:
                     return await work()
                 except (ContainerError, OverlayError, OSError) as error:
                     _log.warning("cannot clean up after a task, retrying", task=self._id, reason=str(error))
                     conditions.report(Code.TASK_STUCK, self._id, f"it cannot be removed: {error}")
+                finally:
+                    overdue.cancel()
                 await asyncio.sleep(_RETRY_INTERVAL)
         finally:
             conditions.clear(Code.TASK_STUCK, self._id)

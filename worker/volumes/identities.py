@@ -81,7 +81,8 @@ class Identities:
 
     def note_removed(self, name: str, lineage: VolumeLineage) -> None:
         """Record that a user has removed the volume. Blocks."""
-        self._refusals.pop(name, None)
+        for known in (self._refusals, self._requested, self._outdated):
+            known.pop(name, None)
         # A new message, because the event loop may be reading the present one.
         removed = NodeDescription(removed_volumes=self._removed.removed_volumes[1 - _MAX_REMOVED :])
         removed.removed_volumes.add(name=name, lineage=lineage).removed_at.FromDatetime(datetime.now(UTC))

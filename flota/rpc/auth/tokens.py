@@ -82,15 +82,15 @@ def join_authority(token: JoinToken) -> bytes:
     """PEM of the certificate authority that managers trust for joiners with this token."""
     key = _join_key(token)
     name = _join_name(key)
-    now = datetime.datetime.now(datetime.UTC)
     certificate = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - SKEW)
-        .not_valid_after(now + datetime.timedelta(days=20 * 365))
+        # It lasts as long as its token, also if the manager's clock is wrong at this moment.
+        .not_valid_before(datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC))
+        .not_valid_after(datetime.datetime(9999, 12, 31, tzinfo=datetime.UTC))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .sign(key, hashes.SHA256())
     )

@@ -58,7 +58,7 @@ def is_issuer(root_pem: bytes, told: TlsInfo) -> bool:
 
 
 def lifetime(certificate: x509.Certificate) -> tuple[datetime.datetime, datetime.datetime]:
-    """When a node's certificate was meant to begin, and when it expires. Renewals and their order go by this.
+    """When a certificate was meant to begin, and when it expires. Renewals and their order go by this.
 
     Its notBefore may be years earlier (manager/ca/certificates.py).
     """

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from flota.manager.ca.certificates import BACKDATE, ROOT_LIFE
+from flota.manager.ca.certificates import BACKDATE, EARLIEST, ROOT_LIFE
 from flota.manager.controllers.acme.facts import INTERNAL
 from flota.rpc.auth.tokens import key_pem
 
@@ -42,7 +42,7 @@ class Authority:
         # Unlike any name before it: certificates are matched to their authority by its name.
         name = f"{INTERNAL} {now:%Y-%m-%d %H:%M:%S}"
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        builder = _builder(subject, subject, key, now, ROOT_LIFE)
+        builder = _builder(subject, subject, key, min(EARLIEST, now - BACKDATE), now + ROOT_LIFE)
         usage = _usage(signs=True)
         allowed = x509.NameConstraints(
             permitted_subtrees=[x509.DNSName(one) for one in sorted(domains)], excluded_subtrees=None
@@ -73,7 +73,7 @@ class Authority:
         signer = serialization.load_pem_private_key(self.key, None)
         assert isinstance(signer, ec.EllipticCurvePrivateKey)
         certificate = (
-            _builder(x509.Name([]), root.subject, key, now, _LIFE)
+            _builder(x509.Name([]), root.subject, key, now - BACKDATE, now + _LIFE)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(host)]), critical=True)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs=False), critical=True)
@@ -88,8 +88,8 @@ def _builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePrivateKey,
-    now: datetime.datetime,
-    life: datetime.timedelta,
+    begin: datetime.datetime,
+    end: datetime.datetime,
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
@@ -97,8 +97,8 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATE)
-        .not_valid_after(now + life)
+        .not_valid_before(begin)
+        .not_valid_after(end)
     )
 
 

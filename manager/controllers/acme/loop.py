@@ -14,6 +14,7 @@ from typing import Any
 
 import structlog
 
+from flota.manager.ca.certificates import EARLIEST
 from flota.manager.controllers.acme import conversation, records
 from flota.manager.controllers.acme.conversation import Refused
 from flota.manager.controllers.acme.facts import Facts, read
@@ -63,7 +64,9 @@ class _View:
     def is_current(self, one: Stored) -> bool:
         """Whether a certificate spares its hosts another one. That of a former server or authority does not."""
         if one.facts.is_internal:
-            return self.authority is not None and one.facts.issuer == self.authority.name
+            # It was signed under a clock that was ahead, unless the present one is obviously wrong.
+            is_early = EARLIEST.timestamp() < self.now < one.facts.begin
+            return self.authority is not None and one.facts.issuer == self.authority.name and not is_early
         if one.is_managed:
             return self.settings is None or one.label(records.SOURCE) == self.settings.source
         return one.facts.begin <= self.now

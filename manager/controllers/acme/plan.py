@@ -101,4 +101,5 @@ def next_check(now: float, retry_after: float) -> float:
 
 def is_hasty(replaced: Facts, obtained_at: float, now: float) -> bool:
     """Whether a certificate was due almost as soon as it came. Repeating that would use up the server's limits."""
-    return now - obtained_at < min(_HOUR, (replaced.end - obtained_at) / 10)
+    # By a clock that is far ahead, each one has expired when it comes.
+    return replaced.end <= obtained_at or 0 <= now - obtained_at < min(_HOUR, (replaced.end - obtained_at) / 10)

@@ -1,6 +1,7 @@
 """The canary: tasks of a new version beside the replicas, which get a share of the front door's requests. Pure.
 
 A step waits until its canaries have started, and then counts requests for its time (controllers/load.py stores them).
+It ends when their nodes have confirmed that they still run.
 A canary that is worse than the old version, crashes or does not start rolls the update back.
 """
 
@@ -57,7 +58,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     if len(ready) < (1 if gate.HasField("counted_since") else needed):
         changed = _wait_for_tasks(service, [task for task in live if task not in ready], world, decision)
     else:
-        changed = _count_requests(service, ready[0].id, world, decision)
+        changed = _count_requests(service, ready, world, decision)
     if _is_open_for_canaries(changed):
         _start(service, live, needed, world, decision)
     return changed
@@ -112,13 +113,16 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     # One that takes the place of a lost canary gets the whole time.
     last = max(starting, key=lambda task: creation_order(task.meta))
     since = max(seconds(gate.since), seconds(last.meta.created_at))
+    if not last.on_trial and (node := world.node(last.node_id)) is not None and not is_heard(node):
+        # It has been ready, perhaps for longer than the deadline, and its daemon may only be restarting.
+        since = max(since, seconds(node.status.since))
     if not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service
     note = "its node has not confirmed that it runs" if is_asked(last) else last.status.error or last.status.message
     return _fail(service, f"task {_name(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)
 
 
-def _count_requests(service: Service, task_id: str, world: World, decision: Decision) -> Service:
+def _count_requests(service: Service, ready: list[Task], world: World, decision: Decision) -> Service:
     step, name = service.spec.canary.steps[service.gate.step], service.spec.annotations.name
     time = step.duration.ToNanoseconds() / 1e9
     if not service.gate.HasField("counted_since"):
@@ -130,7 +134,13 @@ def _count_requests(service: Service, task_id: str, world: World, decision: Deci
     if (end := max(seconds(service.gate.counted_since), world.tables.waits_restart_at) + time) > world.now:
         decision.wake(end)
         return service
-    return _end_step(service, task_id, world)
+    unconfirmed = [task for task in ready if not decision.has_confirmation(task, end, world)]
+    if not unconfirmed:
+        return _end_step(service, ready[0].id, world)
+    if is_overdue(service, end, Plan.of(service).deadline, world, decision):
+        task = unconfirmed[0]
+        return _fail(service, f"task {_name(task)} was not confirmed as running by its node", task.id, world)
+    return service
 
 
 def _with_share(service: Service, percent: int, now: float) -> Service:

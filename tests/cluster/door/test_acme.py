@@ -297,3 +297,14 @@ async def test_certificates_of_earlier_releases_stay_and_obsolete_ones_go() -> N
     await leader.configure(server_url="https://127.0.0.1:1/real")
     await leader.settle()
     assert leader.names == {"mine", "wildcard"}, "the former server's would hide the wildcard"
+
+
+async def test_a_leader_whose_clock_is_far_ahead_does_not_order_certificates_without_end(tmp_path: Path) -> None:
+    leader = await Leader.of(HOST)
+    leader.ahead = 365 * DAY
+    with pebble(tmp_path / "pebble", 6 * DAY, refused_nonces=0) as server:
+        await leader.configure(server, email="ops@example.com")
+        for _ in range(5):
+            wait = await leader.loop._round()
+        assert wait > 60
+        assert "due for renewal at once" in leader.problems[HOST]

@@ -26,6 +26,7 @@ from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.slots import World
 from flota.specs.services.service_tasks import is_job, place_of
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_canary
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateConfig
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.update_rules import UpdateRules
@@ -198,7 +199,7 @@ class Promises:
                     unreachable = machine.announced_at < machine.heard_at and not recovers
                     if unreachable and any(task.id in one.balanced for one in informed):
                         self._break("traffic goes to a silent node", task)
-                elif _serves(task) and any(task.id not in one.balanced for one in informed):
+                elif _serves(task) and not is_canary(task) and any(task.id not in one.balanced for one in informed):
                     self._break("traffic avoids a node whose daemon restarts", task)
 
 

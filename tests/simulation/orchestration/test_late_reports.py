@@ -145,3 +145,37 @@ async def test_the_wait_for_a_working_service_accepts_a_late_answer(world: Weath
 async def test_the_wait_for_a_new_service_ends_if_its_node_never_answers(world: Weather) -> None:
     with pytest.raises(Failure, match=r"web\.1 is unconfirmed: its node has not confirmed that it still runs"):
         await create_and_wait(world, "app:1", lambda machine: setattr(machine.kernel, "is_alive", lambda id: False))
+
+
+@pytest.mark.parametrize("delay", ["report_delay", "exit_delay"])
+@story(1)
+async def test_a_canary_that_exits_unnoticed_at_the_end_of_its_step_does_not_pass(world: Weather, delay) -> None:
+    web = await running(world, 1, canary="50%:20s")
+    world.crashing = lambda task: 22.0 if task.spec.container.image == "app:2" else None
+    await web.update(image="app:2")
+    await world.until(lambda: web.service.gate.percent)
+    setattr(world.machines[0], delay, _LATE)
+    await world.until(lambda: not web.service.gate.percent)
+    assert web.service.update_status.failure.startswith("task web.canary-1 failed")
+
+
+@story(1)
+async def test_a_canary_s_step_fails_at_the_deadline_if_the_node_never_answers(world: Weather) -> None:
+    web = await running(world, 1, canary="50%:20s")
+    await web.update(image="app:2")
+    await world.until(lambda: web.service.gate.percent)
+    world.machines[0].kernel.is_alive = lambda container_id: False
+    await world.until(lambda: not web.service.gate.percent, within=1000)
+    assert web.service.update_status.failure == "task web.canary-1 was not confirmed as running by its node"
+
+
+@story(2)
+async def test_a_canary_older_than_the_deadline_outlasts_a_restart_of_its_daemon(world: Weather) -> None:
+    web = await running(world, 2, canary="50%", update_deadline="30s")
+    await web.update(image="app:2")
+    await asyncio.sleep(60)
+    [canary] = web.canaries()
+    await canary.machine.stop(in_order=True)
+    await asyncio.sleep(20)
+    assert (web.service.update_status.failure, web.service.gate.percent) == ("", 50)
+    await world.until(lambda: web.service.update_status.failure, within=20)

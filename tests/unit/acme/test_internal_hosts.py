@@ -3,6 +3,9 @@
 from datetime import UTC, datetime
 from random import Random
 
+import pytest
+from cryptography import x509
+
 from flota.manager.controllers.acme.facts import Facts, read
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.operations import Operations
@@ -58,3 +61,26 @@ async def test_they_are_renewed_and_follow_the_domains() -> None:
     assert third.keys() == {"shop.lan", "*.b.lan", "shop.example.com"}
     assert len({facts.issuer for facts in third.values()} | {second["shop.lan"].issuer}) == 2
     assert store.clusters.get("c").internal_root != root
+
+
+@pytest.mark.parametrize("ahead", [2 * 3600.0, 40 * DAY, 5000 * DAY])
+async def test_one_that_was_signed_under_a_clock_that_was_ahead_is_replaced_under_the_same_root(ahead) -> None:
+    store, clock = Store(), Clock()
+    LocalProposer(store)
+    cluster = Cluster(id="c", spec={"internal_domains": ["lan"]})
+    service = Service(id="s", spec={"routes": [{"host": "shop.lan"}]})
+    await store.update(lambda tx: (tx.create(cluster), tx.create(service)))
+    loop, now = CertificateLoop(Operations(store, clock, Random(1)), "m1"), clock.time
+
+    async def certificate_at(time: float) -> Facts:
+        clock.time = time
+        while await loop._round() == 0:
+            pass
+        return read(store.secrets.by_name("acme.shop.lan").spec.data)
+
+    early = await certificate_at(now + ahead)
+    corrected = await certificate_at(now)
+    assert corrected.begin <= now < corrected.end
+    assert corrected.issuer == early.issuer
+    assert x509.load_pem_x509_certificate(store.cluster.internal_root).not_valid_before_utc.timestamp() <= now
+    assert await certificate_at(100.0) == corrected, "a clock that says 1970 is the wrong one"

@@ -6,6 +6,7 @@ import pytest
 from cryptography import x509
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
+from flota.manager.ca.service import KEPT_REMOVALS
 from flota.manager.clock import seconds
 from flota.manager.raft.interface import MemberStatus
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
@@ -157,11 +158,12 @@ async def test_a_removed_nodes_certificate_is_refused_for_as_long_as_it_would_be
     old = cluster.store.cluster
     assert old is not None
     long_gone = type(old).FromString(old.SerializeToString())
-    long_gone.removed_nodes["ancient"].FromSeconds(1)
+    for number in range(KEPT_REMOVALS + 1):
+        long_gone.removed_nodes[f"ancient{number}"].FromSeconds(1 + number)
     await cluster.put(long_gone)
     await cluster.control.RemoveNode(RemoveNodeRequest(node_id="w1"), None)
     after = cluster.store.cluster
     assert after is not None
-    assert list(after.removed_nodes) == [node.id]
+    assert set(after.removed_nodes) == {node.id, *long_gone.removed_nodes} - {"ancient0"}
     ends = x509.load_pem_x509_certificate(signed.certificate.certificate_chain).not_valid_after_utc
     assert seconds(after.removed_nodes[node.id]) == pytest.approx(ends.timestamp(), abs=1)

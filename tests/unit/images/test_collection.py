@@ -108,3 +108,11 @@ def test_a_push_does_not_replace_an_image_that_a_service_calls_by_its_id() -> No
     index = Index({"id": pushed})
     assert irreplaceable(index, Needed({"id"})) == set()
     assert irreplaceable(index, Needed({"id"}, {"id"})) == irreplaceable(index, None) == {"id"}
+
+
+def test_a_full_disk_takes_an_image_that_was_used_while_the_clock_was_ahead() -> None:
+    def chosen(ahead: float) -> list[str]:
+        index = Index({"new": replace(IMAGES["new"], used=NOW + ahead)}, LAYERS)
+        return choose(index, (), Rules(), Disk(100, 100), NOW)
+
+    assert (chosen(5), chosen(5000 * DAY)) == ([], ["new"])

@@ -1,4 +1,4 @@
-"""A node certificate that was issued while the clock was ahead stays valid when the clock is corrected."""
+"""A certificate that was issued while the clock was ahead stays valid when the clock is corrected."""
 
 import datetime
 from random import Random
@@ -6,13 +6,17 @@ from random import Random
 import pytest
 from cryptography import x509
 
+from flota.manager.access import user_certificates
 from flota.manager.ca.certificates import NODE_LIFE, Signer, create_request, create_root
 from flota.node.certificate import is_good
 from flota.node.cluster_sync import renewal_time
 from flota.rpc.auth.authentication import CertificateAuthenticator
 from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.tokens import JoinToken, join_authority
 from flota.rpc.auth.x509_facts import validity
+from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import NodeRole
+from flota.v1.users_pb2 import User
 
 NOW = datetime.datetime.now(datetime.UTC)
 ROOT, KEY = create_root()
@@ -45,3 +49,18 @@ def test_renewals_follow_the_lifetime_and_not_the_early_beginning():
         due = renewal_time(x509.load_pem_x509_certificate(chain), rng)
         assert 0.49 < (due - now) / NODE_LIFE < 0.81
         now = due
+
+
+@pytest.mark.parametrize("ahead", AHEAD)
+def test_a_user_s_certificate_stays_valid_and_is_due_after_a_third_of_its_life(ahead):
+    cluster, user, at = Cluster(id="c1", root_ca={"certificate": ROOT, "private_key": KEY}), User(name="a"), NOW + ahead
+    certificate = user_certificates.parse(user_certificates.issue(cluster, user, create_request()[0], at.timestamp()))
+    assert is_good(certificate, NOW)
+    due = [user_certificates.is_due(cluster, user, certificate, (at + NODE_LIFE * n).timestamp()) for n in (0.3, 0.35)]
+    assert due == [False, True]
+
+
+@pytest.mark.parametrize("year", [1971, 2020, 2100])
+def test_the_authority_of_a_token_is_valid_whatever_the_clock_said(year):
+    authority = x509.load_pem_x509_certificate(join_authority(JoinToken.make(ROOT)))
+    assert is_good(authority, datetime.datetime(year, 1, 1, tzinfo=datetime.UTC))

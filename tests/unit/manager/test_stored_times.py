@@ -2,9 +2,18 @@
 
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import flota.manager
-from flota.manager.stored_times import AGES, CALENDAR, DISPLAY, WAITS, timestamp_fields
+from flota.manager.clock import seconds
+from flota.manager.controllers.notifications.deploys import Deploy, announce
+from flota.manager.store import LocalProposer, Store
+from flota.manager.stored_times import AGES, CALENDAR, DISPLAY, WAITS, clamp, timestamp_fields
+from flota.specs.notifications import DEPLOYED
+from flota.v1 import features
+from flota.v1.notifications_pb2 import Notifier
+from flota.v1.objects_pb2 import Cluster
+from flota.v1.stack_pb2 import StackBatch, StackRun
 from flota.v1.store_pb2 import Object
 
 # Modules of the manager that may read the machine's clock. All others get a Clock.
@@ -33,3 +42,19 @@ def test_only_the_listed_modules_read_the_wall_clock():
     found = {str(file.relative_to(root)) for file in root.rglob("*.py") if reading.search(file.read_text())}
     # The store's default is for tests and tools; the manager passes its own clock.
     assert found - {"store/store.py"} == set(WALL_CLOCK_READERS)
+
+
+async def test_notifiers_and_deploys_from_the_future_count_from_the_correction():
+    now, clock = 1.8e9, SimpleNamespace(now=lambda: 2.2e9)
+    store = Store(clock)
+    LocalProposer(store)
+    await store.update(lambda tx: tx.create(Cluster(id="c", feature_level=features.LEVEL)))
+    for thing in (Notifier(id="n", name="n", topics=[DEPLOYED]), StackRun(id="r", finished=True), StackBatch(id="b")):
+        await store.update(lambda tx, thing=thing: tx.create(thing))
+    clock.now = lambda: now
+    await clamp(store, now)
+    notifier = Notifier()
+    notifier.CopyFrom(store.notifiers.get("n"))
+    assert [notice.text for notice in announce(notifier, [Deploy(now + 1, "d", "deployed")], now + 2)] == ["deployed"]
+    for meta in (store.stack_runs.get("r").meta, store.stack_batches.get("b").meta):
+        assert max(seconds(meta.created_at), seconds(meta.updated_at)) < now + 1

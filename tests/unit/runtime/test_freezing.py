@@ -86,3 +86,14 @@ async def test_what_does_not_stop_goes_on_and_whoever_asked_is_told(
 async def test_a_container_that_ends_meanwhile_is_not_waited_for(freezer: Freezer, kernel: Kernel) -> None:
     kernel.forgets()
     await asyncio.wait_for(freezer.freeze("c"), 60)
+
+
+async def test_a_runtime_that_hangs_is_an_error_of_the_container(
+    freezer: Freezer, kernel: Kernel, told: Told, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kernel.says("frozen 1")
+    await freezer.freeze("c")
+    monkeypatch.setattr(pause, "_RUN_LIMIT", 0.01)
+    monkeypatch.setattr(told, "arguments", lambda *_: ["sleep", "5"])
+    with pytest.raises(ContainerError, match="crun could not resume container c"):
+        await freezer.thaw("c")

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import subprocess
 
 import pytest
 
@@ -68,6 +69,16 @@ async def test_cancelling_ends_the_command() -> None:
         await task
     with pytest.raises(ProcessLookupError):
         os.kill(ended[0], 0)
+
+
+async def test_a_command_that_survives_sigkill_does_not_block_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(processes, "_KILL_LIMIT", 0.01)
+    monkeypatch.setattr(subprocess.Popen, "kill", lambda process: None)
+    pids: list[int] = []
+    with pytest.raises(TimeoutError):
+        await processes.run_users(["sleep", "10"], limit=0.01, end=pids.append)
+    # It still runs, so nobody has waited for it.
+    kill(pids[0])
 
 
 async def test_work_that_is_done_to_its_end() -> None:

@@ -19,7 +19,7 @@ from flota.worker.runtime.container import BadContainer, ContainerError, Phase
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks import state_machine
 from flota.worker.tasks.endings import LONGEST
-from flota.worker.tasks.teardown import KILL_TIMEOUT, STUCK
+from flota.worker.tasks.teardown import CLEAN_UP_TIMEOUT, KILL_TIMEOUT, STUCK
 from tests.unit.worker.node import READY, REMOVE, SHUTDOWN, Life, Node, found, task, virtual
 
 ALL = ["ACCEPTED", "PREPARING", "READY", "STARTING", "RUNNING"]
@@ -234,6 +234,23 @@ async def test_a_task_that_survives_sigkill_fails_and_is_removed_once_it_has_end
     assert (node.notes[-1], stuck_conditions(one)) == ("detach", [STUCK])
     await one.gone()
     assert (node.notes[-1], stuck_conditions(one)) == ("remove", [])
+
+
+@pytest.mark.parametrize("step", ["detach", "remove"])
+def test_a_step_of_the_clean_up_that_hangs_is_reported_until_it_ends(step) -> None:
+    @virtual
+    async def story() -> None:
+        one = Life(Node(delays={step: 500.0}), task())
+        await one.until("RUNNING")
+        one.want(REMOVE)
+        await asyncio.sleep(CLEAN_UP_TIMEOUT - 5)
+        assert stuck_conditions(one) == []
+        await asyncio.sleep(20)
+        assert "has not ended after 120 s" in stuck_conditions(one)[0]
+        await asyncio.sleep(500)
+        assert stuck_conditions(one) == []
+
+    story()
 
 
 @pytest.mark.parametrize("kind", [Mount.TYPE_VOLUME, Mount.TYPE_BIND])
