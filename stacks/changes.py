@@ -13,6 +13,7 @@ from flota.stacks.fingerprint import LABEL, fingerprint
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import Plan, Step
 from flota.stacks.records import MAX_BYTES, pack, without_credentials
+from flota.stacks.versions import is_generated
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import FieldPaths, StackChange, StackEvent, StackRevision
@@ -65,20 +66,26 @@ def deploy_changes(
 
 def removal_changes(there: StackState, detach: bool) -> list[StackChange]:
     """The changes that remove a stack. Detached, they wait only until tasks have stopped, which networks need."""
+    generated = sorted(name for name, secret in there.secrets.items() if is_generated(secret))
     steps = [
         Step(kind, name, "remove", object_id=thing.id)
         for kind in ("service", "secret", "config", "network")
         for name, thing in sorted(getattr(there, f"{kind}s").items())
+        if kind != "secret" or name not in generated
     ]
     changes = [_removal(step, "", may_fail=True) for step in steps if step.kind == "service"]
     changes += _object_removals(steps, [change.object_id for change in changes], detach, "")
+    changes += [
+        _warning(f"the generated secret {name} is kept, as volumes are (`flota secret rm` removes it)")
+        for name in generated
+    ]
     return [*changes, StackChange(action=StackChange.ACTION_REMOVE_HISTORY)]
 
 
 def add_fingerprints(changes: Iterable[StackChange]) -> None:
     """Label new secrets with a fingerprint, by which clients that cannot read them detect a new content. Slow."""
     for change in changes:
-        if change.action == CREATE and change.kind == "secret":
+        if change.action == CREATE and change.kind == "secret" and not change.secret.generate_length:
             change.secret.annotations.labels[LABEL] = fingerprint(change.secret.data)
 
 
@@ -106,7 +113,7 @@ def _object_change(step: Step) -> StackChange:
             "(remove the stack, then deploy it anew)"
         )
     if step.object_id:
-        return _write(UPDATE, step, f"Updating {kind} {name}: its labels", "changed")
+        return _write(UPDATE, step, f"Updating {kind} {name}: {step.note or 'its labels'}", "changed")
     if step.action == "change":
         return _write(CREATE, step, f"Creating {kind} {name}: {step.name} has another content now", "rotated")
     return _write(CREATE, step, f"Creating {kind} {name}", "created")

@@ -13,6 +13,8 @@ from flota.stacks.compose.canonical import entries, leaves
 from flota.stacks.compose.canonical.leaves import Reader
 
 EXTENSION = "x-flota"
+# Of a secret.
+GENERATE = "x-generate"
 Tree = dict[str, Any]
 
 

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from flota.specs.services.secret_variables import secrets_in
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Items, Map, Spot, WrittenInt, key_path, text_of
 from flota.stacks.errors import one_line
@@ -22,7 +23,9 @@ _ON_EVERY_NODE = ("/proc", "/sys", "/dev", "/run", "/var/run", "/var/log", "/etc
 _DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 # Constraints that a single node meets.
 _ONE_NODE = re.compile(r"node\.(?:hostname|id|ip)\s*==.*", re.IGNORECASE)
-_SECRET = re.compile(r"(?:^|_)(?:PASSWORD|PASSWD|SECRET|TOKEN|API_KEY|PRIVATE_KEY)$", re.IGNORECASE)
+_SECRET = re.compile(r"(?:PASSWORD|(?:^|_)(?:PASSWD|PASS|SECRET|TOKEN|(?:API|PRIVATE|SECRET)_KEY))$", re.IGNORECASE)
+# scheme://user:password@, unless a template gives the password.
+_URL_PASSWORD = re.compile(r"://[^\s/:@]*:(?!\{\{)[^\s/@]+@")
 # Values of MYSQL_RANDOM_ROOT_PASSWORD and similar variables, which are not secrets.
 _SWITCHES = ("yes", "no", "true", "false", "on", "off", "1", "0")
 
@@ -75,11 +78,21 @@ def _open_secrets(tree: Map) -> Iterator[tuple[Spot, str]]:
     for _, service, spot in _services(tree):
         environment = service.get("environment", Map(spot.place))
         for key, value in environment.items():
-            if _SECRET.search(key) and value and str(value).lower() not in _SWITCHES:
+            if advice := _advice_on_password(key, value):
                 yield (
                     spot.of(service, "environment").of(environment, key),
-                    "everyone who may inspect the service can read it: use secrets:",
+                    f"everyone who may inspect the service can read it: {advice}, and list NAME under secrets: "
+                    "(`x-generate: true` creates a random one)",
                 )
+
+
+def _advice_on_password(key: str, value: str) -> str:
+    """What to write instead of a variable's value; empty if it does not look like a password."""
+    if _URL_PASSWORD.search(value):
+        return 'write {{secret "NAME" | urlencode}} for the password in the URL'
+    if _SECRET.search(key) and value and value.lower() not in _SWITCHES and not secrets_in(value):
+        return 'write {{secret "NAME"}} for the value'
+    return ""
 
 
 def _unused(tree: Map) -> Iterator[tuple[Spot, str]]:

@@ -93,6 +93,11 @@ class StackState:
     # The number of tasks of each service, by name.
     tasks: Mapping[str, int] = field(default_factory=dict)
 
+    @property
+    def used_secrets(self) -> set[str]:
+        """The names of the secrets that its services refer to."""
+        return {each.secret_name for one in self.services.values() for each in one.spec.task.container.secrets}
+
     def __bool__(self) -> bool:
         """Whether the stack has any object."""
         return bool(self.services or self.networks or self.secrets or self.configs)

@@ -27,11 +27,14 @@ from flota.stacks.pruning import deployed, entry
 from flota.stacks.translation.adapting import adapted, network_differences
 from flota.stacks.translation.back import mounts_of, network_tree, service_tree, short_name, unsupported, volume_tree
 from flota.stacks.versions import (
+    GENERATED,
     OBJECT,
     Chosen,
     choose_config,
+    choose_generated,
     choose_secret,
     family,
+    is_generated,
     labels_wanted,
     unwanted,
     with_versions,
@@ -176,7 +179,10 @@ def plan(
     for network in stack.networks:
         steps.append(_network(network.annotations.name, there, stack, network))
     for secret in stack.secrets:
-        chosen = choose_secret(secret, there.secrets, same_secret)
+        if secret.generate_length:
+            chosen = choose_generated(secret.annotations.name, there.secrets, there.used_secrets)
+        else:
+            chosen = choose_secret(secret, there.secrets, same_secret)
         secrets[secret.annotations.name] = chosen.name
         steps.append(_file("secret", secret, there.secrets, chosen))
     for config in stack.configs:
@@ -236,6 +242,8 @@ def differences(old: ServiceSpec, new: ServiceSpec, networks: Mapping[str, str])
 
 
 def _left(kind: str, name: str, prune: bool, there: StackState) -> Step:
+    if kind == "secret" and is_generated(there.secrets[name]):
+        return Step(kind, name, "keep", note="it was generated, so only `flota secret rm` removes it")
     if prune:
         tasks = there.tasks.get(name, 0) if kind == "service" else 0
         return Step(kind, name, "remove", tasks=tasks, object_id=getattr(there, f"{kind}s")[name].id)
@@ -266,7 +274,10 @@ def _file(
         labels = labels_wanted(spec, existing)
         changes = _compared({"labels": dict(existing.spec.annotations.labels)}, {"labels": labels})
         relabelled = type(spec)(annotations=Annotations(name=chosen.name, labels=labels))
-        return Step(kind, name, "change" if changes else "same", changes, spec=relabelled, object_id=existing.id)
+        is_adopted = GENERATED in spec.annotations.labels and GENERATED not in existing.spec.annotations.labels
+        note = "it exists, so it keeps its value and none is generated" if is_adopted else ""
+        action: Action = "change" if changes else "same"
+        return Step(kind, name, action, changes, note=note, spec=relabelled, object_id=existing.id)
     if not chosen.rotates:
         return Step(kind, name, "create", spec=spec)
     version = copy.deepcopy(spec)

@@ -6,12 +6,12 @@ from flota.stacks.fingerprint import LABEL
 from flota.stacks.model import StackState
 from flota.stacks.records import unpack
 from flota.stacks.translation.names import IMAGE
-from flota.stacks.versions import OBJECT
+from flota.stacks.versions import GENERATED, OBJECT
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
 
 # Labels that only a deploy sets; `docker stack deploy` sets that of services, too, and leaves no revision.
-_MARKS = {"service": (IMAGE,), "network": (), "secret": (LABEL, OBJECT), "config": (OBJECT,)}
+_MARKS = {"service": (IMAGE,), "network": (), "secret": (LABEL, OBJECT, GENERATED), "config": (OBJECT,)}
 
 
 def entry(kind: str, name: str) -> str:

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.names import NAMESPACE
-from flota.stacks.versions import family, name_of
+from flota.stacks.versions import family, is_generated, name_of
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
@@ -168,13 +168,14 @@ def trim(past: Sequence[StoredRevision], there: StackState) -> Trimmed:
     old_secrets = _superseded(there.secrets)
     unneeded = [("secret", id) for name, id in old_secrets.items() if name not in secrets]
     unneeded += [("config", id) for name, id in _superseded(there.configs).items() if name not in configs]
-    used = {each.secret_name for service in there.services.values() for each in service.spec.task.container.secrets}
+    used = there.used_secrets
     kept = ", ".join(sorted(name for name in old_secrets if name in secrets and name not in used))
     notice = f"Kept for `flota stack rollback`: secret {kept} (`flota secret rm` removes it for good)" if kept else ""
     return Trimmed(unneeded, notice)
 
 
 def _superseded(things: Mapping[str, T]) -> dict[str, str]:
-    """The ids of versions that have a newer one, by name."""
+    """The ids of versions that have a newer one and were not generated, by name."""
     names = sorted({name_of(thing) for thing in things.values()})
-    return {each.spec.annotations.name: each.id for name in names for each in family(name, things.values())[1:]}
+    older = (each for name in names for each in family(name, things.values())[1:])
+    return {each.spec.annotations.name: each.id for each in older if not is_generated(each)}

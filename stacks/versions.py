@@ -16,6 +16,10 @@ from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec, ServiceSpec
 
 OBJECT = "flota.stack.object"
+# On a secret of `x-generate`. No deploy and no `stack rm` removes it: data in a volume may depend on it.
+GENERATED = "flota.stack.generated"
+# On a secret that holds the value of a variable from an encrypted file: the variable's name.
+FROM_VARIABLE = "flota.stack.variable"
 # Labels with this prefix are flota's own, not the file's.
 _MARK = "flota.stack."
 _LONGEST = 64
@@ -38,6 +42,11 @@ def name_of(thing: Secret | Config) -> str:
     """An object's name in files."""
     annotations = thing.spec.annotations
     return annotations.labels.get(OBJECT) or annotations.name
+
+
+def is_generated(thing: Secret | Config) -> bool:
+    """Whether it outlives its stack, as volumes do."""
+    return isinstance(thing, Secret) and GENERATED in thing.spec.annotations.labels
 
 
 def family(name: str, things: Iterable[T]) -> list[T]:
@@ -78,6 +87,16 @@ def choose_secret(spec: SecretSpec, things: Mapping[str, Secret], same: Callable
         return secret.spec.template_driver == spec.template_driver and same(secret, spec)
 
     return choose(spec.annotations.name, things, fits)
+
+
+def choose_generated(name: str, things: Mapping[str, Secret], used: Collection[str]) -> Chosen:
+    """The version of a secret with `x-generate`; `used` are the names that services refer to.
+
+    A value is generated only if there is none: a database may have stored the one that came from a file before.
+    """
+    versions = family(name, things.values())
+    best = max(versions, key=lambda each: (is_generated(each), each.spec.annotations.name in used), default=None)
+    return Chosen(name, name in things, False) if best is None else Chosen(best.spec.annotations.name, True, False)
 
 
 def choose_config(spec: ConfigSpec, things: Mapping[str, Config]) -> Chosen:

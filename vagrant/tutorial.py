@@ -15,7 +15,7 @@ from machines import Machine, Machines, Typing
 # What the tutorial needs of the official image's entrypoint.
 ENTRYPOINT = """
 export PGDATA=/var/lib/postgresql/data
-[ -e $PGDATA/PG_VERSION ] || { initdb --no-locale --no-sync --pwfile=$POSTGRES_PASSWORD_FILE || exit
+[ -e $PGDATA/PG_VERSION ] || { echo "$POSTGRES_PASSWORD" | initdb --no-locale --no-sync --pwfile=/dev/stdin || exit
   echo 'host all all all scram-sha-256' >>$PGDATA/pg_hba.conf; }
 exec postgres -c 'listen_addresses=*' -c jit=off
 """

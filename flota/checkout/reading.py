@@ -18,6 +18,7 @@ from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import read_text, reading_through
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES
+from flota.stacks.encrypted_variables import encrypted_variables, hide_variables
 from flota.stacks.errors import ComposeError, one_line
 from flota.stacks.model import Stack
 from flota.stacks.translation.stack import translate
@@ -29,6 +30,7 @@ _PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grp
 # The number of unset variables that an error names.
 _MAX_NAMED = 8
 _BUILD_FAILED = "the build failed: "
+_PLAIN_VARIABLES = "viewers can read the variables from encrypted files until a commit after all nodes are upgraded"
 
 
 async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
@@ -131,6 +133,10 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
                 {name: f"{os.path.relpath(at.file, checkout.top)}:{at.line}" for name, at in project.unset.items()}
             )
             check_variables(request, answer.unset_variables)
+            if not request.keeps_plain_variables:
+                hide_variables(project.tree, request.name)
+            elif any(encrypted_variables(project.tree)):
+                warnings.append(_PLAIN_VARIABLES)
             stack = translate(project, request.name, building=True)
         except ComposeError as error:
             if os.path.basename(error.file) not in encrypted:

@@ -4,7 +4,7 @@
 business of whoever renders it.
 """
 
-from flota.templates.engine import Row, Strings, Template, to_json, to_text
+from flota.templates.engine import Row, Strings, Template, UnknownFunction, to_json, to_text
 from flota.templates.parser import TemplateError
 
-__all__ = ["Row", "Strings", "Template", "TemplateError", "to_json", "to_text"]
+__all__ = ["Row", "Strings", "Template", "TemplateError", "UnknownFunction", "to_json", "to_text"]

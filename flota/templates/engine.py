@@ -37,6 +37,10 @@ MAX_STEPS = 1_000_000
 _TOO_LARGE = f"the text becomes larger than {LARGEST >> 20} MiB"
 
 
+class UnknownFunction(TemplateError):
+    """The template calls a function that does not exist. The message quotes no data."""
+
+
 class Template:
     """A template that has been read. Raises TemplateError when it cannot be."""
 
@@ -55,6 +59,10 @@ class Template:
         """Names of the top-level fields that are printed, in order: what a table's header is made of."""
         return [name for node in self._nodes for name in _fields_of(node)]
 
+    def calls(self, function: str) -> list[str | None]:
+        """The argument of each call of `function`, in any branch; None unless it is a single string literal."""
+        return [_literal_argument(call) for call in _calls_of(self._nodes) if call.name == function]
+
     def check_fields(self, data: object) -> None:
         """Raises TemplateError for a field that `data` lacks. Not within range and with, where dot is another value."""
         for names in _paths_of(self._nodes):
@@ -70,6 +78,29 @@ def _fields_of(node: object) -> list[str]:
         case Branch(pipeline=_, body=body, otherwise=otherwise):
             return [name for part in (*body, *otherwise) for name in _fields_of(part)]
     return []
+
+
+def _calls_of(nodes: Iterable[object]) -> Iterator[Call]:
+    for node in nodes:
+        match node:
+            case Call(arguments=arguments):
+                yield node
+                yield from _calls_of(arguments)
+            case Field(base=inner):
+                yield from _calls_of([inner])
+            case Method(field=inner, arguments=arguments):
+                yield from _calls_of([inner, *arguments])
+            case Pipeline(commands=commands):
+                yield from _calls_of(commands)
+            case Branch(pipeline=pipeline, body=body, otherwise=otherwise):
+                yield from _calls_of([pipeline, *body, *otherwise])
+
+
+def _literal_argument(call: Call) -> str | None:
+    match call.arguments:
+        case (Literal(value=str(text)),):
+            return text
+    return None
 
 
 def _paths_of(nodes: Iterable[object]) -> Iterator[tuple[str, ...]]:
@@ -206,7 +237,7 @@ class _Run:
             return value
         function = self._functions.get(call.name)
         if function is None:
-            raise TemplateError(f"function {call.name!r} not defined{_did_you_mean(call.name, self._functions)}")
+            raise UnknownFunction(f"function {call.name!r} not defined{_did_you_mean(call.name, self._functions)}")
         return _applied(call.name, function, [*(self._evaluate(argument, dot) for argument in call.arguments), *last])
 
 

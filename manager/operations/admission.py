@@ -4,6 +4,7 @@ from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, InvalidArgument
 from flota.specs.constraints import reservations_named
 from flota.specs.limits import ALL_OF_NODE
+from flota.specs.services.worker_features import needed_feature
 from flota.specs.words import word
 from flota.v1 import features
 from flota.v1.network_options import BRIDGE, PREDEFINED, is_in_lan
@@ -18,6 +19,8 @@ def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
     """Raises FailedPrecondition if the spec uses a feature that a manager would ignore."""
     for feature in features.used_by(spec):
         tx.check_feature(feature)
+    if needed := needed_feature(spec.task.container):
+        tx.check_feature(needed)
     if any(one.count == ALL_OF_NODE for one in spec.task.resources.reservations.generic):
         tx.check_feature(features.ALL_GENERIC_RESOURCES)
     if reservations_named(spec.task.placement.constraints):

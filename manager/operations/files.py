@@ -1,5 +1,7 @@
 """Create, relabel and remove secrets and configs, inside a transaction. A new content is a new object."""
 
+import secrets
+import string
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -27,6 +29,7 @@ from flota.rpc.errors import AlreadyExists, InvalidArgument
 from flota.specs.errors import SpecError
 from flota.specs.ownership import BACKUP_SECRET, HOOK_SERVICE
 from flota.specs.routing.definitions import read_file
+from flota.v1 import features
 from flota.v1.front_door import (
     CERTIFICATE,
     DNS,
@@ -44,6 +47,8 @@ from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, Version
 
 M = TypeVar("M", Secret, Config)
+# These need no quoting in URLs, shells or SQL.
+_GENERATED_CHARACTERS = string.ascii_letters + string.digits
 
 
 @dataclass(frozen=True)
@@ -83,8 +88,12 @@ def create_file(
     made = kind.make(id=id or op.new_id())
     made.spec.MergeFromString(spec.SerializeToString())
     _admit(tx, op.caller_in(tx), kind.word, made.spec, None)
+    for feature in features.used_by(made.spec):
+        tx.check_feature(feature)
+    if isinstance(made, Secret) and made.spec.generate_length and not head_only:
+        _generate(made.spec)
     if kind.word == SECRET.word and not head_only:
-        _check_purpose(spec.annotations, spec.data)
+        _check_purpose(spec.annotations, made.spec.data)
     elif not head_only:
         _check_door_config(spec.annotations, spec.data)
     if (holder := kind.view(tx).by_name(name)) is not None:
@@ -93,6 +102,12 @@ def create_file(
         check_revision(tx, op, made)
     tx.create(made)
     return made
+
+
+def _generate(spec: SecretSpec) -> None:
+    # Not the operation's source of ids, which may be seeded.
+    spec.data = "".join(secrets.choice(_GENERATED_CHARACTERS) for _ in range(spec.generate_length)).encode()
+    spec.ClearField("generate_length")
 
 
 def relabel_file(

@@ -10,7 +10,9 @@ from dataclasses import dataclass
 from flota.specs.limits import ALL_OF_NODE
 from flota.specs.networks.policy import needs_enforcement
 from flota.specs.rules.mounts import TEMPLATE
+from flota.specs.services.worker_features import needed_feature
 from flota.specs.volumes.copies import is_copied, is_leased
+from flota.v1.features import Feature
 from flota.v1.network_options import PARENT_OPTION, is_encrypted, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import TaskSpec
@@ -67,6 +69,8 @@ class Demand:
     copies: bool = False
     # Likewise, it limits who may connect.
     policy: bool = False
+    # Likewise, a setting of its container.
+    feature: Feature | None = None
     # Network devices through which its networks are in the LAN.
     devices: tuple[str, ...] = ()
     # It is on a network that nodes carry as plain VXLAN, within a tunnel or not.
@@ -112,6 +116,7 @@ class Demand:
             volumes=bound_volumes(task),
             copies=any(is_copied(mount) or is_leased(mount) for mount in spec.container.mounts),
             policy=needs_enforcement(task),
+            feature=needed_feature(spec.container),
             devices=_devices(task, find_network),
             plain_networks=_has_plain_networks(task, find_network),
         )

@@ -15,6 +15,7 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet, affinity_fits, has_data, missing_devices
 from flota.specs.constraints import RESERVED_FOR, is_admitted, node_fits
 from flota.specs.limits import ALL_OF_NODE, DEFAULT_REPLICAS_PER_NODE
+from flota.v1 import features
 from flota.v1.objects_pb2 import Task
 from flota.v1.platforms import platform_fits
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState
@@ -159,6 +160,10 @@ def _no_devices(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
     return f"it has no network device {', '.join(missing_devices(demand, info))}, which leads to the LAN"
 
 
+def _feature_name(demand: Demand) -> str:
+    return demand.feature.what if demand.feature is not None else ""
+
+
 FILTERS = (
     Filter(
         "ready",
@@ -222,6 +227,13 @@ FILTERS = (
         "flota on 1 node is too old for copies and leases",
         "flota on {n} nodes is too old for copies and leases",
         lambda demand, info, nodes: "its flota is too old for copies and leases: upgrade it",
+    ),
+    Filter(
+        "features",
+        lambda demand, info, nodes: demand.feature is None or features.supports(info.node, demand.feature),
+        "flota on 1 node is too old for {feature}",
+        "flota on {n} nodes is too old for {feature}",
+        lambda demand, info, nodes: f"its flota is too old for {_feature_name(demand)}: upgrade it",
     ),
     Filter(
         "network policy",
@@ -299,9 +311,9 @@ def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
     refused = Counter(refusal.name for info in infos if (refusal := first_refusal(demand, info, nodes)) is not None)
     words = {one.name: one for one in FILTERS}
     order = {one.name: place for place, one in enumerate(FILTERS)}
-    devices = " or ".join(demand.devices)
+    details = {"devices": " or ".join(demand.devices), "feature": _feature_name(demand)}
     reasons = [
-        (words[name].one if count == 1 else words[name].many).format(n=count, devices=devices)
+        (words[name].one if count == 1 else words[name].many).format(n=count, **details)
         for name, count in sorted(refused.items(), key=lambda item: (-item[1], order[item[0]]))
     ]
     told = f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"

@@ -18,6 +18,7 @@ from flota.specs.constraints import is_admitted, node_fits
 from flota.specs.networks.required_tunnels import ALONE, standing_of
 from flota.specs.node_memory import allocatable
 from flota.specs.order import creation_order
+from flota.v1 import features
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Cluster, Node, Task
 from flota.v1.platforms import platform_fits
@@ -441,6 +442,7 @@ def statically_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
         and platform_fits(demand.platforms, info.node)
         and (not demand.copies or info.node.description.copies_volumes)
         and (not demand.policy or info.node.description.enforces_policy)
+        and (demand.feature is None or features.supports(info.node, demand.feature))
         and (not demand.devices or not missing_devices(demand, info))
         and not (demand.plain_networks and nodes.is_cut_off(info))
     )

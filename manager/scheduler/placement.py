@@ -142,6 +142,7 @@ class Placement:
             demand.devices,
             demand.copies,
             demand.policy,
+            demand.feature,
             demand.plain_networks,
             demand.avoided,
         )

@@ -11,6 +11,7 @@ import re
 from collections import ChainMap
 from collections.abc import Mapping
 
+from flota.stacks.compose.confidential import derived
 from flota.stacks.compose.interpolation import BadTemplate, Variables
 from flota.stacks.compose.notes import note, note_quotes
 from flota.stacks.compose.tree import Place
@@ -44,7 +45,7 @@ def read_variables(
     Values may refer to the `environment`, to earlier lines, and to files `before` this one. Undefined variables are
     added to `unset`.
     """
-    return _Reader(text.removeprefix("\ufeff"), file, environment, before or {}, unset).read()
+    return _Reader(derived(text.removeprefix("\ufeff"), text), file, environment, before or {}, unset).read()
 
 
 def read_raw(text: str, file: str) -> dict[str, str | None]:
@@ -60,7 +61,7 @@ def read_raw(text: str, file: str) -> dict[str, str | None]:
             key, equals, value = line.partition("=")
             if not key.strip() or any(character.isspace() for character in key.strip()):
                 raise ComposeError(f"{line!r} is not KEY=VALUE", file, number)
-            values[key.strip()] = value if equals else None
+            values[key.strip()] = derived(value, text) if equals else None
     return values
 
 
@@ -152,9 +153,9 @@ class _Reader:
         return value
 
     def _put(self, key: str, value: str | None) -> None:
-        self._values[key] = value
+        self._values[key] = None
         if value is not None:
-            self._said[key] = value
+            self._values[key] = self._said[key] = derived(value, self._text)
 
     def _quoted(self, quote: str, line: int) -> str:
         """A quoted value; after it only a comment may follow."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.tree import Spot
 from flota.stacks.encodings import decoded
 from flota.stacks.errors import ComposeError
@@ -50,13 +51,18 @@ def is_to_be_read(path: str, test: Callable[[str], bool] = os.path.exists) -> bo
 
 def read_bytes(path: str, asked_at: Spot | None = None) -> bytes:
     """A file's content; `asked_at` is the key that refers to it."""
+    return _read(path, asked_at)[0]
+
+
+def _read(path: str, asked_at: Spot | None) -> tuple[bytes, bool]:
+    """A file's content, and whether it was decrypted."""
     try:
         if _refused.get():
             raise ValueError(_refused.get())
         located, opened = _guards.get()
         with open(located(path), "rb") as file:
-            data = file.read(MAX_BYTES + 1)
-        data = opened(path, data) if len(data) <= MAX_BYTES else data
+            stored = file.read(MAX_BYTES + 1)
+        data = opened(path, stored) if len(stored) <= MAX_BYTES else stored
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         if asked_at is not None:
@@ -64,14 +70,14 @@ def read_bytes(path: str, asked_at: Spot | None = None) -> bytes:
         raise ComposeError(f"cannot read it: {reason}", path) from None
     if len(data) > MAX_BYTES:
         raise ComposeError(f"the file is larger than {MAX_BYTES >> 20} MiB", path)
-    return data
+    return data, data != stored
 
 
 def read_text(path: str, asked_at: Spot | None = None, shown: str = "") -> str:
     """A file's content as text. `shown` is the file's name in errors about its content."""
-    data = read_bytes(path, asked_at)
+    data, was_encrypted = _read(path, asked_at)
     try:
-        return decoded(data)
+        return Confidential(decoded(data)) if was_encrypted else decoded(data)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ComposeError("it is not text in UTF-8: save it in that encoding", shown or path, line) from None

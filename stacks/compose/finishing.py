@@ -12,6 +12,7 @@ from flota.specs.errors import did_you_mean
 from flota.stacks.compose.dotenv import read_raw, read_variables
 from flota.stacks.compose.files import is_to_be_read, read_text
 from flota.stacks.compose.tree import Items, Map, Place, Spot
+from flota.stacks.fields import GENERATE
 
 # A service's key, and its equivalent under deploy:.
 _UNDER_DEPLOY = {
@@ -21,7 +22,7 @@ _UNDER_DEPLOY = {
     "pids_limit": ("resources", "limits", "pids"),
     "mem_reservation": ("resources", "reservations", "memory"),
 }
-_CONTENT = ("file", "environment", "content", "driver")
+_CONTENT = ("file", "environment", "content", "driver", GENERATE)
 
 
 def finish(
@@ -113,7 +114,7 @@ def _read_env_files(service: Map, spot: Spot, environment: Mapping[str, str], un
             service.drop(key)
             continue
         made = Map(service.place_of(key) if own is None else own.place)
-        said = {name: str(value) for name, value in (own or {}).items() if value is not None}
+        said = {name: value for name, value in (own or {}).items() if value is not None}
         for index, file in enumerate(files):
             here = spot.of(service, key).of(files, index)
             for name, value in _variables_of(file, here, {**said, **environment}, made, unset).items():
@@ -126,7 +127,7 @@ def _read_env_files(service: Map, spot: Spot, environment: Mapping[str, str], un
             if value is None and section == "environment":
                 made.drop(name)
             else:
-                made[name] = value or ""
+                made[name] = "" if value is None else value
         service.put(section, made, made.place)
         service.drop(key)
 
@@ -239,16 +240,18 @@ def _check_defined(tree: Map, section: str, name: str, spot: Spot) -> None:
 def _check_object(section: str, entry: Map, spot: Spot) -> Iterator[str]:
     """Yields a line for each key that an external object cannot have: Docker's tools ignore these, too."""
     if entry.get("external"):
-        for key in [key for key in entry if key not in ("external", "name") and not key.startswith("x-")]:
+        unknown = [key for key in entry if key.startswith("x-") and key != GENERATE]
+        for key in [key for key in entry if key not in ("external", "name", *unknown)]:
             here = spot.of(entry, key)
             yield str(here.error(f"it is ignored: an external {section.removesuffix('s')} is made elsewhere"))
             entry.drop(key)
         return
     if section not in ("secrets", "configs"):
         return
-    sources = [key for key in _CONTENT if key in entry]
+    sources = [key for key in _CONTENT if key in entry and (key != GENERATE or section == "secrets")]
     if not sources:
-        spot.fail("where does its content come from? file:, environment:, content: or external: true is needed")
+        hint = f" (or {GENERATE}: true)" if section == "secrets" else ""
+        spot.fail(f"where does its content come from? file:, environment:, content: or external: true is needed{hint}")
     if len(sources) > 1:
         spot.of(entry, sources[1]).fail(f"{sources[0]}: and {sources[1]}: cannot both give the content")
     if sources[0] == "driver":

@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from flota.stacks.compose.confidential import Confidential, derived
+from flota.stacks.compose.notes import note
 from flota.stacks.compose.tree import Items, Map, Place, Spot
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -51,7 +53,7 @@ class Variables:
             if size > _MAX_LENGTH:
                 raise BadTemplate(f"the text grows beyond {_MAX_LENGTH:,} characters")
         parts.append(text[at:])
-        return "".join(parts)
+        return derived("".join(parts), *parts)
 
     def _one(self, text: str, dollar: int, place: Place, depth: int) -> tuple[str, int]:
         """The value of the variable at `dollar`, and the position after it."""
@@ -140,9 +142,12 @@ def interpolate(tree: Map, variables: Variables) -> None:
 def _filled(value: object, variables: Variables, spot: Spot) -> object:
     if isinstance(value, str):
         try:
-            return variables.expand(value, spot.place)
+            filled = variables.expand(value, spot.place)
         except BadTemplate as error:
             raise spot.error(str(error)) from None
+        if isinstance(filled, Confidential) and not _stays_hidden(spot.path):
+            note(spot, "viewers can read this value of an encrypted file: only those in environment: become secrets")
+        return filled
     if isinstance(value, Map):
         for key in value:
             value[key] = _filled(value[key], variables, spot.of(value, key))
@@ -150,3 +155,8 @@ def _filled(value: object, variables: Variables, spot: Spot) -> object:
         for index, each in enumerate(value):
             value[index] = _filled(each, variables, spot.of(value, index))
     return value
+
+
+def _stays_hidden(path: tuple[str | int, ...]) -> bool:
+    """Whether the value at `path` appears in no spec."""
+    return path[0] == "secrets" or (path[0] == "services" and path[2:3] in (("environment",), ("build",)))

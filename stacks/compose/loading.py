@@ -14,6 +14,7 @@ from typing import Any
 from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical.document import make_canonical
 from flota.stacks.compose.canonical.leaves import keeping_variables
+from flota.stacks.compose.confidential import Confidential, derived
 from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import is_to_be_read, read_text
 from flota.stacks.compose.finishing import finish, name_built_images
@@ -79,7 +80,7 @@ def documents_of(sources: Iterable[Source]) -> Iterator[Source]:
         # At the beginning of a line it is always a document marker, even within a multi-line string.
         marks = [number for number, line in enumerate(lines) if line == "---" or line.startswith(("--- ", "---\r"))]
         parts = [
-            Source(source.name, "\n" * start + "\n".join(lines[start:end]))
+            Source(source.name, derived("\n" * start + "\n".join(lines[start:end]), source.text))
             for start, end in zip([0, *marks], [*marks, len(lines)], strict=True)
             if any(line.strip(" \r-.") and not line.startswith(("#", "%")) for line in lines[start:end])
         ]
@@ -206,6 +207,10 @@ class _Loader:
         validate(tree)
         with keeping_variables(not self._with_variables):
             make_canonical(tree, folder)
+        if isinstance(source.text, Confidential):
+            for service in tree.get("services", {}).values():
+                variables = service.get("environment", {})
+                variables |= {name: Confidential(value) for name, value in variables.items() if value is not None}
         return tree
 
     # --- include --------------------------------------------------------------------------------------------------

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from flota.specs.rules.files import check_file_head, check_file_spec
+from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_file_spec
 from flota.specs.rules.network import check_network
 from flota.stacks.compose.files import read_bytes
 from flota.stacks.compose.notes import note
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.encodings import warning_of_mark
+from flota.stacks.fields import GENERATE
 from flota.stacks.translation.names import labels, object_name
 from flota.stacks.translation.refusals import FILE, NETWORK, refusing
+from flota.stacks.versions import GENERATED
 from flota.v1.network_options import MTU_OPTION
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, IpamConfig
@@ -71,9 +73,13 @@ def secret_spec(stack: str, name: str, entry: Map, spot: Spot, environment: Mapp
     """A secret to create, with its data. Raises ComposeError."""
     spec = SecretSpec(
         annotations=Annotations(name=object_name(stack, name, entry, spot), labels=labels(stack, entry.get("labels"))),
-        data=data_of(entry, spot, environment),
         template_driver=entry.get("template_driver", ""),
     )
+    if GENERATE in entry:
+        spec.generate_length = entry[GENERATE].get("length", DEFAULT_GENERATED)
+        spec.annotations.labels[GENERATED] = "true"
+    else:
+        spec.data = data_of(entry, spot, environment)
     _check("secret", spec, entry, spot)
     return spec
 
@@ -92,7 +98,7 @@ def config_spec(stack: str, name: str, entry: Map, spot: Spot, environment: Mapp
 def _check(word: str, spec: SecretSpec | ConfigSpec, entry: Map, spot: Spot) -> None:
     with refusing(entry, spot, FILE):
         check_file_head(word, spec)
-    source = next(key for key in ("file", "environment", "content") if key in entry)
+    source = next(key for key in ("file", "environment", "content", GENERATE) if key in entry)
     with refusing(entry, spot.of(entry, source), FILE):
         check_file_spec(word, spec)
 

@@ -70,6 +70,7 @@ SERVICE: Table = {
     "task.container.configs.*.file.name": ("configs.*.target", ""),
     "task.container.configs.*.file.uid": ("configs.*.uid", "{value!r} is not a number"),
     "task.container.devices.*": ("devices.*", ""),
+    "task.container.env.*": ("environment.*", ""),
     "task.container.healthcheck": ("healthcheck", ""),
     "task.container.healthcheck.test": (
         "healthcheck.test",

@@ -55,9 +55,10 @@ class Log:
 
 @dataclass(frozen=True)
 class Container:
-    """Everything that is needed to create a container. `task` is expanded: it has no templates."""
+    """Everything that is needed to create a container."""
 
-    task: Task
+    # Expanded, also with the values of secrets in its variables: write it only below RUN.
+    task: Task = field(repr=False)
     image: ImageConfig
     # Names of directories in the layer store, lowest first.
     layers: tuple[str, ...]

@@ -14,7 +14,7 @@ from flota.worker.runtime.container import BadContainer, Container, PlacedFile
 from flota.worker.tasks.dependencies import Image, TaskDependencies
 from flota.worker.tasks.health import Check, merged
 from flota.worker.tasks.log_driver import log_of
-from flota.worker.tasks.template import expanded, render_payload
+from flota.worker.tasks.template import expanded, render_payload, with_secrets
 from flota.worker.volumes.hidden import hidden_volumes
 
 
@@ -56,7 +56,8 @@ async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int,
     prepared.hidden_volumes.extend(hidden_volumes(container.mounts, image.config.volumes))
     prepared.mounted_image_ids.extend(one.id for one in mounted.values())
     parts.images.hold(task.id, image.id, *prepared.mounted_image_ids)
-    files = _files(wanted, parts)
+    confidential = with_secrets(task, wanted, parts.node, parts.payloads)
+    files = _files(confidential, parts)
     log = log_of(task.log_driver)
     order = _order(wanted, image.id, image.config, parts.node.hostname)
     async with parts.attachments.slot():
@@ -64,7 +65,7 @@ async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int,
     prepared.ports.extend(sandbox.ports)
     await parts.containers.create(
         Container(
-            wanted,
+            confidential,
             image.config,
             image.layers,
             sandbox,
@@ -87,8 +88,8 @@ async def renew_files(task: Task, parts: TaskDependencies) -> bool:
 
     Raises ContainerError, OSError.
     """
-    wanted = expanded(task, parts.node)
-    return await parts.containers.renew_files(task.id, _files(wanted, parts))
+    confidential = with_secrets(task, expanded(task, parts.node), parts.node, parts.payloads)
+    return await parts.containers.renew_files(task.id, _files(confidential, parts))
 
 
 def decide(task: Task, image_id: str, image: ImageConfig) -> PreparedTask:

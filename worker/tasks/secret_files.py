@@ -1,15 +1,14 @@
 """Secrets and configs of this node's tasks: kept in memory only, and passed to containers as files."""
 
-import posixpath
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
+from flota.specs.services.secret_variables import SECRETS_DIRECTORY, find_file, find_secret
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Config, Secret, Task
 from flota.v1.types_pb2 import FileTarget
 from flota.worker.runtime.container import BadContainer, ContainerError, PlacedFile
 
-_SECRETS = "/run/secrets/"
 _MODE = 0o444
 TEMPLATED = "golang"
 
@@ -38,18 +37,22 @@ class SecretFiles:
                 else:
                     known[kind][item.id] = item
 
-    def secret(self, task: Task, target: str) -> bytes:
-        """The secret that the task has under the name `target`. Raises BadContainer, ContainerError."""
-        references = task.spec.container.secrets
-        index = _find(target, [(each.file.name, each.secret_name) for each in references], _SECRETS)
-        if index is not None:
-            return self._secret(references[index].secret_id, references[index].secret_name).spec.data
-        raise BadContainer(f"a template asks for secret {target!r}, which the service does not have")
+    def secret(self, task: Task, target: str, render: Render | None = None) -> bytes:
+        """The secret that the task has under the name `target`; with `render`, expanded if it is a template.
+
+        Raises BadContainer, ContainerError.
+        """
+        index = find_secret(task.spec.container, target)
+        if index is None:
+            raise BadContainer(f"a template asks for secret {target!r}, which the service does not have")
+        one = task.spec.container.secrets[index]
+        spec = self._secret(one.secret_id, one.secret_name).spec
+        return _content("secret", one.secret_name, spec.data, spec.template_driver, render) if render else spec.data
 
     def config(self, task: Task, target: str) -> bytes:
         """The config that the task has under the name `target`. Raises BadContainer, ContainerError."""
         references = task.spec.container.configs
-        index = _find(target, [(each.file.name, each.config_name) for each in references], "/")
+        index = find_file(target, [(each.file.name, each.config_name) for each in references], "/")
         if index is not None:
             return self._config(references[index].config_id, references[index].config_name).spec.data
         raise BadContainer(f"a template asks for config {target!r}, which the service does not have")
@@ -63,7 +66,7 @@ class SecretFiles:
         for one in task.spec.container.secrets:
             secret = self._secret(one.secret_id, one.secret_name).spec
             data = _content("secret", one.secret_name, secret.data, secret.template_driver, render)
-            result.append(_placed(one.file, one.secret_name, _SECRETS, data))
+            result.append(_placed(one.file, one.secret_name, SECRETS_DIRECTORY, data))
         for other in task.spec.container.configs:
             config = self._config(other.config_id, other.config_name).spec
             data = _content("config", other.config_name, config.data, config.template_driver, render)
@@ -79,23 +82,6 @@ class SecretFiles:
         if (found := self._configs.get(config_id)) is None:
             raise ContainerError(f"config {name} has not arrived on this node yet")
         return found
-
-
-def _find(wanted: str, references: Sequence[tuple[str, str]], directory: str) -> int | None:
-    """The index of the reference (target, name) that a template means.
-
-    First the target as it is written, as in Docker; then the object's name; then another spelling of the target's path,
-    since a stack gives the config `site` the target `/site`.
-    """
-    targets = [target or name for target, name in references]
-    for key, keys in (
-        (wanted, targets),
-        (wanted, [name for _, name in references]),
-        (posixpath.join(directory, wanted), [posixpath.join(directory, target) for target in targets]),
-    ):
-        if key in keys:
-            return keys.index(key)
-    return None
 
 
 def _content(kind: str, name: str, data: bytes, driver: str, render: Render) -> bytes:

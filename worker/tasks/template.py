@@ -2,13 +2,18 @@
 
 They are allowed in env, hostname and mounts, and in the content of secrets and configs made with --template-driver
 golang, where `env`, `secret` and `config` also work. The available fields are those of SwarmKit's template package.
+
+A variable may use `secret` too. `expanded` leaves such a variable as it is, because its result is shown to users, sent
+to log collectors and committed to images. Only the container gets the result of `with_secrets`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from urllib.parse import quote
 
+from flota.specs.services.secret_variables import secrets_in
 from flota.specs.services.task_templates import NodeFacts as NodeFacts
 from flota.specs.services.task_templates import template_data
-from flota.templates import Template, TemplateError
+from flota.templates import Template, TemplateError, UnknownFunction, to_text
 from flota.v1.ids import container_id
 from flota.v1.network_options import HOST
 from flota.v1.objects_pb2 import Task
@@ -18,6 +23,9 @@ from flota.worker.runtime.container import BadContainer
 from flota.worker.tasks.secret_files import SecretFiles
 
 _MARK = "{{"
+_HIDDEN = "it fails on a value that may be secret, so the reason is not shown"
+# Bytes of NAME=VALUE from which execve fails: the kernel's MAX_ARG_STRLEN.
+_TOO_LARGE_VARIABLE = 128 << 10
 
 
 def expanded(task: Task, node: NodeFacts) -> Task:
@@ -36,7 +44,8 @@ def expanded(task: Task, node: NodeFacts) -> Task:
     container.hostname = _render("hostname", container.hostname, data)
     for index, entry in enumerate(container.env):
         name, equals, value = entry.partition("=")
-        container.env[index] = name + equals + _render(f"environment variable {name}", value, data)
+        if not secrets_in(value):
+            container.env[index] = name + equals + _render(f"environment variable {name}", value, data)
     for mount in container.mounts:
         _expand_mount(mount, data)
     return result
@@ -52,18 +61,79 @@ def as_it_runs(task: Task, node: NodeFacts) -> Task:
         return copy
 
 
+def with_secrets(assigned: Task, task: Task, node: NodeFacts, payloads: SecretFiles) -> Task:
+    """`task`, which is `assigned` expanded, with the values of secrets in its variables. Never store or show it.
+
+    Raises BadContainer, and ContainerError while a secret has not arrived yet.
+    """
+    # In `task`, a label or hostname that was filled in may look like a reference.
+    entries = (entry.partition("=") for entry in assigned.spec.container.env)
+    templates = [(index, name, value) for index, (name, _, value) in enumerate(entries) if secrets_in(value)]
+    if not templates or not task.service_id:
+        return task
+
+    def inner_secret(target: str) -> str:
+        return _text(target, payloads.secret(task, target))
+
+    def render_secret(what: str, text: str) -> str:
+        return _render_confidential(what, text, task, node, payloads, inner_secret)
+
+    def secret(target: str) -> str:
+        return _text(target, payloads.secret(task, target, render_secret))
+
+    result = Task()
+    result.CopyFrom(task)
+    for index, name, template in templates:
+        what = f"environment variable {name}"
+        variable = f"{name}={_render_confidential(what, template, task, node, payloads, secret)}"
+        if "\0" in variable:
+            raise BadContainer(f"invalid {what}: its secret contains a NUL character; read the file instead")
+        if len(variable.encode()) >= _TOO_LARGE_VARIABLE:
+            limit = f"{_TOO_LARGE_VARIABLE >> 10} KiB"
+            raise BadContainer(f"invalid {what}: with its secret it has {limit} or more; read the file instead")
+        result.spec.container.env[index] = variable
+    return result
+
+
+def _text(target: str, content: bytes) -> str:
+    """A secret as part of a variable: without the final newline that `echo` and editors add."""
+    try:
+        return content.decode().removesuffix("\n")
+    except UnicodeDecodeError:
+        raise BadContainer(f"secret {target!r} is used in a variable and is not UTF-8 text") from None
+
+
 def render_payload(what: str, text: str, task: Task, node: NodeFacts, payloads: SecretFiles) -> str:
     """The content of a secret or config (`what`, for users) for `task`, which is expanded. Raises BadContainer."""
+
+    def secret(target: str) -> str:
+        return payloads.secret(task, target).decode(errors="replace")
+
+    return _render_confidential(what, text, task, node, payloads, secret)
+
+
+def _render_confidential(
+    what: str, text: str, task: Task, node: NodeFacts, payloads: SecretFiles, secret: Callable[[str], str]
+) -> str:
+    """Viewers read a task's error, so it has no details once the template has read a value that may be secret."""
     variables = dict(entry.partition("=")[::2] for entry in task.spec.container.env)
+    values: list[str] = []
+
+    def remembered(value: str) -> str:
+        values.append(value)
+        return value
+
     functions = {
-        "env": lambda name: variables.get(name, ""),
-        "secret": lambda target: payloads.secret(task, target).decode(errors="replace"),
+        "env": lambda name: remembered(variables.get(name, "")),
+        "secret": lambda target: remembered(secret(target)),
         "config": lambda target: payloads.config(task, target).decode(errors="replace"),
+        "urlencode": lambda value: quote(to_text(value), safe=""),
     }
     try:
         return Template(text, literal=True).render(template_data(task, node), functions)
     except TemplateError as error:
-        raise BadContainer(f"invalid template in {what}: {error}") from None
+        is_safe = not values or isinstance(error, UnknownFunction)
+        raise BadContainer(f"invalid template in {what}: {error if is_safe else _HIDDEN}") from None
 
 
 def _has_templates(container: ContainerSpec) -> bool:

@@ -21,7 +21,7 @@ from flota.client.names import suggestion_from
 @click.argument("names", nargs=-1, required=True, metavar="STACK...", shell_complete=completion.stacks)
 @talks
 async def rm(session: Session, names: tuple[str, ...], detach: bool) -> None:
-    """Remove stacks: their services, networks, secrets and configs. Volumes stay."""
+    """Remove stacks: their services, networks, secrets and configs. Volumes and generated secrets stay."""
     from flota.cli.stack.reporting import printing
     from flota.client.stacks.actions import remove
 

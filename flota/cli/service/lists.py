@@ -18,6 +18,7 @@ from flota.cli.service.scalars import read_flag
 from flota.specs import capabilities
 from flota.specs.errors import BadValue
 from flota.specs.networks.policy import inherit_allow
+from flota.specs.services.secret_variables import reference
 from flota.specs.settings.row import Setting
 from flota.specs.syntax.devices import GPU, parse_device, parse_gpus
 from flota.specs.syntax.hosts import parse_host
@@ -186,10 +187,9 @@ def _change_backups(spec: ServiceSpec, flags: Flags) -> None:
 
 def _change_files(spec: ServiceSpec, flags: Flags) -> None:
     container = spec.task.container
-    secrets = [
-        SecretReference(secret_name=name, file=file)
-        for name, file in _read(flags, "secret_add", lambda text: values.file_reference(text, ""))
-    ]
+    added = _read(flags, "secret_add", values.secret_reference)
+    secrets = [SecretReference(secret_name=name, file=file) for name, file, _ in added]
+    former_targets = {each.file.name for each in container.secrets}
     configs = [
         ConfigReference(config_name=name, file=file)
         for name, file in _read(flags, "config_add", lambda text: values.file_reference(text, "/"))
@@ -205,6 +205,19 @@ def _change_files(spec: ServiceSpec, flags: Flags) -> None:
         container.configs.extend(kept_configs)
     _change_list(container.secrets, secrets, (), lambda each: each.file.name)
     _change_list(container.configs, configs, (), lambda each: each.file.name)
+    variables = {variable: reference(file.name) for _, file, variable in added if variable}
+    _change_secret_variables(spec, flags, variables, former_targets - {each.file.name for each in container.secrets})
+
+
+def _change_secret_variables(spec: ServiceSpec, flags: Flags, added: Mapping[str, str], gone_targets: set[str]) -> None:
+    """Add the variables of `--secret …,env=NAME`, and remove those of secrets that the service no longer has."""
+    field = spec.task.container.env
+    if twice := sorted(added.keys() & set(map(_env_key, flags.get("env_add") or ()))):
+        raise BadFlag(f"the variable {twice[0]} is given by --env and by --secret: leave one of them out")
+    gone_values = set(map(reference, gone_targets))
+    gone = [_env_key(each) for each in field if each.partition("=")[2] in gone_values]
+    if added or gone:
+        _change_list(field, (f"{name}={value}" for name, value in added.items()), gone, _env_key)
 
 
 def _change_capabilities(spec: ServiceSpec, flags: Flags) -> None:

@@ -73,7 +73,17 @@ def network(text: str) -> NetworkAttachmentConfig:
     return attachment
 
 
-def file_reference(text: str, folder: str) -> tuple[str, FileTarget]:
+def secret_reference(text: str) -> tuple[str, FileTarget, str]:
+    """As `file_reference`, and the name of the variable that env= gives the secret to, if any."""
+    keys = (*_FILE_KEYS, "env")
+    name, file = file_reference(text, "", keys)
+    variables = [value for key, value in read_pairs(text, keys) if key == "env"] if "=" in text else []
+    if len(variables) > 1 or any("=" in one for one in variables):
+        raise BadValue(text, "env= takes the name of one variable")
+    return name, file, "".join(variables)
+
+
+def file_reference(text: str, folder: str, keys: tuple[str, ...] = _FILE_KEYS) -> tuple[str, FileTarget]:
     """A secret or config: NAME, or source=NAME,target=FILE,uid=,gid=,mode=. Without target it appears as folder/NAME.
 
     Secrets' targets are names within /run/secrets (folder ""), configs' are paths (folder "/").
@@ -83,7 +93,7 @@ def file_reference(text: str, folder: str) -> tuple[str, FileTarget]:
             raise BadValue(text, "a name is needed")
         return text, FileTarget(name=folder + text, uid="0", gid="0", mode=0o444)
     name, file = "", FileTarget(uid="0", gid="0", mode=0o444)
-    for key, value in read_pairs(text, _FILE_KEYS):
+    for key, value in read_pairs(text, keys):
         match key:
             case "source" | "src":
                 name = value
@@ -95,8 +105,8 @@ def file_reference(text: str, folder: str) -> tuple[str, FileTarget]:
                 file.gid = value
             case "mode":
                 file.mode = octal_mode(value, text)
-            case unknown:
-                raise BadValue(text, f"the key {unknown!r} is not known{did_you_mean(unknown, _FILE_KEYS)}")
+            case unknown if unknown not in keys:
+                raise BadValue(text, f"the key {unknown!r} is not known{did_you_mean(unknown, keys)}")
     if not name:
         raise BadValue(text, "source=NAME is missing")
     file.name = file.name or folder + name

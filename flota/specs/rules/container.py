@@ -7,6 +7,7 @@ a node are refused here.
 import re
 import signal
 from collections.abc import Iterable
+from functools import partial
 
 from flota.specs.errors import SpecError, check_each, within
 from flota.specs.limits import ULIMITS
@@ -14,6 +15,7 @@ from flota.specs.rules.images import check_image
 from flota.specs.rules.mounts import check_mounts
 from flota.specs.rules.names import check_duration, check_labels, check_unique, is_address
 from flota.specs.rules.templates import check_template
+from flota.specs.services.secret_variables import find_secret, secrets_in
 from flota.specs.words import check_word
 from flota.v1.host_lines import HOST_GATEWAY
 from flota.v1.specs_pb2 import ContainerSpec
@@ -205,7 +207,7 @@ def _check_devices(devices: Iterable[Device]) -> None:
 
 
 def check_files(container: ContainerSpec) -> None:
-    """The targets of secrets and configs in the container; each has `file` set."""
+    """The targets of secrets and configs in the container, and the variables that name one; each has `file` set."""
     for word, files in (
         ("secret", [reference.file for reference in container.secrets]),
         ("config", [reference.file for reference in container.configs]),
@@ -214,6 +216,16 @@ def check_files(container: ContainerSpec) -> None:
             with within(f"{word}s", index, "file"):
                 check_file(word, file)
         check_unique(f"{word}s", f"{word} target", (file.name for file in files))
+    check_each("env", container.env, partial(_check_secrets_of_variable, container))
+
+
+def _check_secrets_of_variable(container: ContainerSpec, variable: str) -> None:
+    key, _, value = variable.partition("=")
+    for name in secrets_in(value):
+        if name is not None and find_secret(container, name) is None:
+            targets = ", ".join(each.file.name for each in container.secrets) or "none"
+            allowed = f"it is not among the service's secrets ({targets}): add it with --secret or under secrets:"
+            raise SpecError.of("", f"secret of variable {key}", name, allowed)
 
 
 def check_file(word: str, file: FileTarget) -> None:

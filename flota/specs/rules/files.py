@@ -6,12 +6,20 @@ from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 
 # Content must have fewer bytes; SwarmKit's limits.
 TOO_LARGE = {"secret": 500 << 10, "config": 1000 << 10}
+# Characters of a generated secret.
+MIN_GENERATED, DEFAULT_GENERATED, MAX_GENERATED = 8, 32, 1024
 
 
 def check_file_spec(word: str, spec: SecretSpec | ConfigSpec) -> None:
     """`word` is secret or config. Raises SpecError."""
     check_file_head(word, spec)
-    if not 0 < len(spec.data) < TOO_LARGE[word]:
+    if isinstance(spec, SecretSpec) and spec.generate_length:
+        field, length = f"length of generated secret {spec.annotations.name!r}", spec.generate_length
+        if spec.data:
+            raise SpecError.of("generate_length", field, length, "a secret with content is not generated")
+        if not MIN_GENERATED <= length <= MAX_GENERATED:
+            raise SpecError.of("generate_length", field, length, f"{MIN_GENERATED} to {MAX_GENERATED} are allowed")
+    elif not 0 < len(spec.data) < TOO_LARGE[word]:
         raise SpecError(
             "data",
             f"invalid size of {word} {spec.annotations.name!r}: it has {len(spec.data):,} bytes, "

@@ -6,8 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from flota.stacks.difference import Baseline, Fields, changed_fields, is_any_different
 from flota.stacks.records import CONVERGED, unpack
+from flota.stacks.versions import FROM_VARIABLE
+from flota.v1 import features
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitResponse
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Cluster, Node, Secret, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StoredRevision
 
@@ -21,6 +23,17 @@ def content_of(read: ReadCommitResponse) -> str:
         spec.task.container.registry_auth = ""
     images = repr(sorted(read.built.items())).encode()
     return hashlib.sha256(content.SerializeToString(deterministic=True) + images).hexdigest()
+
+
+def keeps_plain_variables(cluster: Cluster | None, nodes: Iterable[Node], own_secrets: Iterable[Secret]) -> bool:
+    """Whether the values of encrypted files have to stay in variables, so that the stack still runs on older nodes.
+
+    An older node that joins later never makes a stack reveal values that it has hidden.
+    """
+    if any(FROM_VARIABLE in secret.spec.annotations.labels for secret in own_secrets):
+        return False
+    subjects: list[Cluster | Node | None] = [cluster, *nodes]
+    return not all(features.supports(subject, features.SECRET_VARIABLES) for subject in subjects)
 
 
 def after_reading(status: FollowStatus, read: ReadCommitResponse) -> FollowStatus:

@@ -191,6 +191,9 @@ class StackSyncer:
             request.image_stacks.extend(sorted(stacks))
             request.shared_images.update({key: ",".join(by) for key, by in shared_images(tx, stacks).items()})
         request.checks_variables = status.checks_variables or not status.commit
+        request.keeps_plain_variables = commits.keeps_plain_variables(
+            tx.cluster, self._store.nodes, self._store.secrets.by("stack", stack.name)
+        )
         request.allowed_unset.extend(status.unset_variables)
         if self._stored(stack).status.suspended:
             raise _Superseded

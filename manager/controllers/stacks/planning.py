@@ -113,7 +113,7 @@ async def make_plan(
         _keep_followed_digests(stack, state)
     secrets, unreadable = _as_seen_by(op.caller_in(tx), state.secrets)
     for spec in stack.secrets:
-        if (secret := spec.annotations.name) in unreadable:
+        if (secret := spec.annotations.name) in unreadable and not spec.generate_length:
             warnings.append(f"the content of secret {secret} is not compared with the file: your role may not read it")
 
     def same_secret(stored: Secret, spec: SecretSpec) -> bool:

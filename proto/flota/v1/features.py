@@ -77,6 +77,7 @@ REMOTE_BUILDS = Feature(5, "a build that the leader runs on another node")
 RESERVED_NODES = Feature(5, "a reserved node")
 RUN_CONFIRMATIONS = Feature(5, "a question to a node whether a task still runs")
 REBOOTS = Feature(5, "a rolling reboot")
+SECRET_VARIABLES = Feature(5, "a secret in a variable")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

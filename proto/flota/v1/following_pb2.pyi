@@ -813,6 +813,7 @@ class ReadCommitRequest(_message.Message):
     CHECKS_VARIABLES_FIELD_NUMBER: _builtins.int
     ALLOWED_UNSET_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
+    KEEPS_PLAIN_VARIABLES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     git_credentials: _builtins.bytes
     """The contents of the spec's secrets."""
@@ -831,6 +832,8 @@ class ReadCommitRequest(_message.Message):
     """Whether an unset variable is an error, unless it is in `allowed_unset`."""
     commit: _builtins.str
     """The commit to read. Empty = the branch's newest."""
+    keeps_plain_variables: _builtins.bool
+    """Values of encrypted files stay in the services' variables, because a node is too old to take them from secrets."""
     @_builtins.property
     def spec(self) -> Global___FollowSpec: ...
     @_builtins.property
@@ -862,10 +865,11 @@ class ReadCommitRequest(_message.Message):
         checks_variables: _builtins.bool = ...,
         allowed_unset: _abc.Iterable[_builtins.str] | None = ...,
         commit: _builtins.str = ...,
+        keeps_plain_variables: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "folder", b"folder", "git_credentials", b"git_credentials", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "name", b"name", "private_folder", b"private_folder", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "folder", b"folder", "git_credentials", b"git_credentials", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "private_folder", b"private_folder", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

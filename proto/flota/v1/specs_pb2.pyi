@@ -706,9 +706,12 @@ class SecretSpec(_message.Message):
     ANNOTATIONS_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     TEMPLATE_DRIVER_FIELD_NUMBER: _builtins.int
+    GENERATE_LENGTH_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     template_driver: _builtins.str
     """"" or "golang" """
+    generate_length: _builtins.int
+    """Instead of `data`, and only in requests: the leader generates this many random letters and digits."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     def __init__(
@@ -717,10 +720,11 @@ class SecretSpec(_message.Message):
         annotations: _types_pb2.Annotations | None = ...,
         data: _builtins.bytes = ...,
         template_driver: _builtins.str = ...,
+        generate_length: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "data", b"data", "template_driver", b"template_driver"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "data", b"data", "generate_length", b"generate_length", "template_driver", b"template_driver"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache
 
 from flota.specs.limits import MAX_TASKS
+from flota.specs.rules.files import MAX_GENERATED, MIN_GENERATED
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.mounts import absolute
 from flota.specs.volumes.backup_syntax import MAX_KEPT, PERIODS
@@ -26,7 +27,7 @@ from flota.stacks.compose.canonical.leaves import (
     unless_empty,
 )
 from flota.stacks.compose.tree import Map, Spot
-from flota.stacks.fields import EXTENSION, readers
+from flota.stacks.fields import EXTENSION, GENERATE, readers
 
 # The keys that are not in the settings table; `readers` adds those that are.
 _DEPLOY = {
@@ -85,6 +86,14 @@ def _external(value: object, spot: Spot) -> object:
     return value if isinstance(value, Map) else flag(value, spot)
 
 
+def _generate(value: object, spot: Spot) -> Map | None:
+    """{length}; `true` stands for the default length."""
+    if not isinstance(value, Map):
+        return Map(spot.place) if value else None
+    made: Map = fields({"length": count(MIN_GENERATED, MAX_GENERATED)})(value, spot)
+    return made
+
+
 @cache
 def _service_readers(folder: str) -> Reader:
     by_folder: dict[str, Reader] = {
@@ -140,13 +149,12 @@ def make_canonical(tree: Map, folder: str) -> None:
     tree.drop("version")
     for key in [key for key, value in tree.items() if value is None]:
         tree.drop(key)
-    file_object = _object({"file": _path(folder)})
     sections: dict[str, Reader] = {
         "services": _service_readers(folder),
         "networks": _NETWORK,
         "volumes": _VOLUME,
-        "secrets": file_object,
-        "configs": file_object,
+        "secrets": _object({"file": _path(folder), GENERATE: _generate}),
+        "configs": _object({"file": _path(folder)}),
     }
     for section, reader in sections.items():
         if section in tree:

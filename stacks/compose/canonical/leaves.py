@@ -16,6 +16,7 @@ from flota.specs.errors import BadValue
 from flota.specs.settings.row import Setting
 from flota.specs.settings.values import Syntax, not_one_of
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
+from flota.stacks.compose.confidential import derived
 from flota.stacks.compose.notes import NO_BREAK, WEB_SPACE, note, note_quotes
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.errors import ComposeError
@@ -214,7 +215,7 @@ def pairs(missing: str | None = "") -> Reader:
             if key != key.rstrip() and rest != rest.lstrip():
                 note(here, f"the value begins with the blank after '=': write {key.strip()}={rest.strip()}")
             note_quotes(rest, here.place)
-            made.put(key.strip(), rest if equals else missing, value.place_of(index))
+            made.put(key.strip(), derived(rest, each) if equals else missing, value.place_of(index))
         return made
 
     return read

@@ -43,7 +43,7 @@ def read(tmp_path: Path, monkeypatch):
 
         do_POST = do_GET
 
-    def commit_and_read(files, login=b"ci:token\n", submodule="", secret=b"", later=None, **fields):
+    def commit_and_read(files, login=b"ci:token\n", submodule="", secret=b"", later=None, keeps_plain=False, **fields):
         repository = Repository(tmp_path / "shop")
         repository.commit(files)
         if submodule:
@@ -54,6 +54,7 @@ def read(tmp_path: Path, monkeypatch):
         )
         request = ReadCommitRequest(name="shop", spec=spec, git_credentials=login, age_identities=str(KEY).encode())
         request.checks_variables, request.variables_file = True, secret
+        request.keeps_plain_variables = keeps_plain
         if later:
             request.commit = repository.git("rev-parse", "HEAD").strip()
             repository.commit(later)
@@ -144,10 +145,15 @@ def test_files_of_sops_are_decrypted_before_they_are_parsed(read, tmp_path: Path
     compose = WEB % "secrets: [key], environment: {A: '${A}', B: 'no'}" + "secrets: {key: {file: key.pem}}"
     plain = {"compose.yml": compose, ".env": "# why\nA=a=b\n", "key.pem": "line\nñ"}
     stack = read({name: encrypted(tmp_path, name, text) for name, text in plain.items()}).stack
-    assert (list(stack.services[0].task.container.env), stack.secrets[0].data) == (
-        ["A=a=b", "B=no"],
-        "line\nñ".encode(),
-    )
+    assert stack.services[0].task.container.env == ['A={{secret "env.A"}}', 'B={{secret "env.B"}}']
+    assert [one.data.decode() for one in stack.secrets] == ["a=b\n", "no\n", "line\nñ"]
+
+
+@pytest.mark.needs("sops")
+def test_beside_older_nodes_encrypted_variables_stay_plain_with_a_warning(read, tmp_path: Path):
+    files = {"compose.yml": WEB % "environment: [A]", ".env": encrypted(tmp_path, ".env", "A=sesame\n")}
+    stack = read(files, keeps_plain=True).stack
+    assert (stack.services[0].task.container.env, "viewers can read" in stack.warnings[0]) == (["A=sesame"], True)
 
 
 @pytest.mark.needs("sops")

@@ -66,7 +66,8 @@ class Cluster:
 def test_the_filters_are_swarms_in_its_order_with_affinity_before_volumes_and_our_own_last() -> None:
     assert [one.name for one in FILTERS] == [
         "ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity", "volumes",
-        "release", "network policy", "network devices", "tunnels", "steady", "reserved", "default max replicas",
+        "release", "features", "network policy", "network devices", "tunnels", "steady", "reserved",
+        "default max replicas",
     ]  # fmt: skip
 
 
@@ -384,6 +385,19 @@ def test_a_task_that_limits_its_clients_keeps_off_an_older_worker(text: str) -> 
     cluster.place(2, service_id="plain")
     cluster.place(2, policy=Demand.of(text_format.Parse(text, Task())).policy)
     assert cluster.on() == {"new": 2}
+
+
+@pytest.mark.parametrize("text", ['env: "A={{secret \\"db\\"}}"'])
+def test_a_task_with_a_newer_setting_of_its_container_keeps_off_an_older_worker(text: str) -> None:
+    old, new = node("old"), node("new")
+    old.description.engine.version = "0.2.0"
+    cluster = Cluster(old, new)
+    cluster.place(2, service_id="plain")
+    demand = Demand.of(text_format.Parse(f"spec {{ container {{ {text} }} }}", Task()))
+    cluster.place(2, feature=demand.feature)
+    assert cluster.on() == {"new": 2}
+    said = explain(demand, [cluster.set.nodes[old.id]], cluster.set)
+    assert said == f"no suitable node (flota on 1 node is too old for {demand.feature.what})"
 
 
 def test_tasks_in_the_lan_go_to_nodes_that_have_the_device_or_do_not_tell() -> None:

@@ -1,0 +1,53 @@
+"""Variables that take their value from a secret: `{{secret "TARGET"}}`. Specs hold only this reference."""
+
+import json
+import posixpath
+from collections.abc import Sequence
+from functools import lru_cache
+
+from flota.v1.specs_pb2 import ContainerSpec
+
+SECRETS_DIRECTORY = "/run/secrets/"
+
+
+def reference(target: str) -> str:
+    """The value of a variable that consists of the service's secret `target`."""
+    return f"{{{{secret {json.dumps(target, ensure_ascii=False)}}}}}"
+
+
+def secrets_in(value: str) -> tuple[str | None, ...]:
+    """The secrets that a variable's value refers to; None for a name that the template computes."""
+    return _parsed_secrets(value) if "{{" in value and "secret" in value else ()
+
+
+@lru_cache(maxsize=256)
+def _parsed_secrets(value: str) -> tuple[str | None, ...]:
+    # Import it only when needed: few specs have templates.
+    from flota.templates import Template, TemplateError
+
+    try:
+        return tuple(Template(value, literal=True).calls("secret"))
+    except TemplateError:
+        return ()
+
+
+def find_secret(container: ContainerSpec, wanted: str) -> int | None:
+    """The index of the secret that a template means."""
+    return find_file(wanted, [(each.file.name, each.secret_name) for each in container.secrets], SECRETS_DIRECTORY)
+
+
+def find_file(wanted: str, references: Sequence[tuple[str, str]], directory: str) -> int | None:
+    """The index of the reference (target, name) that a template means.
+
+    First the target as it is written, as in Docker; then the object's name; then another spelling of the target's path,
+    since a stack gives the config `site` the target `/site`.
+    """
+    targets = [target or name for target, name in references]
+    for key, keys in (
+        (wanted, targets),
+        (wanted, [name for _, name in references]),
+        (posixpath.join(directory, wanted), [posixpath.join(directory, target) for target in targets]),
+    ):
+        if key in keys:
+            return keys.index(key)
+    return None

@@ -1,0 +1,12 @@
+"""The settings of a container that workers of earlier releases would ignore or reject."""
+
+from flota.specs.services.secret_variables import secrets_in
+from flota.v1 import features
+from flota.v1.specs_pb2 import ContainerSpec
+
+
+def needed_feature(container: ContainerSpec) -> features.Feature | None:
+    """The newest feature that the container's node has to support, if there is one."""
+    if any(secrets_in(variable.partition("=")[2]) for variable in container.env):
+        return features.SECRET_VARIABLES
+    return None

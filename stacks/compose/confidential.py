@@ -1,0 +1,17 @@
+"""Marks the text that came from an encrypted file, so that variables with such a value can become secrets.
+
+The mark is the string's type. Code that builds a variable's value from other text passes it on with `derived`.
+"""
+
+from __future__ import annotations
+
+
+class Confidential(str):
+    """Text that was encrypted, or contains such text."""
+
+    __slots__ = ()
+
+
+def derived(text: str, *sources: object) -> str:
+    """`text`, confidential if one of the `sources` that it was made from is."""
+    return Confidential(text) if any(isinstance(source, Confidential) for source in sources) else text

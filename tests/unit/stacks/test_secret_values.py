@@ -1,0 +1,156 @@
+"""Generated secrets, secrets in variables, and variables from encrypted files, from a Compose file to its plan."""
+
+from pathlib import Path
+
+import pytest
+
+from flota.stacks.changes import REMOVE, add_fingerprints, deploy_changes, removal_changes
+from flota.stacks.compose.files import read_text, reading_through
+from flota.stacks.compose.loading import Source, load
+from flota.stacks.encrypted_variables import hide_variables
+from flota.stacks.errors import ComposeError
+from flota.stacks.fingerprint import LABEL
+from flota.stacks.lint import poll
+from flota.stacks.model import Stack, StackState
+from flota.stacks.plan import plan
+from flota.stacks.records import trim
+from flota.stacks.translation.stack import translate
+from flota.stacks.versions import GENERATED, OBJECT
+from flota.v1.objects_pb2 import Secret
+from tests.unit.stacks.help import project, refusal, stack
+from tests.unit.stacks.plans import between, there
+
+
+def file(secret: str) -> str:
+    return f"services: {{web: {{image: x, secrets: [db]}}}}\nsecrets: {{db: {{{secret}}}}}"
+
+
+GENERATING = file("x-generate: true")
+
+
+@pytest.mark.parametrize(("value", "length"), [("true", 32), ("{}", 32), ("{length: 12}", 12)])
+def test_the_client_asks_for_a_length_and_sends_no_value(value, length):
+    made = stack(file(f"x-generate: {value}"))
+    changes = deploy_changes(plan(made, StackState()), made)
+    add_fingerprints(changes)
+    [secret] = [one.secret for one in changes if one.kind == "secret"]
+    assert (secret.generate_length, secret.data, LABEL in secret.annotations.labels) == (length, b"", False)
+
+
+@pytest.mark.parametrize(
+    ("secret", "why"),
+    [
+        ("x-generate: {length: 7}", "secrets.db.x-generate.length"),
+        ("x-generate: {lenght: 9}", "length"),
+        ("x-generate: true, content: a", "cannot both give the content"),
+        ("x-generate: false", "where does its content come from"),
+    ],
+)
+def test_what_cannot_be_generated_is_refused(secret, why):
+    assert why in refusal(file(secret))
+
+
+def test_a_variable_needs_its_secret_among_those_of_the_service():
+    said = refusal("services:\n  web:\n    image: x\n    environment:\n      A: a\n      B: '{{secret \"db\"}}'")
+    assert said.startswith("c.yml:6: services.web.environment.B: 'db': it is not among the service's secrets")
+
+
+def test_no_deploy_generates_a_value_again():
+    differs = {"same_secret": lambda secret, spec: False}
+    assert between(GENERATING, file("x-generate: {length: 64}"), **differs).changes == []
+    [step] = between(file("content: a"), GENERATING, **differs).changes
+    assert (step.spec.generate_length, step.note) == (0, "it exists, so it keeps its value and none is generated")
+
+
+def test_a_generated_secret_survives_pruning_removal_and_a_newer_version():
+    pruned = between(GENERATING, "services: {web: {image: x}}", prune=True)
+    assert [(step.kind, step.action) for step in pruned.steps if step.kind == "secret"] == [("secret", "keep")]
+    state = there(stack(GENERATING))
+    newer = Secret(id="2", spec={"annotations": {"name": "s_db.2", "labels": {OBJECT: "s_db"}}})
+    state.secrets = {**state.secrets, "s_db.2": newer}
+    removed = [one.name for one in removal_changes(state, False) if one.action == REMOVE and one.kind == "secret"]
+    assert (removed, trim([], state).unneeded) == (["s_db.2"], [])
+    assert plan(stack(GENERATING), state).changes == []
+    assert GENERATED in state.secrets["s_db"].spec.annotations.labels
+
+
+@pytest.mark.parametrize(
+    ("variable", "advice"),
+    [
+        ("PGPASSWORD: a", '{{secret "NAME"}}'),
+        ("DJANGO_SECRET_KEY: a", "x-generate"),
+        ("URL: 'redis://:a@cache'", '{{secret "NAME" | urlencode}}'),
+        ("PASSWORD: '{{secret \"db\"}}'", ""),
+        ("URL: 'pg://app:{{secret \"db\"}}@db:5432/app'", ""),
+        ("URL: 'https://example.com:443/a@b'", ""),
+    ],
+)
+def test_lint_points_from_passwords_to_secrets(variable, advice):
+    text = GENERATING.replace("image: x", f"image: 'x:1', environment: {{{variable}}}")
+    assert [advice in one.message for one in poll(project(text), [])] == [True] * bool(advice)
+
+
+def read_encrypted(folder: Path, files: dict[str, str], name: str = "s") -> Stack:
+    """A file counts as encrypted if it begins with `!`."""
+    for path, text in files.items():
+        (folder / path).write_text(text)
+    with reading_through(str, lambda path, data: data.removeprefix(b"!")):
+        loaded = load([Source("c.yml", read_text(str(folder / "c.yml")))], str(folder), {}, name=name)
+        hide_variables(loaded.tree, name)
+        return translate(loaded, name)
+
+
+def web(keys: str) -> str:
+    return f"services: {{web: {{image: x, {keys}}}}}"
+
+
+@pytest.mark.parametrize(
+    ("files", "value"),
+    [
+        ({"c.yml": web("env_file: e"), "e": '!A="sesame\\n"'}, "sesame\n"),
+        ({"c.yml": web("env_file: [{path: e, format: raw}]"), "e": "!A='sesame"}, "'sesame"),
+        ({"c.yml": web("env_file: e"), "e": "A=x$B", ".env": "!B=sesame"}, "xsesame"),
+        ({"c.yml": web("env_file: e"), "e": "A", ".env": "!A=sesame"}, "sesame"),
+        ({"c.yml": web("environment: [A]"), ".env": "!A=sesame"}, "sesame"),
+        ({"c.yml": web("environment: ['A=x${C:-$B}']"), ".env": "!B=sesame"}, "xsesame"),
+        ({"c.yml": web("environment: {A: '${B:?}'}"), ".env": "!B=sesame{{"}, "sesame{{"),
+        ({"c.yml": "!---\n" + web("environment: {A: sesame}")}, "sesame"),
+        ({"c.yml": "include: [i.yml]", "i.yml": "!" + web("environment: [A=sesame]")}, "sesame"),
+        (
+            {"c.yml": web("extends: {file: i.yml, service: web}"), "i.yml": "!" + web("environment: {A: 12345}")},
+            "12345",
+        ),
+    ],
+)
+def test_a_variable_from_an_encrypted_file_becomes_a_secret(tmp_path, files, value):
+    made = read_encrypted(tmp_path, files)
+    [secret], [spec] = made.secrets, made.services
+    assert (secret.annotations.name, secret.data.decode(), secret.template_driver) == ("s_env.A", f"{value}\n", "")
+    assert spec.task.container.env == ['A={{secret "env.A"}}']
+    assert (value.strip() in str(spec), made.warnings) == (False, [])
+
+
+def test_other_variables_stay_and_services_share_equal_values(tmp_path):
+    text = """services:
+      one: {image: x, env_file: e, environment: {OPEN: "1", OWN: "1$A"}}
+      two: {image: x, env_file: e, environment: {OWN: "2$A{{.Task.Slot}}"}}"""
+    made = read_encrypted(tmp_path, {"c.yml": text, "e": "!A=1", ".env": "!A=1"})
+    drivers = {one.annotations.name: one.template_driver for one in made.secrets}
+    assert drivers == {"s_env.A": "", "s_env.one.OWN": "", "s_env.two.OWN": "golang"}
+    assert "OPEN=1" in made.services[0].task.container.env
+
+
+@pytest.mark.parametrize(("name", "variable"), [("s" * 55, "A"), ("s", "A" * 70), ("s", "A_"), ("s", "a[0]")])
+def test_every_variable_gets_a_valid_secret(tmp_path, name, variable):
+    made = read_encrypted(tmp_path, {"c.yml": web("env_file: e"), "e": f"!{variable}="}, name)
+    assert [one.data for one in made.secrets] == [b"\n"]
+
+
+def test_a_secret_of_the_file_is_not_overwritten(tmp_path):
+    with pytest.raises(ComposeError, match="the encrypted variable A needs this name"):
+        read_encrypted(tmp_path, {"c.yml": web("env_file: e") + "\nsecrets: {env.A: {content: a}}", "e": "!A=1"})
+
+
+def test_an_encrypted_value_that_stays_in_the_spec_is_warned_of(tmp_path):
+    [warning] = read_encrypted(tmp_path, {"c.yml": web("command: run $A"), ".env": "!A=sesame"}).warnings
+    assert warning.startswith("c.yml:1: services.web.command: viewers can read this value of an encrypted file")
