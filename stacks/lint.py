@@ -151,7 +151,8 @@ def _health(tree: Map) -> Iterator[tuple[Spot, str]]:
     for _, service, spot in _services(tree):
         wanted = service.get("depends_on", Map(spot.place))
         for other, entry in wanted.items():
-            if entry["condition"] == "service_healthy" and "healthcheck" not in tree["services"][other]:
+            keys = {*tree["services"][other], *tree["services"][other].get("x-flota", ())}
+            if entry["condition"] == "service_healthy" and not keys & {"healthcheck", "health_http", "health_tcp"}:
                 yield (
                     spot.of(service, "depends_on").of(wanted, other),
                     f"{other} has no healthcheck: unless its image has one, healthy only means that it runs",

@@ -86,6 +86,7 @@ from flota.worker.standalone.history import History
 from flota.worker.standalone.network_attachments import NetworkAttachments
 from flota.worker.standalone.removed_tasks import RemovedTasks
 from flota.worker.tasks.dependencies import TaskDependencies
+from flota.worker.tasks.hooks import remove_steps
 from flota.worker.tasks.journal import Journal
 from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.state_machine import is_over
@@ -198,7 +199,13 @@ class Worker:
         self._bridges = Bridges(state / "networks", self._network, self._attachments, self._network.occupied)
         self._journal = Journal(state / "worker" / "journal")
         parts = TaskDependencies(
-            self._images, self._runtime, self._bridges, self._secret_files, self._node, self._credentials
+            self._images,
+            self._runtime,
+            self._bridges,
+            self._secret_files,
+            self._node,
+            self._credentials,
+            dialer=self._network,
         )
         self._leases = Leases(lambda: self._runtime.watchdogs)
         of_tasks = replace(parts, managers_take_over=self._managers_take_over, leases=self._leases)
@@ -308,6 +315,7 @@ class Worker:
         stack.callback(self._journal.close)
         self._bridges.start()
         found = await self._restore_tests.remove_containers(await self._runtime.adopt(self._containers.ids))
+        found = await remove_steps(found, self._runtime)
         running = {task_id for task_id, one in found.items() if one.phase != Phase.ENDED}
         await self._network.adopt(running, [*(one.task for one in remembered.values()), *self._containers.stored])
         self._bridges.restore()

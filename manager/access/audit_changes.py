@@ -42,6 +42,7 @@ Annotations.name User.name User.stacks Owner.user Cluster.address_pools
 ContainerSpec.image ContainerSpec.hostname ContainerSpec.dir ContainerSpec.user ContainerSpec.groups ContainerSpec.hosts
 ContainerSpec.stop_signal ContainerSpec.capability_add ContainerSpec.capability_drop ContainerSpec.sysctls
 ContainerSpec.apparmor ContainerSpec.userns ContainerSpec.pid ContainerSpec.ipc ContainerSpec.uts
+Hook.image Hook.user Hook.dir
 Mount.source Mount.target Mount.volume_subpath Mount.image_subpath Device.source Device.target Driver.name Ulimit.name
 SecretReference.secret_name ConfigReference.config_name FileTarget.name FileTarget.uid FileTarget.gid
 SecretReference.secret_id ConfigReference.config_id NetworkAttachmentConfig.target NetworkAttachmentConfig.aliases

@@ -20,6 +20,7 @@ from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Event, ReadTables, StoreError, Transaction
 from flota.rpc.errors import FlotaError, OutOfSequence, Unavailable
 from flota.specs.ownership import STACK, queue_owner
+from flota.specs.services.hooks import has_release_task
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
@@ -80,12 +81,12 @@ def awaited_service(tables: ReadTables, service: Service, digest: str) -> str:
 def _is_gated(service: Service) -> bool:
     """Whether a new digest has to pass the service's release command or canary. A stopped service gets no requests."""
     spec = service.spec
-    return spec.HasField("follow_image") and bool(spec.release.command or (spec.canary.steps and not spec.stopped))
+    return spec.HasField("follow_image") and bool(has_release_task(spec) or (spec.canary.steps and not spec.stopped))
 
 
 def _rank(service: Service) -> tuple[bool, bool, str]:
     """Release commands come first, then canaries."""
-    return not service.spec.release.command, not _is_gated(service), service.spec.annotations.name
+    return not has_release_task(service.spec), not _is_gated(service), service.spec.annotations.name
 
 
 def _image(service: Service) -> str:

@@ -3,8 +3,8 @@
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument
 from flota.specs.rules.images import comes_from
+from flota.specs.services.task_images import images_of
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Mount
 
 # An error stays a line that can be read, and sent.
 _SHOWN = 5
@@ -12,8 +12,8 @@ _SHOWN = 5
 
 def check_registry_allowed(tx: Transaction, spec: ServiceSpec, before: ServiceSpec | None = None) -> None:
     """Raises InvalidArgument. Images that a service had `before` may stay, so that it can be scaled and mended."""
-    known = images_of(before) if before is not None else ()
-    for image in images_of(spec):
+    known = images_of(before.task) if before is not None else ()
+    for image in images_of(spec.task):
         if image not in known:
             check_allowed(tx, image)
 
@@ -29,9 +29,3 @@ def check_allowed(tx: Transaction, image: str) -> None:
 def is_allowed(tx: Transaction, image: str) -> bool:
     cluster = next(iter(tx.clusters), None)
     return cluster is None or not cluster.spec.allowed_registries or comes_from(image, cluster.spec.allowed_registries)
-
-
-def images_of(spec: ServiceSpec) -> list[str]:
-    """What it runs, and what is mounted."""
-    container = spec.task.container
-    return [container.image, *(mount.source for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)]

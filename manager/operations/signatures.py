@@ -15,10 +15,10 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 
-from flota.manager.operations.registries import images_of
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.specs.rules.images import comes_from, same_registry
+from flota.specs.services.task_images import images_of
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetSignaturesResponse
 from flota.v1.specs_pb2 import ClusterSpec, RequiredSignature, ServiceSpec
@@ -51,7 +51,7 @@ class Unproven(FailedPrecondition):
 
 
 def check_signed(tx: Transaction, spec: ServiceSpec, proofs: Proofs, before: ServiceSpec | None = None) -> None:
-    """Pin each image that needs a signature, mounted ones too, to the digest that has one. Raises Unproven.
+    """Pin each image that needs a signature, also of mounts and steps, to the digest that has one. Raises Unproven.
 
     Images that a service had `before` may stay where they are, so that it can be scaled and repaired.
     """
@@ -74,12 +74,16 @@ def check_signed(tx: Transaction, spec: ServiceSpec, proofs: Proofs, before: Ser
     for mount in container.mounts:
         if mount.type == Mount.TYPE_IMAGE and mount.source not in mounted:
             mount.source = signed(mount.source)
+    of_steps = {step.image for step in old.pre_start}
+    for step in container.pre_start:
+        if step.image and step.image not in of_steps:
+            step.image = signed(step.image)
 
 
 def needing_signatures(tx: Transaction, spec: ServiceSpec, before: ServiceSpec) -> list[Wanted]:
     """The images of `spec` that need a signature, except those that the service had `before`."""
     required = [one for cluster in tx.clusters for one in cluster.spec.required_signatures]
-    new = (image for image in images_of(spec) if image not in images_of(before))
+    new = (image for image in images_of(spec.task) if image not in images_of(before.task))
     return [Wanted(image, keys) for image in new if (keys := _keys_for(image, required))]
 
 

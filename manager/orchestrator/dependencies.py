@@ -11,6 +11,7 @@ from flota.manager.orchestrator.tasks import is_gone, must_leave
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
 from flota.specs.ownership import STACK
+from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
 from flota.v1.objects_pb2 import Service, Task
@@ -135,5 +136,5 @@ def _is_there(task: Task, condition: "Dependency.Condition.ValueType", job: bool
     if condition == Dependency.CONDITION_HEALTHY:
         return state == TaskState.TASK_STATE_RUNNING and not task.status.unready
     # With a health check a task is STARTING until it is healthy: its container runs already.
-    checked = bool(other.spec.task.container.healthcheck.test)
+    checked = is_checked(other.spec.task.container.healthcheck)
     return state == TaskState.TASK_STATE_RUNNING or (checked and state == TaskState.TASK_STATE_STARTING)

@@ -9,6 +9,8 @@ from typing import TypeAlias
 from flota.manager.availability import availability, awaits_reboot, is_restarting
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, note
+from flota.specs.services.health_checks import health_host
+from flota.specs.services.hooks import runs_service_steps_in_task
 from flota.v1 import log_drivers
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
@@ -40,6 +42,8 @@ def new_task(
         service_annotations=service.spec.annotations,
         desired_state=desired,
         allow_from=service.spec.allow_from,
+        health_host=health_host(service.spec),
+        runs_service_steps=runs_service_steps_in_task(service.spec),
         measured=bool(service.spec.autoscale.target_cpu),
     )
     if service.image_limits:

@@ -27,6 +27,7 @@ FIELDS: Mapping[str, Mapping[str, str]] = {
         "spec.task.container.secrets.secret_id": SECRET,
         "spec.task.container.configs.config_id": CONFIG,
         "spec.task.container.image": IMAGE,
+        "spec.task.container.pre_start.image": IMAGE,
         "spec.task.networks.target": NETWORK,
         "spec.routes.users_secret": SECRET_NAME,
         "spec.routes.error_page": CONFIG_NAME,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from flota.specs.errors import did_you_mean
+from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.dotenv import read_raw, read_variables
 from flota.stacks.compose.files import is_to_be_read, read_text
 from flota.stacks.compose.tree import Items, Map, Place, Spot
@@ -90,6 +91,8 @@ def _finish_service(service: Map, spot: Spot, environment: Mapping[str, str], un
         if key in service:
             spot.of(service, key).fail("it is not supported; name the volumes under volumes:")
     _read_env_files(service, spot, environment, unset)
+    for hook in (hook for kind in HOOKS for hook in service.get(kind, ())):
+        _read_env_files(hook, spot, environment, unset)
     _fold(service, spot)
     health = service.get("healthcheck", {})
     if health.get("disable"):

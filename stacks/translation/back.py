@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from flota.specs.services.hooks import HOOKS
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.devices import format_device
@@ -19,7 +20,7 @@ from flota.stacks.fields import EXTENSION, keys_of, merged
 from flota.stacks.translation.names import IMAGE, NAMESPACE
 from flota.stacks.translation.ordering import CONDITIONS
 from flota.stacks.versions import OBJECT
-from flota.v1.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec, TaskSpec
+from flota.v1.specs_pb2 import ContainerSpec, Hook, NetworkSpec, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import (
     FileTarget,
     Mount,
@@ -101,6 +102,19 @@ def _container(container: ContainerSpec) -> Tree:
             each.name: each.soft if each.soft == each.hard else {"soft": each.soft, "hard": each.hard}
             for each in container.ulimits
         },
+        **{kind: [_hook(each) for each in getattr(container, kind)] for kind in HOOKS},
+    )
+
+
+def _hook(hook: Hook) -> Tree:
+    return some(
+        command=list(hook.command),
+        user=hook.user,
+        working_dir=hook.dir,
+        environment=dict(each.partition("=")[::2] for each in hook.env if "=" in each),
+        privileged=hook.privileged,
+        image=hook.image,
+        per_replica=hook.per_replica,
     )
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
 from flota.stacks.compose.canonical.mounts import mount_of
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.translation.names import NAMESPACE, labels, object_name
-from flota.v1.specs_pb2 import ContainerSpec
+from flota.v1.specs_pb2 import ContainerSpec, Hook
 from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount, Platform, Ulimit
 
 # Signals, by the kernel's names and those that Docker's images and users use.
@@ -41,6 +42,8 @@ class Containers:
         container.devices.extend(map(parse_device, service.get("devices", ())))
         self._set_mounts(container, name, service, spot)
         self._set_files(container, service)
+        for kind in HOOKS:
+            getattr(container, kind).extend(map(_hook, service.get(kind, ())))
         return container
 
     def _set_mounts(self, container: ContainerSpec, name: str, service: Map, spot: Spot) -> None:
@@ -95,6 +98,18 @@ class Containers:
         return object_name(self._stack, source, thing, here), file
 
 
+def _hook(entry: Map) -> Hook:
+    return Hook(
+        command=entry.get("command"),
+        user=entry.get("user", ""),
+        dir=entry.get("working_dir", ""),
+        env=sorted(f"{key}={value}" for key, value in entry.get("environment", {}).items()),
+        privileged=entry.get("privileged", False),
+        image=entry.get("image", ""),
+        per_replica=entry.get("per_replica", False),
+    )
+
+
 def _capability(text: str) -> str:
     """NET_ADMIN and CAP_NET_ADMIN are the same."""
     word = text.strip().upper()
@@ -116,7 +131,7 @@ def set_health_test(container: ContainerSpec, check: Mapping[str, Any]) -> None:
     """Complete the health check, whose other keys the settings table has set. `disable` overrides those."""
     health = container.healthcheck
     if check.get("disable"):
-        health.CopyFrom(HealthConfig(test=["NONE"], action=health.action))
+        health.CopyFrom(HealthConfig(test=["NONE"], action=health.action, http=health.http, tcp=health.tcp))
     else:
         health.test.extend(check.get("test", ()))
     if not health.ByteSize():

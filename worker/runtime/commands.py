@@ -52,6 +52,18 @@ class Commands:
             pass
         raise ContainerError(f"container {container_id} does not run")
 
+    async def run_hook(self, container_id: str, wanted: Execution, *, limit: float) -> Completed:
+        """As `execute`, with the options of an exec. Also raises BadContainer."""
+        await self._freezer.thawed(container_id)
+        known, paths = self._containers.require(container_id), self._directories.paths(container_id)
+        with suppress(FileNotFoundError):
+            if not known.has_ended:
+                base = _own_process(paths.config, known.record.pid)
+                describe = partial(process_of, base, wanted, paths.rootfs, self._machine.capabilities)
+                process = await self._threads.call(describe)
+                return await self._program.execute(container_id, process, paths.bundle, limit)
+        raise ContainerError(f"container {container_id} does not run")
+
     @asynccontextmanager
     async def interactive(self, container_id: str, wanted: Execution) -> AsyncIterator[Command]:
         """Start an interactive command. Leaving the block closes its input and output, but does not kill it.

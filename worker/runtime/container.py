@@ -77,6 +77,8 @@ class Container:
     options: HostOptions | None = None
     # Directories that anonymous volumes use instead of new ones, by the index of their mount.
     volume_data: Mapping[int, Path] = field(default_factory=dict)
+    # The id of the container whose anonymous volumes it uses; empty = its own.
+    volumes_from: str = ""
 
     @property
     def id(self) -> str:

@@ -191,7 +191,7 @@ class Maker:
         elif number in container.volume_data:
             data = container.volume_data[number]
         else:
-            data = paths.state / "volumes" / str(number) / "_data"
+            data = paths.state.with_name(container.volumes_from or container.id) / "volumes" / str(number) / "_data"
             there = data.exists()
             data.mkdir(parents=True, exist_ok=True)
             data.chmod(0o755)

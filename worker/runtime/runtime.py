@@ -19,7 +19,7 @@ import resource
 import shutil
 import signal
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence, Set
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -60,6 +60,7 @@ from flota.worker.runtime.container import (
 )
 from flota.worker.runtime.create import Maker, rotation_of
 from flota.worker.runtime.directories import Directories, unmount_and_delete
+from flota.worker.runtime.exec_spec import Execution
 from flota.worker.runtime.filters import Filters
 from flota.worker.runtime.known_containers import KnownContainers
 from flota.worker.runtime.machine import RuntimeUnavailable
@@ -354,6 +355,20 @@ class Runtime:
     async def execute(self, container_id: str, argv: Sequence[str], *, limit: float) -> Completed:
         """Run a health check or hook in the container; see Commands.execute."""
         return await self.commands.execute(container_id, argv, limit=limit)
+
+    async def run_hook(self, container_id: str, wanted: Execution, *, limit: float) -> Completed:
+        """Run a lifecycle hook in the container; see Commands.run_hook."""
+        return await self.commands.run_hook(container_id, wanted, limit=limit)
+
+    async def append_log(self, source_id: str, container_id: str) -> None:
+        """Append an ended container's log to that of one that has not started yet. Raises OSError."""
+
+        def append() -> None:
+            with suppress(FileNotFoundError), self.log_file(container_id).open("r+b") as log:
+                log.seek(0, os.SEEK_END)
+                log.write(self.log_file(source_id).read_bytes())
+
+        await self._in_thread(append)
 
     def upper_directory(self, container_id: str) -> Path:
         """The directory with a container's changes: the upper directory of its overlay."""

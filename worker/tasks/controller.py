@@ -9,7 +9,7 @@ means that the worker stops: the container runs on, and a controller of the next
 
 A task that crashes while no manager answers is restarted in place (restarting.py), and stays RUNNING for the managers.
 
-Health checks are in readiness.py, config updates in config_renewal.py, and the steps that end a task in teardown.py.
+Health checks are in readiness.py, hooks in hooks.py, config updates in config_renewal.py, a task's end in teardown.py.
 The controller never decides the desired state or talks to managers: `observed` is called on every change.
 """
 
@@ -34,11 +34,20 @@ from flota.v1.process_pb2 import PreparedTask
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import ContainerHealth, RestartPolicy, TaskState, TaskStatus
 from flota.worker.images.errors import RateLimited
-from flota.worker.runtime.container import BadContainer, ContainerError, ContainerState, Exit, Phase, WrongStorage
+from flota.worker.runtime.container import (
+    BadContainer,
+    Container,
+    ContainerError,
+    ContainerState,
+    Exit,
+    Phase,
+    WrongStorage,
+)
 from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Unhealthy
-from flota.worker.tasks.preparing import prepare
+from flota.worker.tasks.hooks import POST_START_TIMEOUT, HookFailed, run_commands, run_steps, steps_of
+from flota.worker.tasks.preparing import prepare_with_steps
 from flota.worker.tasks.readiness import ReadinessMonitor, check_of
 from flota.worker.tasks.restarting import LocalRestarts
 from flota.worker.tasks.state_machine import (
@@ -46,6 +55,7 @@ from flota.worker.tasks.state_machine import (
     ENDINGS,
     FAILED,
     PREPARING,
+    READY,
     RUNNING,
     SHUTDOWN,
     STARTING,
@@ -78,6 +88,7 @@ _PERMANENT = (BadContainer, BadAddress, FlotaError)
 _TRANSIENT = (Unavailable, DeadlineExceeded, ResourceExhausted)
 _LOST = "the container is gone: the node lost it, or was started anew"
 _NO_LEASE = "killed: its node could not renew its lease"
+_AWAITS_HEALTH = "waiting for the first successful health check"
 _REMOVE = TaskState.TASK_STATE_REMOVE
 
 
@@ -122,8 +133,14 @@ class Controller:
         self._needs_recreation = found is not None and found.phase == Phase.ENDED and not self._launched
         there = found is not None and not self._needs_recreation
         self._stage = resume(self.status.state, container=there, started=self._launched)
+        # The containers of its `pre_start` steps that have yet to run.
+        self._steps: list[Container] = []
+        if self._stage == READY and steps_of(task):
+            # An earlier worker's steps are gone. They run again, unless they may have begun and must not run twice.
+            self._needs_recreation = True
+            self._stage = None if self.status.state >= STARTING and _runs_at_most_once(task) else PREPARING
         self._pid = found.pid if found is not None else 0
-        self._readiness = ReadinessMonitor(task.id, parts.containers, lambda: self.status, self._observe)
+        self._readiness = ReadinessMonitor(lambda: self.task, parts, lambda: self.status, self._observe)
         self._changed = asyncio.Event()
         self._configs = ConfigRenewal(lambda: self.task, parts)
         self._ends = self._has_end()
@@ -282,13 +299,15 @@ class Controller:
             try:
                 await self._parts.containers.remove(self.id, keep_log=True)
                 self._configs.mark_current()
-                self.prepared = await prepare(self.task, replace(self._parts, again=True))
+                parts = replace(self._parts, again=True)
+                self.prepared, steps = await prepare_with_steps(self.task, parts, steps_of(self.task))
+                await run_steps(self.id, steps, parts.containers)
                 self._crash, self._readiness.health, self.found_ended = None, None, False
                 self._pid = (await self._parts.containers.launch(self.id)).pid
             except (*_FAULTS, OSError) as error:
                 _log.warning("cannot restart a task", task=self.id, reason=str(error))
                 continue
-            outcome = await self._follow_transitions(RUNNING)
+            outcome = await self._post_start() or await self._follow_transitions(RUNNING)
         return outcome
 
     async def _follow_transitions(self, stage: State) -> Outcome:
@@ -347,7 +366,7 @@ class Controller:
             await self._parts.containers.remove(self.id)
             self._needs_recreation = False
         self._configs.mark_current()
-        self.prepared = await prepare(self.task, self._parts)
+        self.prepared, self._steps = await prepare_with_steps(self.task, self._parts, steps_of(self.task))
 
     async def _start(self) -> Outcome | None:
         while not self._launched and (other := self._predecessor(self)) is not None:
@@ -359,16 +378,21 @@ class Controller:
         if not self._launched and self._sync_status is not None and _runs_at_most_once(self.task):
             # The managers may never hear of the start. After a power loss they would then assign the task again.
             await self._sync_status()
+        if not self._launched and (outcome := await self._pre_start()) is not None:
+            return outcome
         if not self._launched:
             self._launched = True
             try:
                 self._pid = (await self._parts.containers.launch(self.id)).pid
             except ContainerError as error:
                 return Outcome(FAILED, "failed", str(error))
+        # Under an earlier worker the hooks may have ended already.
+        if self.status.message != _AWAITS_HEALTH and (outcome := await self._post_start()) is not None:
+            return outcome
         check = check_of(self.prepared)
         if check is None:
             return None
-        self._observe(STARTING, "waiting for the first successful health check")
+        self._observe(STARTING, _AWAITS_HEALTH)
         try:
             exit = await self._readiness.until_healthy(check)
         except Unhealthy as error:
@@ -378,6 +402,28 @@ class Controller:
             self._observe(RUNNING, "running, but not ready", str(error), unready=True)
             return None
         return outcome_of(exit) if exit is not None else None
+
+    async def _pre_start(self) -> Outcome | None:
+        if self._steps:
+            self._observe(STARTING, "running pre_start")
+        try:
+            await run_steps(self.id, self._steps, self._parts.containers)
+        except HookFailed as error:
+            return Outcome(FAILED, "failed", str(error))
+        finally:
+            self._steps = []
+        return outcome_of(Exit(0)) if self.task.runs_only_steps else None
+
+    async def _post_start(self) -> Outcome | None:
+        if self.task.spec.container.post_start:
+            self._observe(STARTING, "running post_start")
+        try:
+            await run_commands("post_start", self.task, self._parts.containers, POST_START_TIMEOUT)
+        except HookFailed as error:
+            # If the program has ended, its own exit is reported.
+            if self._parts.containers.is_alive(self.id):
+                return Outcome(FAILED, "failed", str(error), await self._stop())
+        return None
 
     async def _watch(self) -> Exit:
         async with self._configs.enabled():

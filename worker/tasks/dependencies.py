@@ -3,6 +3,7 @@
 They are protocols, so that controllers can be tested without a kernel (tests/unit/worker).
 """
 
+import socket
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -14,6 +15,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import Container, Exit, PlacedFile, Running
+from flota.worker.runtime.exec_spec import Execution
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.endings import Endings
 from flota.worker.tasks.secret_files import SecretFiles
@@ -85,6 +87,8 @@ class Containers(Protocol):
     async def wait(self, container_id: str) -> Exit: ...
     async def signal(self, container_id: str, number: int) -> None: ...
     async def execute(self, container_id: str, argv: Sequence[str], *, limit: float) -> Completed: ...
+    async def run_hook(self, container_id: str, wanted: Execution, *, limit: float) -> Completed: ...
+    async def append_log(self, source_id: str, container_id: str) -> None: ...
     async def renew_files(self, container_id: str, files: tuple[PlacedFile, ...]) -> bool: ...
     async def edit_hosts(self, container_id: str, change: Callable[[str], str]) -> None: ...
     async def remove(self, container_id: str, *, keep_log: bool = False, keep_files: bool = False) -> None: ...
@@ -96,6 +100,14 @@ class Networks(Protocol):
     async def attach(self, task: Task) -> Sandbox: ...
     async def close(self, task_id: str) -> None: ...
     async def detach(self, task_id: str) -> None: ...
+
+
+class Dialer(Protocol):
+    """overlay, for HTTP and TCP health checks."""
+
+    @property
+    def listen_address(self) -> str: ...
+    async def connect(self, task: Task, address: str, port: int) -> socket.socket: ...
 
 
 async def _no_credentials(task_id: str) -> str:
@@ -131,3 +143,5 @@ class TaskDependencies:
     attachments: FairLimiter = field(default_factory=lambda: FairLimiter(_MAX_ATTACHMENTS, _MAX_STACK_ATTACHMENTS))
     # None for containers without a service.
     leases: Leases | None = None
+    # None where no task has an HTTP or TCP health check.
+    dialer: Dialer | None = None

@@ -1,4 +1,4 @@
-"""Docker's health checks: a command that is run in the container periodically.
+"""Docker's health checks: a command that is run in the container periodically, or a connection (network_checks.py).
 
 Within the start period, until the first success, checks run every start interval and failures do not count. After that,
 `retries` failures in a row make the container unhealthy: for good, or (action unready) until a check succeeds again. A
@@ -7,12 +7,13 @@ Docker's daemon/health.go.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from google.protobuf.duration_pb2 import Duration
 
 from flota.base.wall_time import wall_time_ns
+from flota.specs.services.health_checks import is_checked, parse_http_target
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, HealthProbe
 from flota.worker import metrics
 from flota.worker.runtime.container import BadContainer, ContainerError
@@ -28,8 +29,12 @@ _MAX_KEPT_OUTPUT = 4096
 _KEPT = 5
 _NOT_RUN = -1
 
-# Runs a command in the container for at most so many seconds; raises TimeoutError, ContainerError.
-Execute = Callable[[Sequence[str], float], Awaitable[Completed]]
+# Makes one check; raises TimeoutError, ContainerError, WorkerShortage.
+Execute = Callable[["Check"], Awaitable[Completed]]
+
+
+class WorkerShortage(Exception):
+    """The worker lacks the resources for a check, which says nothing about the task."""
 
 
 class Unhealthy(Exception):
@@ -42,8 +47,8 @@ def merged(spec: HealthConfig | None, image: HealthConfig | None) -> HealthConfi
     if image is not None:
         result.CopyFrom(image)
     if spec is not None:
-        if spec.test:
-            result.test[:] = spec.test
+        if is_checked(spec):
+            result.test[:], result.http, result.tcp = spec.test, spec.http, spec.tcp
         result.retries = spec.retries or result.retries
         result.action = spec.action
         for name in ("interval", "timeout", "start_period", "start_interval"):
@@ -68,14 +73,21 @@ class Check:
     retries: int = _RETRIES
     start_period: float = 0.0
     start_interval: float = _START_INTERVAL
+    # Instead of a command: the port to connect to, and for HTTP the path.
+    port: int = 0
+    path: str = ""
 
     @classmethod
     def of(cls, config: HealthConfig) -> "Check | None":
         """None if the config has no check. Raises BadContainer."""
-        if not config.test or config.test[0] == "NONE":
+        port, path = parse_http_target(config.http) if config.http else (config.tcp, "")
+        kind, *words = config.test or ["NONE"]
+        command: tuple[str, ...]
+        if port:
+            command = ()
+        elif kind == "NONE":
             return None
-        kind, *words = config.test
-        if kind == "CMD" and words:
+        elif kind == "CMD" and words:
             command = tuple(words)
         elif kind == "CMD-SHELL" and len(words) == 1:
             command = (*_SHELL, words[0])
@@ -88,6 +100,8 @@ class Check:
             config.retries or _RETRIES,
             seconds(config.start_period),
             seconds(config.start_interval) or _START_INTERVAL,
+            port,
+            path,
         )
 
 
@@ -151,7 +165,7 @@ class Health:
     async def _checked(self) -> str | None:
         since = wall_time_ns()
         try:
-            done = await self._execute(self._check.command, self._check.timeout)
+            done = await self._result()
         except TimeoutError:
             return self._failed(since, f"not done within {self._check.timeout:g} s")
         except ContainerError as error:
@@ -160,8 +174,17 @@ class Health:
         if done.code == 0:
             self.found.state, self.found.failing_streak = ContainerHealth.STATE_HEALTHY, 0
             return None
+        if self._check.port:
+            return done.output
         output = done.output if len(done.output) <= _MAX_OUTPUT else done.output[:_MAX_OUTPUT] + "…"
         return f"exit code {done.code}" + (f": {output}" if output else "")
+
+    async def _result(self) -> Completed:
+        while True:
+            try:
+                return await self._execute(self._check)
+            except WorkerShortage:
+                await asyncio.sleep(self._check.interval)
 
     def _failed(self, since: int, why: str) -> str:
         self._keep(since, _NOT_RUN, why)

@@ -1,26 +1,37 @@
 """Prepares a task until its program can be started: image, secrets, networks, container."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from flota.specs.image_ownership import why_refused
 from flota.specs.rules.images import same_registry
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
+from flota.v1.specs_pb2 import Hook
 from flota.v1.types_pb2 import Mount
 from flota.worker.images.config import ImageConfig
 from flota.worker.logs.shipping.order import Order, order_of
-from flota.worker.runtime.container import BadContainer, Container, PlacedFile
+from flota.worker.runtime.container import BadContainer, Container, Log, PlacedFile
 from flota.worker.tasks.dependencies import Image, TaskDependencies
 from flota.worker.tasks.health import Check, merged
+from flota.worker.tasks.hooks import STEP_LOG_SIZE, STEP_SUFFIX, step_task
 from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.template import expanded, render_payload, with_secrets
 from flota.worker.volumes.hidden import hidden_volumes
 
 
 async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int, Path] | None = None) -> PreparedTask:
+    """As `prepare_with_steps`, for a container that starts without its steps."""
+    return (await prepare_with_steps(task, parts, (), volume_data))[0]
+
+
+async def prepare_with_steps(
+    task: Task, parts: TaskDependencies, steps: Sequence[Hook], volume_data: Mapping[int, Path] | None = None
+) -> tuple[PreparedTask, list[Container]]:
     """Create the task's container (for `volume_data`, see Container). After a failure the caller must clean up.
 
+    The containers of `steps` are only described, and their images are provided.
     Raises ContainerError, OverlayError, FlotaError. A retry does not help after some of them, such as BadContainer,
     BadAddress and ImageNotFound.
     """
@@ -51,10 +62,11 @@ async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int,
     image = await provide(container.image)
     parts.images.hold(task.id, image.id)
     mounted = {one.source: await provide(one.source) for one in container.mounts if one.type == Mount.TYPE_IMAGE}
+    of_steps = {step.image: await provide(step.image) for step in steps if step.image}
     prepared = decide(task, image.id, image.config)
     prepared.image_warning = "; ".join(filter(None, warnings))
     prepared.hidden_volumes.extend(hidden_volumes(container.mounts, image.config.volumes))
-    prepared.mounted_image_ids.extend(one.id for one in mounted.values())
+    prepared.mounted_image_ids.extend(one.id for one in (*mounted.values(), *of_steps.values()))
     parts.images.hold(task.id, image.id, *prepared.mounted_image_ids)
     confidential = with_secrets(task, wanted, parts.node, parts.payloads)
     files = _files(confidential, parts)
@@ -63,24 +75,41 @@ async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int,
     async with parts.attachments.slot():
         sandbox = await parts.networks.attach(wanted)
     prepared.ports.extend(sandbox.ports)
-    await parts.containers.create(
-        Container(
-            confidential,
-            image.config,
-            image.layers,
-            sandbox,
-            container.hostname,
-            files,
-            log,
-            order,
-            parts.again,
-            {name: one.layers for name, one in mounted.items()},
-            parts.keeps_input,
-            parts.options,
-            volume_data or {},
-        )
+    main = Container(
+        confidential,
+        image.config,
+        image.layers,
+        sandbox,
+        container.hostname,
+        files,
+        log,
+        order,
+        parts.again,
+        {name: one.layers for name, one in mounted.items()},
+        parts.keeps_input,
+        parts.options,
+        volume_data or {},
     )
-    return prepared
+    described = [_step(task, step, of_steps.get(step.image, image), main, parts) for step in steps]
+    await parts.containers.create(main)
+    return prepared, described
+
+
+def _step(task: Task, step: Hook, image: Image, main: Container, parts: TaskDependencies) -> Container:
+    assigned = step_task(task, step)
+    own = with_secrets(assigned, expanded(assigned, parts.node), parts.node, parts.payloads)
+    own.id = task.id + STEP_SUFFIX
+    return Container(
+        own,
+        replace(image.config, volumes=main.image.volumes),
+        image.layers,
+        main.sandbox,
+        main.hostname,
+        main.files,
+        Log(size=STEP_LOG_SIZE),
+        mounted=main.mounted,
+        volumes_from=task.id,
+    )
 
 
 async def renew_files(task: Task, parts: TaskDependencies) -> bool:

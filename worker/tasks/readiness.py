@@ -1,16 +1,18 @@
 """Waits for a task's program to exit while it runs the task's health checks and reports changes of readiness."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from flota.base.background import cancel
+from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, TaskStatus
 from flota.worker.runtime.container import Exit
 from flota.worker.runtime.processes import Completed
-from flota.worker.tasks.dependencies import Containers
+from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Check, Health, Unhealthy
+from flota.worker.tasks.network_checks import check_over_network
 from flota.worker.tasks.state_machine import (
     RUNNING,
     STARTING,
@@ -22,10 +24,16 @@ class ReadinessMonitor:
     """Monitors one run of a task's program. `status` returns the task's current status, `observe` reports a new one."""
 
     def __init__(
-        self, task_id: str, containers: Containers, status: Callable[[], TaskStatus], observe: Callable[..., None]
+        self,
+        task: Callable[[], Task],
+        parts: TaskDependencies,
+        status: Callable[[], TaskStatus],
+        observe: Callable[..., None],
     ) -> None:
-        self._id = task_id
-        self._containers = containers
+        self._task = task
+        self._id = task().id
+        self._containers = parts.containers
+        self._dialer = parts.dialer
         self._status = status
         self._observe = observe
         # None until the first check starts, and for a task without a health check.
@@ -74,8 +82,11 @@ class ReadinessMonitor:
             await health.until_healthy_again()
             self._observe(self._status().state, message)
 
-    def _execute(self, command: Sequence[str], limit: float) -> Awaitable[Completed]:
-        return self._containers.execute(self._id, command, limit=limit)
+    def _execute(self, check: Check) -> Awaitable[Completed]:
+        if check.port:
+            assert self._dialer is not None
+            return check_over_network(check, self._task(), self._dialer)
+        return self._containers.execute(self._id, check.command, limit=check.timeout)
 
     async def _exit_or(self, checks: Coroutine[Any, Any, None]) -> Exit | None:
         """Return the program's exit, or None if `checks` finishes first. Raises Unhealthy."""

@@ -17,6 +17,7 @@ from flota.v1.process_pb2 import PreparedTask
 from flota.worker.runtime.container import ContainerError, Exit, signal_number
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import seconds
+from flota.worker.tasks.hooks import HookFailed, run_commands
 
 _log = structlog.get_logger("tasks")
 _DEFAULT_GRACE_PERIOD = 10.0
@@ -38,7 +39,7 @@ class Teardown:
         self.has_resources = has_resources
         self.is_detached = False
         self.skip_grace_period = False
-        # The task's error if its program was killed at the end of the grace period.
+        # The task's error if its program was killed at the end of the grace period, or a hook has failed.
         self.kill_reason = ""
         # Whether `stop` has given up waiting for the processes.
         self.is_stuck = False
@@ -48,7 +49,7 @@ class Teardown:
         self.hangs = asyncio.Event()
 
     async def stop(self, task: Task, prepared: PreparedTask | None) -> Exit | None:
-        """Send the stop signal, then SIGKILL after the grace period.
+        """Run the hooks of `pre_stop` and send the stop signal; SIGKILL follows when the grace period is over.
 
         Returns None if the container does not exist, or if it is stuck.
         """
@@ -61,12 +62,19 @@ class Teardown:
             self.had_ended = not self.skip_grace_period and not containers.is_alive(self._id)
             try:
                 if grace > 0:
+                    deadline = asyncio.get_running_loop().time() + grace
+                    if task.spec.container.pre_stop and not self.had_ended:
+                        try:
+                            await run_commands("pre_stop", task, containers, grace)
+                        except HookFailed as error:
+                            self.kill_reason = str(error) if containers.is_alive(self._id) else ""
                     await containers.signal(self._id, _stop_signal(task, prepared))
                     try:
-                        async with asyncio.timeout(grace):
+                        async with asyncio.timeout_at(deadline):
                             return await containers.wait(self._id)
                     except TimeoutError:
-                        self.kill_reason = f"killed: it had not ended after its stop grace period of {grace:g} s"
+                        killed = f"killed: it had not ended after its stop grace period of {grace:g} s"
+                        self.kill_reason = "; ".join(filter(None, (killed, self.kill_reason)))
                 await containers.signal(self._id, signal.SIGKILL)
                 return await self._wait_after_kill(task)
             except ContainerError:

@@ -2,9 +2,10 @@
 
 import asyncio
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
@@ -16,7 +17,8 @@ from flota.worker.logs.entries import Parser
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.tasks.dependencies import TaskDependencies
-from flota.worker.tasks.health import Check, seconds
+from flota.worker.tasks.health import Check, WorkerShortage, seconds
+from flota.worker.tasks.network_checks import check_over_network
 from flota.worker.tasks.preparing import decide, prepare
 from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.template import expanded
@@ -129,26 +131,43 @@ class Trial:
         if check is not None:
             # A task has as long until it counts as unhealthy.
             timeout = check.start_period + check.retries * check.interval
-            await self._until_success("the health check", check.command, check.timeout, timeout)
+            await self._until_success("the health check", partial(self._health_failure, check), timeout)
         elif commands:
-            await self._until_success("the command", commands.pop(0), _COMMAND_TIMEOUT, _STARTUP_TIMEOUT)
+            await self._until_success("the command", partial(self._command_failure, commands.pop(0)), _STARTUP_TIMEOUT)
         else:
             raise FailedPrecondition("the image has lost its health check during the test")
         ready_after = self._time() - self._began
         await asyncio.sleep(seconds(self._request.monitor))
         for command in commands:
-            await self._until_success("the command", command, _COMMAND_TIMEOUT, 0.0)
+            await self._until_success("the command", partial(self._command_failure, command), 0.0)
         if check is not None:
             timeout = (check.retries - 1) * check.interval
-            await self._until_success("the health check", check.command, check.timeout, timeout)
+            await self._until_success("the health check", partial(self._health_failure, check), timeout)
         return ready_after
 
-    async def _until_success(self, what: str, argv: Sequence[str], limit: float, retry_for: float) -> None:
-        """Run a command for at most `limit` seconds, and retry it for `retry_for` seconds."""
+    async def _command_failure(self, argv: Sequence[str]) -> str:
+        return await failure_of(self._runtime, self._id, argv, _COMMAND_TIMEOUT)
+
+    async def _health_failure(self, check: Check) -> str:
+        if not check.port:
+            return await failure_of(self._runtime, self._id, check.command, check.timeout)
+        assert self._parts.dialer is not None
+        # The test has no network but loopback.
+        isolated = Task(id=self._id, health_host=self._task.health_host)
+        try:
+            done = await check_over_network(check, isolated, self._parts.dialer)
+        except TimeoutError:
+            return f"did not end within {check.timeout:g} s"
+        except WorkerShortage as error:
+            return f"could not run: {error}"
+        return f"failed: {done.output}" if done.code else ""
+
+    async def _until_success(self, what: str, attempt: Callable[[], Awaitable[str]], retry_for: float) -> None:
+        """Repeat `attempt`, which returns how it failed, for `retry_for` seconds."""
         deadline = self._time() + retry_for
         while True:
             is_last = self._time() >= deadline
-            if not (failure := await failure_of(self._runtime, self._id, argv, limit)):
+            if not (failure := await attempt()):
                 return
             if is_last:
                 raise ContainerError(f"{what} {failure}")

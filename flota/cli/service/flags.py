@@ -6,7 +6,7 @@ Pure; flags are a mapping from click's names to values, and omitted ones are Non
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from flota.cli.failures import BadFlag
@@ -100,8 +100,11 @@ def _change_count(spec: ServiceSpec, flags: Mapping[str, Any]) -> None:
         spec.replicated_job.max_concurrent = concurrent
 
 
-def _reset_health(spec: ServiceSpec, given: Iterable[Setting], *, disable: bool) -> None:
-    """Apply --no-healthcheck, or undo an earlier one because a --health-… flag is given."""
+def _reset_health(spec: ServiceSpec, given: Mapping[Setting, Any], *, disable: bool) -> None:
+    """Apply --no-healthcheck, or undo an earlier one because a --health-… flag is given.
+
+    A command, an HTTP check and a TCP check replace each other.
+    """
     flag = next((each.long_flag for each in given if each.field.startswith("task.container.healthcheck.")), "")
     if disable and flag:
         raise BadFlag(f"--no-healthcheck conflicts with {flag}")
@@ -110,3 +113,7 @@ def _reset_health(spec: ServiceSpec, given: Iterable[Setting], *, disable: bool)
         check.Clear()
     if disable:
         check.test.append("NONE")
+    flags_with_value = {each.long_flag for each, value in given.items() if value}
+    if flags_with_value & {"--health-cmd", "--health-http", "--health-tcp"}:
+        del check.test[:]
+        check.http, check.tcp = "", 0

@@ -146,6 +146,8 @@ def _config(task: Task, image: Json) -> Json:
     spec = task.spec.container
     entrypoint, command = program(task, image)
     check = (image.get("Healthcheck") or {}) | to_json(spec.healthcheck)
+    if spec.healthcheck.http or spec.healthcheck.tcp:
+        check.pop("Test", None)
     return {
         **({"Healthcheck": check} if check else {}),
         "Hostname": spec.hostname or container_id(task)[:12],

@@ -9,12 +9,13 @@ import signal
 from collections.abc import Iterable
 from functools import partial
 
-from flota.specs.errors import SpecError, check_each, within
+from flota.specs.errors import BadValue, SpecError, check_each, within
 from flota.specs.limits import ULIMITS
 from flota.specs.rules.images import check_image
 from flota.specs.rules.mounts import check_mounts
 from flota.specs.rules.names import check_duration, check_labels, check_unique, is_address
 from flota.specs.rules.templates import check_template
+from flota.specs.services.health_checks import parse_http_target
 from flota.specs.services.secret_variables import find_secret, secrets_in
 from flota.specs.words import check_word
 from flota.v1.host_lines import HOST_GATEWAY
@@ -48,7 +49,7 @@ def check_container(container: ContainerSpec) -> None:
         raise SpecError.of("hostname", "hostname", container.hostname, "it conflicts with the node's (--uts host)")
     if container.dir and not container.dir.startswith("/"):
         raise SpecError.of("dir", "working directory", container.dir, "an absolute path is needed")
-    check_each("env", container.env, _check_variable)
+    check_each("env", container.env, check_variable)
     check_mounts(container.mounts)
     check_signal(container.stop_signal)
     check_duration("stop_grace_period", "stop grace period", container.stop_grace_period)
@@ -91,8 +92,8 @@ def _check_hostname(hostname: str) -> None:
         raise SpecError.of("hostname", "hostname", hostname, allowed)
 
 
-def _check_variable(variable: str) -> None:
-    # A name alone removes the image's variable.
+def check_variable(variable: str) -> None:
+    """KEY=VALUE, or a name alone, which removes the image's variable."""
     key = variable.partition("=")[0]
     if not key:
         raise SpecError.of("", "environment variable", variable, "KEY=VALUE is needed, with a key, or KEY")
@@ -124,6 +125,16 @@ def check_capability(name: str) -> None:
 def check_health(health: HealthConfig) -> None:
     """A health check; an empty one is the image's."""
     check_word("action", "health action", health.action, HealthConfig.Action)
+    if sum(map(bool, (health.test, health.http, health.tcp))) > 1:
+        kinds = "a command (or none), HTTP or TCP"
+        raise SpecError("http" if health.http else "tcp", f"a service has one kind of health check: {kinds}")
+    if health.tcp >= 1 << 16:
+        raise SpecError.of("tcp", "port of the health check", health.tcp, "1 to 65535 are allowed")
+    if health.http:
+        try:
+            parse_http_target(health.http)
+        except BadValue as error:
+            raise SpecError.of("http", "HTTP health check", health.http, error.allowed) from None
     if health.test:
         kind = health.test[0]
         if kind not in ("NONE", "CMD", "CMD-SHELL"):
@@ -216,10 +227,11 @@ def check_files(container: ContainerSpec) -> None:
             with within(f"{word}s", index, "file"):
                 check_file(word, file)
         check_unique(f"{word}s", f"{word} target", (file.name for file in files))
-    check_each("env", container.env, partial(_check_secrets_of_variable, container))
+    check_each("env", container.env, partial(check_secrets_of_variable, container))
 
 
-def _check_secrets_of_variable(container: ContainerSpec, variable: str) -> None:
+def check_secrets_of_variable(container: ContainerSpec, variable: str) -> None:
+    """The secrets that a variable refers to are among the container's."""
     key, _, value = variable.partition("=")
     for name in secrets_in(value):
         if name is not None and find_secret(container, name) is None:

@@ -13,6 +13,7 @@ from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.limits import MAX_TASKS
 from flota.specs.networks.policy import MAX_ENTRIES, check_allow_from
+from flota.specs.rules.hooks import check_hooks
 from flota.specs.rules.names import (
     check_annotations,
     check_duration,
@@ -64,6 +65,7 @@ def check_service(spec: ServiceSpec) -> None:
     _check_sleep(spec)
     check_schedule(spec)
     check_release(spec)
+    check_hooks(spec)
     check_autoscale(spec)
     check_canary(spec)
     check_follow_image(spec)

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 
+from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import (
     at_rest,
@@ -284,7 +285,7 @@ class Convergence:
                 return {running, complete} if self.is_job else {running}
             case Goal.STARTED:
                 # With a health check a task is STARTING until it is healthy, though its container already runs.
-                checked = bool(self.service.spec.task.container.healthcheck.test)
+                checked = is_checked(self.service.spec.task.container.healthcheck)
                 return {running, complete} | ({TaskState.TASK_STATE_STARTING} if checked else set())
         return {complete} if self.is_job else {running}
 

@@ -4,15 +4,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
+from flota.specs.services.task_images import images_of
 from flota.v1.image_references import ImageReference
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Mount
 
 
 def local_references(spec: ServiceSpec, *, only_needed: bool = False) -> Iterator[str]:
     """The digests and the full tags of the spec's images. With `only_needed`, no tag of an image that has a digest."""
-    container = spec.task.container
-    for image in (container.image, *(mount.source for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)):
+    for image in images_of(spec.task):
         with suppress(ValueError):
             name = ImageReference.parse(image).tagged()
             if name.digest:

@@ -9,9 +9,10 @@ from flota.v1.types_pb2 import Mount
 
 
 def images_of(spec: TaskSpec) -> list[str]:
-    """The container's image, then those that it mounts."""
+    """The container's image, then those that it mounts, and those of its steps."""
     container = spec.container
-    return [container.image, *(mount.source for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)]
+    mounted = (mount.source for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)
+    return [container.image, *mounted, *(step.image for step in container.pre_start if step.image)]
 
 
 def is_pinned(image: str) -> bool:

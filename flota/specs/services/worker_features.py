@@ -7,6 +7,10 @@ from flota.v1.specs_pb2 import ContainerSpec
 
 def needed_feature(container: ContainerSpec) -> features.Feature | None:
     """The newest feature that the container's node has to support, if there is one."""
+    if container.pre_start or container.post_start or container.pre_stop:
+        return features.HOOKS
+    if container.healthcheck.http or container.healthcheck.tcp:
+        return features.NETWORK_HEALTH_CHECKS
     if any(secrets_in(variable.partition("=")[2]) for variable in container.env):
         return features.SECRET_VARIABLES
     return None

@@ -125,6 +125,12 @@ _HEALTH = (
         label="RestartPolicy/Window"),
     Setting("task.container.healthcheck.test", "--health-cmd", "COMMAND", "Command that checks the container's health.",
         custom_key="healthcheck.test", syntax="health command", label="Healthcheck/Test"),
+    Setting("task.container.healthcheck.http", "--health-http", "PORT[/PATH]",
+        "Check health with an HTTP request that the node makes; the statuses 200 to 399 pass.",
+        key="x-flota.health_http", syntax="http target", label="Healthcheck/HTTP"),
+    Setting("task.container.healthcheck.tcp", "--health-tcp", "PORT",
+        "Check health with a TCP connection that the node makes.", key="x-flota.health_tcp", syntax="port or none",
+        label="Healthcheck/TCP"),
     Setting("task.container.healthcheck.interval", "--health-interval", "DURATION", "Time between health checks (30s).",
         key="healthcheck.interval", label="Healthcheck/Interval"),
     Setting("task.container.healthcheck.timeout", "--health-timeout", "DURATION",
@@ -307,6 +313,10 @@ _WITHOUT_FLAG = (
     Setting("task.container.secrets.secret_id", help="Resolved from the secret's name."),
     Setting("task.container.configs.config_id", help="Resolved from the config's name."),
     Setting("task.placement.platforms", help="Taken from the image.", custom_key="platform"),
+    *(
+        Setting(f"task.container.{kind}", help="Only Compose files and the API have hooks.", custom_key=kind)
+        for kind in ("pre_start", "post_start", "pre_stop")
+    ),
     Setting("routes.router", help="Made from Traefik's labels."),
     Setting("routes.resolution", help="Managers derive it for the nodes."),
     Setting("endpoint.ports.name", help="As in Docker, only Compose files and the API name a port."),

@@ -15,6 +15,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from flota.specs.defaults import PARALLELISM
 from flota.specs.errors import BadValue, did_you_mean
+from flota.specs.services.health_checks import parse_http_target
 from flota.specs.settings.row import Setting
 from flota.specs.syntax import rollout, units
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
@@ -60,6 +61,12 @@ def _copies(text: str) -> int:
     if not re.fullmatch("[1-9][0-9]{0,5}", text):
         raise BadValue(text, f"copies may be from 1 to {MAX_COPIES}, the home included")
     return int(text)
+
+
+def _http_target(text: str) -> str:
+    if text:
+        parse_http_target(text)
+    return text
 
 
 def _not_negative(number: int) -> int:
@@ -113,9 +120,11 @@ _SYNTAXES: Mapping[str, Syntax] = {
     "domain without dots": Syntax(lambda text: text.strip(".")),
     "duration or never": Syntax(lambda text: None if text in ("", "0") else _duration(text), _duration_text),
     "health command": Syntax(lambda text: ["CMD-SHELL", text] if text else [], " ".join),
+    "http target": Syntax(_http_target),
     "optional duration": Syntax(
         lambda text: _duration(text) if text and units.parse_duration(text) else None, _duration_text
     ),
+    "port or none": Syntax(lambda text: port_number(text, text, zero=True) if text else None),
     "process limit": Syntax(_not_negative),
     "signed": Syntax(_unchanged),
     "size or unlimited": Syntax(lambda text: -1 if text == "-1" else units.parse_size(text)),

@@ -7,6 +7,7 @@ from enum import Enum, auto
 
 from flota.base.backoff import doubled
 from flota.manager.clock import timestamp
+from flota.specs.services.hooks import has_release_task
 from flota.specs.stack_releases import is_active, yields_to_commit
 from flota.stacks.plan import Plan
 from flota.stacks.translation.names import IMAGE
@@ -175,9 +176,9 @@ def drift_of(plan: Plan, paused: Collection[str] = ()) -> list[str]:
 
 def released_spec(image: str, services: Iterable[Service]) -> ServiceSpec | None:
     """The spec with the digest of `image` that has passed a release command or canary; None if there is none."""
-    for service in sorted(services, key=lambda one: (not one.spec.release.command, one.spec.annotations.name)):
+    for service in sorted(services, key=lambda one: (not has_release_task(one.spec), one.spec.annotations.name)):
         spec = service.previous_spec if service.gate.stage else service.spec
-        if (spec.release.command or spec.canary.steps) and keeps_digest(image, spec):
+        if (has_release_task(spec) or spec.canary.steps) and keeps_digest(image, spec):
             return spec
     return None
 

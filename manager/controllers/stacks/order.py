@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from flota.manager.operations.services import exclusive_names
 from flota.manager.orchestrator.update import update_status
 from flota.specs.schedules import asks_for_runs
+from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.changes import CREATE, REMOVE, dependency_wait
@@ -73,7 +74,7 @@ class _Order:
     def through_gates(self, is_alone: bool) -> list[StackChange]:
         """The changes up to the end of the last canary. `is_alone` says that the release removes no service."""
         specs = {name: change.service for name, change in self._writes.items() if name in self._rolling}
-        commands = [name for name, spec in specs.items() if spec.release.command]
+        commands = [name for name, spec in specs.items() if has_release_task(spec)]
         canaries = [name for name, spec in specs.items() if spec.canary.steps and name in self._live]
         if not (commands or canaries) or (is_alone and len(self._changed) == 1):
             return []

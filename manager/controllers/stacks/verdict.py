@@ -10,6 +10,7 @@ from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.update import update_status
 from flota.manager.store import ReadTables
 from flota.specs.services.convergence import Convergence, Goal
+from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.services.stability import Stability, Stuck
 from flota.specs.stack_releases import Event
@@ -138,7 +139,7 @@ class Judge:
 
     def _runs_command(self, service: Service) -> bool:
         is_one_time_job = is_job(service) and not is_scheduled(service)
-        if not is_one_time_job and not service.spec.release.command:
+        if not is_one_time_job and not has_release_task(service.spec):
             return False
         tasks = self._tables.tasks.by("service", service.id)
         return any(_is_on_a_node(task) and (is_one_time_job or is_release(task)) for task in tasks)

@@ -9,6 +9,7 @@ from flota.manager.operations.git_sync import declared_form
 from flota.manager.operations.signatures import Proofs, Wanted
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument, NotFound
+from flota.specs.services.task_images import images_of
 from flota.stacks.changes import CREATE, REMOVE, UPDATE
 from flota.stacks.difference import differing_fields, merged
 from flota.v1.objects_pb2 import Service
@@ -49,8 +50,7 @@ def add_proofs(changes: Iterable[StackChange], proofs: Proofs) -> None:
     """Store verified signatures with the changes that need them, so that a run asks no registry."""
     by_image = {wanted.image: (wanted, pinned) for wanted, pinned in proofs.items()}
     for change in changes if proofs else ():
-        container = change.service.task.container
-        for image in {container.image, *(mount.source for mount in container.mounts)} & by_image.keys():
+        for image in set(images_of(change.service.task)) & by_image.keys():
             wanted, pinned = by_image[image]
             change.proofs.add(image=image, keys=wanted.keys, pinned=pinned)
 

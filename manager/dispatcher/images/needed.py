@@ -7,11 +7,11 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from flota.manager.store import Store
+from flota.specs.services.task_images import images_of
 from flota.stacks import records
 from flota.v1.image_references import ImageReference
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_records import RECORD
-from flota.v1.types_pb2 import Mount
 
 # An image's id, or the beginning of one.
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{1,64})")
@@ -70,6 +70,5 @@ def _of_revision(data: bytes) -> frozenset[Use]:
 
 def _images(specs: Iterable[ServiceSpec]) -> Iterator[Use]:
     for spec in specs:
-        container, constraints = spec.task.container, tuple(spec.task.placement.constraints)
-        yield Use(container.image, constraints)
-        yield from (Use(mount.source, constraints) for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)
+        constraints = tuple(spec.task.placement.constraints)
+        yield from (Use(image, constraints) for image in images_of(spec.task))

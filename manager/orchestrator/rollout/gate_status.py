@@ -10,6 +10,7 @@ import hashlib
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, note
 from flota.manager.orchestrator.update import update_status
+from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import comparable, is_another
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
@@ -34,7 +35,8 @@ def is_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
 def close(service: Service) -> None:
     """For a service that is being given a new version: that has to pass what its spec asks for."""
     spec = service.spec
-    stage = Gate.STAGE_RELEASE if spec.release.command else Gate.STAGE_CANARY if spec.canary.steps else Gate.STAGE_OPEN
+    after_release = Gate.STAGE_CANARY if spec.canary.steps else Gate.STAGE_OPEN
+    stage = Gate.STAGE_RELEASE if has_release_task(spec) else after_release
     if not stage and not service.HasField("gate"):
         return
     digest, unpassed = _digest(spec), _other_unpassed(service)

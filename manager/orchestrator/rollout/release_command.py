@@ -1,7 +1,7 @@
 """The release command: one task for each new version, which must succeed before the update begins. Pure.
 
 It may be a migration of a database. So it is never started twice for one attempt, never runs beside another one, and is
-stopped only by its time limit, or with its service.
+stopped only by its time limit, or with its service. The same task first runs the service's steps of `pre_start`.
 """
 
 from flota.manager.availability import is_given_up
@@ -16,9 +16,12 @@ from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
 from flota.specs.constraints import affinities_of
+from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import was_stopped_with_its_service
+from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import RELEASE_SLOT, is_terminal
 from flota.v1.types_pb2 import HealthConfig, Mount, NodeState, RestartPolicy, TaskState, UpdateConfig
 
@@ -39,7 +42,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     if task is not None:
         fault = _fault_of(service, task, world, decision)
         return fail(service, f"the release command {fault}", task.id, world) if fault else service
-    if not service.spec.release.command:
+    if not has_release_task(service.spec):
         return gate_status.at_step(service, 0, "the release command was removed", world.now)
     if update_status.is_paused(service):
         return service
@@ -49,7 +52,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
         if is_overdue(service, seconds(service.gate.since), limit, world, decision):
             return fail(service, f"the release command before has not ended within {duration(limit)}", "", world)
         return service
-    decision.groups.append(Group(service.id, create=[_new_task(service, world)]))
+    decision.groups.append(Group(service.id, create=[_with_steps(_new_task(service, world), service.spec)]))
     return gate_status.telling(service, "the release command runs", world.now)
 
 
@@ -128,4 +131,18 @@ def _new_task(service: Service, world: World) -> Task:
     for attachment in spec.networks:
         del attachment.aliases[:], attachment.addresses[:]
         attachment.driver_options.pop(STABLE_ADDRESS_OPTION, None)
+    return task
+
+
+def _with_steps(task: Task, spec: ServiceSpec) -> Task:
+    """Give the task the steps that run once for the service, and the network shares that they may write to."""
+    container = task.spec.container
+    task.runs_service_steps = bool(service_steps(spec)) and not runs_service_steps_in_task(spec)
+    del container.pre_start[:], container.post_start[:], container.pre_stop[:]
+    if task.runs_service_steps:
+        container.pre_start.extend(service_steps(spec))
+        container.mounts.extend(lasting_volumes(spec.task.container.mounts))
+    if not spec.release.command:
+        task.runs_only_steps = True
+        container.args[:] = spec.task.container.args
     return task

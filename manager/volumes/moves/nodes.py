@@ -12,9 +12,9 @@ from flota.base.pipe import Pipe
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied, Unavailable
 from flota.specs.rules.images import same_registry
+from flota.specs.services import task_images
 from flota.specs.services.task_templates import expand
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.types_pb2 import Mount
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     AdoptCopyResponse,
@@ -139,9 +139,8 @@ class CalledTransferNodes:
 
 
 def images_of(task: Task) -> tuple[str, ...]:
-    """The task's own image, and those that it mounts."""
-    container = task.spec.container
-    return container.image, *(one.source for one in container.mounts if one.type == Mount.TYPE_IMAGE)
+    """The task's own image, and those of its mounts and steps."""
+    return tuple(task_images.images_of(task.spec))
 
 
 def _cause(of_sender: FlotaError, of_receiver: FlotaError | None) -> FlotaError:

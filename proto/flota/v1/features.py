@@ -78,6 +78,8 @@ RESERVED_NODES = Feature(5, "a reserved node")
 RUN_CONFIRMATIONS = Feature(5, "a question to a node whether a task still runs")
 REBOOTS = Feature(5, "a rolling reboot")
 SECRET_VARIABLES = Feature(5, "a secret in a variable")
+NETWORK_HEALTH_CHECKS = Feature(5, "an HTTP or TCP health check")
+HOOKS = Feature(5, "pre_start, post_start and pre_stop")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

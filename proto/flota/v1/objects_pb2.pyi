@@ -1412,6 +1412,9 @@ class Task(_message.Message):
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
     CONFIRMATION_ASKED_AT_FIELD_NUMBER: _builtins.int
     CONFIRMED_UNTIL_FIELD_NUMBER: _builtins.int
+    HEALTH_HOST_FIELD_NUMBER: _builtins.int
+    RUNS_SERVICE_STEPS_FIELD_NUMBER: _builtins.int
+    RUNS_ONLY_STEPS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service_id: _builtins.str
     slot: _builtins.int
@@ -1448,6 +1451,12 @@ class Task(_message.Message):
     """Its place in the order of `Meta.created_index` from then on; 0 before feature level 5."""
     holds_lease: _builtins.bool
     """Its node was granted a lease for it. Until the task has ended, no other node gets one for its volumes."""
+    health_host: _builtins.str
+    """The Host header of its HTTP health check: that of a route of its service. Empty = its address."""
+    runs_service_steps: _builtins.bool
+    """It also runs the steps of pre_start that run once for its service."""
+    runs_only_steps: _builtins.bool
+    """It is complete after its steps of pre_start: its program is never started."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1581,10 +1590,13 @@ class Task(_message.Message):
         allow_from: _abc.Iterable[_builtins.str] | None = ...,
         confirmation_asked_at: _timestamp_pb2.Timestamp | None = ...,
         confirmed_until: _timestamp_pb2.Timestamp | None = ...,
+        health_host: _builtins.str = ...,
+        runs_service_steps: _builtins.bool = ...,
+        runs_only_steps: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "backup_searches", b"backup_searches", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "backup_searches", b"backup_searches", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -141,6 +141,9 @@ class ContainerSpec(_message.Message):
     PID_FIELD_NUMBER: _builtins.int
     IPC_FIELD_NUMBER: _builtins.int
     UTS_FIELD_NUMBER: _builtins.int
+    PRE_START_FIELD_NUMBER: _builtins.int
+    POST_START_FIELD_NUMBER: _builtins.int
+    PRE_STOP_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """What the user wrote: busybox:latest, registry:5000/app@sha256:…"""
     hostname: _builtins.str
@@ -223,6 +226,16 @@ class ContainerSpec(_message.Message):
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Device]:
         """Only where the node has them: a task on a node without one is rejected."""
 
+    @_builtins.property
+    def pre_start(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hook]:
+        """Containers that have to exit with 0, one after the other, before the program starts."""
+
+    @_builtins.property
+    def post_start(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hook]:
+        """Commands in the container once its program has started, and before it gets the stop signal."""
+
+    @_builtins.property
+    def pre_stop(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hook]: ...
     def __init__(
         self,
         *,
@@ -265,14 +278,64 @@ class ContainerSpec(_message.Message):
         pid: _builtins.str = ...,
         ipc: _builtins.str = ...,
         uts: _builtins.str = ...,
+        pre_start: _abc.Iterable[Global___Hook] | None = ...,
+        post_start: _abc.Iterable[Global___Hook] | None = ...,
+        pre_stop: _abc.Iterable[Global___Hook] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "healthcheck", b"healthcheck", "stop_grace_period", b"stop_grace_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["apparmor", b"apparmor", "args", b"args", "capability_add", b"capability_add", "capability_drop", b"capability_drop", "command", b"command", "configs", b"configs", "devices", b"devices", "dir", b"dir", "dns", b"dns", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "init", b"init", "ipc", b"ipc", "labels", b"labels", "mounts", b"mounts", "no_new_privileges", b"no_new_privileges", "on_config_change", b"on_config_change", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "pid", b"pid", "privileged", b"privileged", "read_only", b"read_only", "registry_auth", b"registry_auth", "seccomp_profile", b"seccomp_profile", "seccomp_unconfined", b"seccomp_unconfined", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "userns", b"userns", "uts", b"uts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apparmor", b"apparmor", "args", b"args", "capability_add", b"capability_add", "capability_drop", b"capability_drop", "command", b"command", "configs", b"configs", "devices", b"devices", "dir", b"dir", "dns", b"dns", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "init", b"init", "ipc", b"ipc", "labels", b"labels", "mounts", b"mounts", "no_new_privileges", b"no_new_privileges", "on_config_change", b"on_config_change", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "pid", b"pid", "post_start", b"post_start", "pre_start", b"pre_start", "pre_stop", b"pre_stop", "privileged", b"privileged", "read_only", b"read_only", "registry_auth", b"registry_auth", "seccomp_profile", b"seccomp_profile", "seccomp_unconfined", b"seccomp_unconfined", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "userns", b"userns", "uts", b"uts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ContainerSpec: _TypeAlias = ContainerSpec  # noqa: Y015
+
+@_typing.final
+class Hook(_message.Message):
+    """Hook is a lifecycle hook of the Compose Specification. An empty field has the container's value."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMAND_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    DIR_FIELD_NUMBER: _builtins.int
+    ENV_FIELD_NUMBER: _builtins.int
+    PRIVILEGED_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    PER_REPLICA_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    dir: _builtins.str
+    privileged: _builtins.bool
+    image: _builtins.str
+    """Only in pre_start."""
+    per_replica: _builtins.bool
+    """Only in pre_start: it runs for each task, not once for the service."""
+    @_builtins.property
+    def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In pre_start it replaces the arguments, and the image's entrypoint stays."""
+
+    @_builtins.property
+    def env(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """KEY=VALUE, in addition to the container's."""
+
+    def __init__(
+        self,
+        *,
+        command: _abc.Iterable[_builtins.str] | None = ...,
+        user: _builtins.str = ...,
+        dir: _builtins.str = ...,
+        env: _abc.Iterable[_builtins.str] | None = ...,
+        privileged: _builtins.bool = ...,
+        image: _builtins.str = ...,
+        per_replica: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "dir", b"dir", "env", b"env", "image", b"image", "per_replica", b"per_replica", "privileged", b"privileged", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Hook: _TypeAlias = Hook  # noqa: Y015
 
 @_typing.final
 class TaskSpec(_message.Message):

@@ -1311,9 +1311,15 @@ class HealthConfig(_message.Message):
     START_PERIOD_FIELD_NUMBER: _builtins.int
     START_INTERVAL_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
+    HTTP_FIELD_NUMBER: _builtins.int
+    TCP_FIELD_NUMBER: _builtins.int
     retries: _builtins.int
     action: Global___HealthConfig.Action.ValueType
     """What too many failures lead to, once the task has been healthy."""
+    http: _builtins.str
+    """Instead of `test`: the worker requests PORT[/PATH] at the task's address. The statuses 200 to 399 pass."""
+    tcp: _builtins.int
+    """Instead of `test`: the worker connects to this port at the task's address."""
     @_builtins.property
     def test(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """["NONE"] | ["CMD", argv…] | ["CMD-SHELL", line]; empty = the image's."""
@@ -1336,10 +1342,12 @@ class HealthConfig(_message.Message):
         start_period: _duration_pb2.Duration | None = ...,
         start_interval: _duration_pb2.Duration | None = ...,
         action: Global___HealthConfig.Action.ValueType = ...,
+        http: _builtins.str = ...,
+        tcp: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["interval", b"interval", "start_interval", b"start_interval", "start_period", b"start_period", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "interval", b"interval", "retries", b"retries", "start_interval", b"start_interval", "start_period", b"start_period", "test", b"test", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "http", b"http", "interval", b"interval", "retries", b"retries", "start_interval", b"start_interval", "start_period", b"start_period", "tcp", b"tcp", "test", b"test", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

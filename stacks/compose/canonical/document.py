@@ -6,6 +6,7 @@ from functools import cache
 
 from flota.specs.limits import MAX_TASKS
 from flota.specs.rules.files import MAX_GENERATED, MIN_GENERATED
+from flota.specs.services.hooks import HOOKS
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.mounts import absolute
 from flota.specs.volumes.backup_syntax import MAX_KEPT, PERIODS
@@ -25,6 +26,7 @@ from flota.stacks.compose.canonical.leaves import (
     texts,
     unique_texts,
     unless_empty,
+    words,
 )
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.fields import EXTENSION, GENERATE, readers
@@ -42,6 +44,12 @@ _DEPLOY = {
 }
 _BACKUP = {"pause": duration, "live": flag, **{f"keep_{period}": count(most=MAX_KEPT) for period in PERIODS}}
 _EXTENSION = {"max_concurrent": count(1, MAX_TASKS), "backups": each_item(fields(_BACKUP)), "routes": unique_texts}
+_HOOK = {
+    "command": words,
+    "environment": entries.environment,
+    "user": text,
+    **dict.fromkeys(("per_replica", "privileged"), flag),
+}
 _SERVICE = {
     "cpuset": text,
     "image": text,
@@ -51,6 +59,7 @@ _SERVICE = {
     **dict.fromkeys(("annotations", "labels"), pairs()),
     **dict.fromkeys(("mem_limit", "mem_reservation"), size),
     **dict.fromkeys(("secrets", "configs"), entries.references),
+    **dict.fromkeys(HOOKS, each_item(fields(_HOOK))),
     "cpus": cpus,
     "depends_on": entries.depends_on,
     "deploy": _DEPLOY,

@@ -5,6 +5,8 @@ import json
 import tarfile
 from pathlib import Path
 
+import pytest
+
 from flota.v1.local_pb2 import ImportImageRequest, ListLocalTasksRequest, LocalContainer
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, TaskState
@@ -81,3 +83,22 @@ async def test_the_images_check_alone_decides_when_a_task_runs_and_that_it_fails
     health = (await shown(cluster, task)).health
     assert (health.state, health.failing_streak) == (ContainerHealth.STATE_UNHEALTHY, 2)
     assert [probe.exit_code for probe in health.log][-2:] == [3, 3]
+
+
+@pytest.mark.parametrize("kind", ["pre_start", "post_start"])
+async def test_a_hook_runs_again_when_its_worker_is_killed(cluster: Cluster, tmp_path: Path, kind: str) -> None:
+    await cluster.boot()
+    (seen := tmp_path / "seen").mkdir()
+    script = "echo >> /seen/runs; until [ -e /seen/go ]; do sleep 0.05; done"
+    hook = {"command": ["sh", "-c", script], "per_replica": kind == "pre_start"}
+    mounts = [Mount(type=Mount.TYPE_BIND, source=str(seen), target="/seen")]
+    task = cluster.task("a", "sleep", "1000", mounts=mounts, stop_grace_period=seconds(0), **{kind: [hook]})
+    await cluster.swarm.create(task)
+    await eventually((seen / "runs").exists)
+    await cluster.machine.kill()
+    await cluster.machine.start(cluster.config())
+    await eventually(lambda: (seen / "runs").read_text() == "\n\n")
+    assert cluster.status(task).state < RUNNING
+    (seen / "go").touch()
+    await cluster.until(task, RUNNING)
+    assert [path.name for path in (cluster.machine.state / "tasks").iterdir()] == [task.id]

@@ -164,6 +164,8 @@ CREATE: list[tuple[str, str]] = [
         in_task('log_driver { name: "json-file" options { key: "max-size" value: "1m" } }'),
     ),
     ("--health-cmd true --health-retries 2", in_container('healthcheck { test: ["CMD-SHELL", "true"] retries: 2 }')),
+    ("--health-http 8080/up", in_container('healthcheck { http: "8080/up" }')),
+    ("--health-tcp 5432", in_container("healthcheck { tcp: 5432 }")),
     (
         "--health-interval 1s --health-start-period 2s",
         in_container("healthcheck { interval { seconds: 1 } start_period { seconds: 2 } }"),

@@ -387,7 +387,17 @@ def test_a_task_that_limits_its_clients_keeps_off_an_older_worker(text: str) -> 
     assert cluster.on() == {"new": 2}
 
 
-@pytest.mark.parametrize("text", ['env: "A={{secret \\"db\\"}}"'])
+@pytest.mark.parametrize(
+    "text",
+    [
+        'env: "A={{secret \\"db\\"}}"',
+        'healthcheck { http: "80" }',
+        "healthcheck { tcp: 80 }",
+        "pre_start {}",
+        "post_start {}",
+        "pre_stop {}",
+    ],
+)
 def test_a_task_with_a_newer_setting_of_its_container_keeps_off_an_older_worker(text: str) -> None:
     old, new = node("old"), node("new")
     old.description.engine.version = "0.2.0"

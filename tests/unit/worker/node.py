@@ -15,6 +15,7 @@ from flota.v1.types_pb2 import Platform, PortConfig, TaskState
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import ImageNotFound
 from flota.worker.runtime.container import Container, ContainerError, ContainerState, Exit, Phase, Running
+from flota.worker.runtime.exec_spec import Execution
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.controller import Controller
 from flota.worker.tasks.dependencies import TaskDependencies
@@ -155,6 +156,13 @@ class Node:
             raise TimeoutError
         await self._do("execute", f"execute {' '.join(argv)}")
         return self.health()
+
+    async def run_hook(self, container_id: str, wanted: Execution, *, limit: float) -> Completed:
+        await self._do("hook", f"hook {' '.join(wanted.command)}")
+        return Completed(int(wanted.command[0] == "false"), "")
+
+    async def append_log(self, source_id: str, container_id: str) -> None:
+        """There are no logs here."""
 
     async def remove(self, container_id: str, *, keep_log: bool = False, keep_files: bool = False) -> None:
         await self._do("remove", "remove but log" if keep_log else "remove")

@@ -10,7 +10,10 @@ services:
     cgroupns_mode: private
     pull_refresh_after: 24h
     userns_mode: host
-    pre_start: [{command: ./prepare}]
+    pre_start:
+      - {command: ./prepare, user: app, working_dir: /a, environment: [A=1], privileged: true, image: tool, per_replica: true}
+    post_start: [{command: ./run, user: app, working_dir: /a, environment: [A=1], privileged: true}]
+    pre_stop: [{command: ./stop, user: app, working_dir: /a, environment: [A=1], privileged: true}]
     provider: {type: vpn}
     label_file:
       - {path: app.labels}

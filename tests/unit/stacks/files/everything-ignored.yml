@@ -30,8 +30,6 @@ services:
     network_mode: host
     oom_kill_disable: true
     pid: host
-    post_start: [{command: ./run}]
-    pre_stop: [{command: ./stop}]
     privileged: true
     pull_policy: always
     runtime: runc

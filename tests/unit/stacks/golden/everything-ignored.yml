@@ -45,10 +45,6 @@ services:
       default: {}
     oom_kill_disable: true
     pid: host
-    post_start:
-    - command: ./run
-    pre_stop:
-    - command: ./stop
     privileged: true
     pull_policy: always
     runtime: runc
@@ -102,8 +98,6 @@ x-anything:
 # Warning: networks.interface_name (two) is ignored: interfaces are named by the node
 # Warning: networks.priority (two) is ignored: networks are attached in the order of their names
 # Warning: oom_kill_disable (one) is ignored: tasks have no such setting
-# Warning: post_start (one) is ignored: there are no hooks
-# Warning: pre_stop (one) is ignored: there are no hooks
 # Warning: pull_policy (one) is ignored: a worker pulls what it does not have
 # Warning: runtime (one) is ignored: the node decides
 # Warning: security_opt: label:user:mine (one) is ignored: tasks have no such setting

@@ -1,0 +1,134 @@
+"""A controller runs pre_start, post_start and pre_stop: their order, their failures, and after a restart."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from flota.v1.task_states import RELEASE_SLOT
+from flota.v1.types_pb2 import RestartPolicy, TaskState, TaskStatus
+from flota.worker.runtime.container import Phase
+from flota.worker.tasks.hooks import STEP_SUFFIX
+from tests.unit.worker.node import SHUTDOWN, Life, Node, found, task, virtual
+
+STEP = task().id + STEP_SUFFIX
+
+
+class StepNode(Node):
+    """A step ends after a second, with the code that is its command."""
+
+    async def launch(self, container_id):
+        if container_id == STEP:
+            code = int(self.created[-1].task.spec.container.args[0])
+            asyncio.get_running_loop().call_later(1, self.end, STEP, code)
+        return await super().launch(container_id)
+
+    def parts(self):
+        async def no_manager(*arguments):
+            return False
+
+        return replace(super().parts(), managers_take_over=no_manager)
+
+    def steps(self):
+        return [one.task.spec.container.args[0] for one in self.created if one.id == STEP]
+
+
+def hooked(*steps: str, post_start: str = "", pre_stop: str = ""):
+    made = task()
+    container = made.spec.container
+    for code in steps:
+        container.pre_start.add(command=[code], per_replica=True)
+    for hooks, command in ((container.post_start, post_start), (container.pre_stop, pre_stop)):
+        if command:
+            hooks.add(command=[command])
+    made.spec.restart.condition = RestartPolicy.CONDITION_NONE
+    return made
+
+
+@virtual
+async def test_hooks_surround_the_program():
+    node, one = StepNode(), hooked("0", "00", post_start="hello", pre_stop="bye")
+    one.spec.container.pre_start.add(command=["1"])
+    life = Life(node, one)
+    assert (await life.until("RUNNING"))[0] == 2
+    life.want(SHUTDOWN)
+    assert (await life.until("SHUTDOWN"))[2] == ""
+    order = [note for note in node.notes if note.startswith(("launch", "hook", "SIG"))]
+    assert (node.steps(), order) == (["0", "00"], [*["launch"] * 3, "hook hello", "hook bye", "SIGTERM"])
+    await life.gone()
+
+
+@pytest.mark.parametrize(
+    ("one", "error", "launches"),
+    [
+        (hooked("3", "0"), "step 1 of pre_start failed: non-zero exit (3)", 1),
+        (hooked(post_start="false"), "hook 1 of post_start failed: exit code 1", 1),
+    ],
+)
+@virtual
+async def test_a_failed_hook_fails_the_task(one, error, launches):
+    node = StepNode()
+    life = Life(node, one)
+    assert ((await life.until("FAILED"))[2], node.notes.count("launch")) == (error, launches)
+    assert "RUNNING" not in life.states
+    await life.gone()
+    assert node.exits == {}
+
+
+@virtual
+async def test_a_task_of_steps_alone_never_starts_its_program():
+    node, one = StepNode(), hooked()
+    one.spec.container.pre_start.add(command=["0"])
+    one.slot, one.runs_service_steps, one.runs_only_steps = RELEASE_SLOT, True, True
+    life = Life(node, one)
+    await life.until("COMPLETE")
+    assert (node.steps(), node.notes.count("launch")) == (["0"], 1)
+    await life.gone()
+
+
+@pytest.mark.parametrize("killed_after", [None, 2])
+@virtual
+async def test_a_hook_that_hangs_ends_with_the_grace_period_or_the_kill_of_a_lease(killed_after):
+    node, one = StepNode(delays={"hook": 1000}), hooked(pre_stop="hang")
+    life = Life(node, one)
+    await life.until("RUNNING")
+    life.want(SHUTDOWN)
+    if killed_after:
+        asyncio.get_running_loop().call_later(killed_after, node.end, one.id, 137)
+    time, _, error = await life.until("SHUTDOWN")
+    assert (time, "hook 1 of pre_stop did not end within 10 s" in error) == (killed_after or 10, not killed_after)
+    await life.gone()
+
+
+@virtual
+async def test_a_step_ends_with_the_container_that_a_lease_kills():
+    node, one = StepNode(), hooked("0")
+    life = Life(node, one)
+    asyncio.get_running_loop().call_later(0.5, node.end, one.id, 137)
+    assert ((await life.until("FAILED"))[0], STEP in node.exits) == (0.5, False)
+    await life.gone()
+
+
+@virtual
+async def test_hooks_run_again_for_a_restart_in_place():
+    node, one = StepNode(), hooked("0", post_start="hello")
+    one.spec.restart.condition = RestartPolicy.CONDITION_ANY
+    life = Life(node, one)
+    await life.until("RUNNING")
+    node.end(one.id, 1)
+    await asyncio.sleep(60)
+    assert (node.steps(), node.notes.count("hook hello"), life.controller.status.unready) == (["0", "0"], 2, False)
+    await life.gone()
+
+
+@pytest.mark.parametrize("is_release", [False, True])
+@virtual
+async def test_after_a_restart_of_the_worker_steps_run_again_unless_they_may_be_a_migration(is_release):
+    node, one = StepNode(), hooked("0")
+    if is_release:
+        one.slot, one.desired_state = RELEASE_SLOT, TaskState.TASK_STATE_COMPLETE
+    node.take(one.id)
+    life = Life(node, one, status=TaskStatus(state=TaskState.TASK_STATE_STARTING), found=found(Phase.CREATED))
+    await life.until("FAILED" if is_release else "RUNNING")
+    assert (node.steps(), life.controller.status.lost) == ([] if is_release else ["0"], is_release)
+    await life.gone()

@@ -1,0 +1,101 @@
+"""HTTP and TCP health checks against real servers on loopback."""
+
+import asyncio
+import errno
+import threading
+import time
+from contextlib import contextmanager, suppress
+from socket import create_server
+
+import pytest
+
+from flota.overlay.kernel import dialing
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import HealthConfig
+from flota.worker.tasks.health import Check, Health, merged
+from flota.worker.tasks.network_checks import address_of, check_over_network
+
+TASK = Task(networks=[{"addresses": ["fd00::2/64", "127.0.0.2/8"]}], health_host="shop.example.com")
+OK = b"HTTP/1.1 200 OK\r\n\r\n"
+
+
+class Loopback:
+    listen_address = "192.0.2.1"
+    shortages = 0
+
+    async def connect(self, task, address, port):
+        if self.shortages:
+            self.shortages -= 1
+            raise OSError(errno.EMFILE, "Too many open files")
+        return await dialing.connect(None, 0, address, port)
+
+
+@contextmanager
+def serving(answer: bytes, then: bytes = b"", address: str = "127.0.0.2"):
+    """A server for one request; it repeats `then` until the client leaves. Yields its port, and the requests."""
+    requests = []
+
+    def serve():
+        with suppress(OSError), listener.accept()[0] as connection:
+            requests.append(connection.recv(4096))
+            connection.sendall(answer)
+            while then:
+                connection.sendall(then)
+            connection.recv(1)
+
+    with create_server((address, 0)) as listener:
+        threading.Thread(target=serve, daemon=True).start()
+        yield listener.getsockname()[1], requests
+
+
+async def checked(port: int, path: str = "/up", limit: float = 30):
+    return await check_over_network(Check((), timeout=limit, port=port, path=path), TASK, Loopback())
+
+
+@pytest.mark.parametrize(
+    ("answer", "then", "code"),
+    [
+        (OK, b"", 0),
+        (OK, b"endless body" * 1000, 0),
+        (b"HTTP/1.1 302 Found\r\nLocation: /elsewhere\r\n\r\n", b"", 0),
+        (b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n" + OK, b"", 0),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", b"", 1),
+        (b"", b"no HTTP" * 1000, 1),
+    ],
+    ids=["ok", "endless", "redirect", "hints", "error", "garbage"],
+)
+async def test_the_status_alone_decides(answer, then, code):
+    with serving(answer, then) as (port, requests):
+        assert (await checked(port)).code == code
+    assert requests[0].startswith(b"GET /up HTTP/1.1\r\nHost: shop.example.com\r\n")
+
+
+async def test_a_server_that_hangs_fails_http_and_passes_tcp():
+    with serving(b"") as (port, _):
+        assert (await checked(port, "")).code == 0
+        with pytest.raises(TimeoutError):
+            await checked(port, limit=0.05)
+
+
+async def test_a_program_that_listens_only_on_localhost_fails():
+    with serving(OK, address="127.0.0.1") as (port, _):
+        assert (await checked(port, "")).output == f"connection to 127.0.0.2:{port}: Connection refused"
+
+
+async def test_a_worker_that_stalls_does_not_fail_the_task():
+    with serving(OK) as (port, _):
+        asyncio.get_running_loop().call_soon(time.sleep, 1.1)
+        assert (await checked(port, limit=1)).code == 0
+
+
+async def test_nor_does_a_worker_without_descriptors():
+    networks = Loopback()
+    networks.shortages = 3
+    with serving(OK) as (port, _):
+        check = Check((), interval=0.001, retries=1, port=port)
+        await Health(check, lambda check: check_over_network(check, TASK, networks)).until_healthy()
+
+
+def test_the_check_replaces_that_of_the_image_and_goes_to_the_node_on_its_network():
+    assert Check.of(merged(HealthConfig(http="80"), HealthConfig(test=["CMD", "x"]))) == Check((), port=80, path="/")
+    assert address_of(Task(networks=[{"network_id": "host"}]), Loopback()) == "192.0.2.1"

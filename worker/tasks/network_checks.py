@@ -1,0 +1,93 @@
+"""HTTP and TCP health checks, which the worker makes from inside a task's network namespace.
+
+They go to the task's own address: a program that listens only on 127.0.0.1 serves nobody, and must not pass.
+"""
+
+import asyncio
+import errno
+import os
+import re
+import socket
+from contextlib import closing, suppress
+
+from flota.base.background import cancel
+from flota.v1.network_options import HOST
+from flota.v1.objects_pb2 import Task
+from flota.worker.runtime.processes import Completed
+from flota.worker.tasks.dependencies import Dialer
+from flota.worker.tasks.health import Check, WorkerShortage
+
+_STATUS_LINE = re.compile(rb"HTTP/\d\.\d (\d{3})[ \r\n]")
+_INFORMATIONAL = re.compile(rb"HTTP/\d\.\d 1\d\d .*?\r\n\r\n", re.DOTALL)
+_MAX_BYTES = 64 << 10
+# Seconds for which the rest of a response is read: closing with unread data resets the connection, which servers log.
+_DRAIN_TIMEOUT = 0.1
+# A timeout is counted in ticks of at most so many seconds.
+_TICK = 0.25
+# The worker lacks these, not the task.
+_OWN_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
+
+
+async def check_over_network(check: Check, task: Task, dialer: Dialer) -> Completed:
+    """Make one check. Raises TimeoutError.
+
+    A tick counts once however late it ends, so a worker that stalls does not fail a task that has answered meanwhile.
+    """
+    tick = min(_TICK, check.timeout / 4)
+    checking = asyncio.create_task(_check(check, task, dialer), name=f"health check of {task.id}")
+    try:
+        for _ in range(round(check.timeout / tick)):
+            await asyncio.wait([checking], timeout=tick)
+            if checking.done():
+                return checking.result()
+        raise TimeoutError
+    finally:
+        await cancel(checking)
+
+
+def address_of(task: Task, dialer: Dialer) -> str:
+    """The task's first address, IPv4 by preference; loopback if it has none."""
+    addresses = [address.partition("/")[0] for attachment in task.networks for address in attachment.addresses]
+    if any(attachment.network_id == HOST for attachment in task.networks) and dialer.listen_address:
+        addresses.append(dialer.listen_address)
+    return min(addresses, key=lambda address: ":" in address, default="127.0.0.1")
+
+
+async def _check(check: Check, task: Task, dialer: Dialer) -> Completed:
+    address = address_of(task, dialer)
+    place = f"[{address}]:{check.port}" if ":" in address else f"{address}:{check.port}"
+    what = f"GET http://{place}{check.path}" if check.path else f"connection to {place}"
+    try:
+        with closing(await dialer.connect(task, address, check.port)) as connection:
+            status = await _request(connection, check.path, task.health_host or place) if check.path else None
+    except OSError as error:
+        if error.errno in _OWN_SHORTAGES:
+            raise WorkerShortage(error.strerror) from None
+        return Completed(1, f"{what}: {os.strerror(error.errno) if error.errno else error}")
+    if status is None:
+        return Completed(0, f"{what}: accepted")
+    return Completed(0 if 200 <= status < 400 else 1, f"{what}: {f'status {status}' if status else 'no HTTP response'}")
+
+
+async def _request(connection: socket.socket, path: str, host: str) -> int:
+    """The status of the response; 0 if there is none. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    headers = f"Host: {host}\r\nUser-Agent: flota-health-check\r\nAccept: */*\r\nConnection: close\r\n"
+    await loop.sock_sendall(connection, f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())
+    received, start = b"", 0
+    while len(received) < _MAX_BYTES and (data := await loop.sock_recv(connection, _MAX_BYTES)):
+        received += data
+        while informational := _INFORMATIONAL.match(received, start):
+            start = informational.end()
+        if (line := _STATUS_LINE.match(received, start)) and int(line[1]) >= 200:
+            await _drain(connection)
+            return int(line[1])
+    return 0
+
+
+async def _drain(connection: socket.socket) -> None:
+    left = _MAX_BYTES
+    with suppress(OSError):
+        async with asyncio.timeout(_DRAIN_TIMEOUT):
+            while left > 0 and (data := await asyncio.get_running_loop().sock_recv(connection, _MAX_BYTES)):
+                left -= len(data)
