@@ -91,6 +91,7 @@ nav:
           - reference/disk.md
           - reference/autoscaling.md
           - reference/schedules.md
+          - reference/one-offs.md
       - Traffic:
           - reference/reverse-proxy.md
           - reference/certificates.md

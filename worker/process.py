@@ -342,15 +342,17 @@ class Worker:
         add_AgentServicer_to_server(agent, server)
         task_calls = TaskServicer(
             self._runtime,
+            self._network.connect,
             lambda: self._tasks if self._enrolment is not None else None,
             lambda: self._node.id,
             self._history.record_task,
             lambda: self._enrolment.traffic if self._enrolment is not None else None,
+            self._tasks.clients,
         )
         add_TasksServicer_to_server(task_calls, server)
         containers = self._index
         container_calls = TaskServicer(
-            self._runtime, lambda: containers, lambda: self._node.id, self._history.record_task
+            self._runtime, self._network.connect, lambda: containers, lambda: self._node.id, self._history.record_task
         )
         changes = Changes()
         await changes.start()

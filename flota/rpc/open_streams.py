@@ -13,7 +13,7 @@ from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from flota.rpc.auth.rights import check_call
+from flota.rpc.auth.rights import INTO_TASKS, check_call, check_rights_kept
 from flota.rpc.errors import FlotaError, PermissionDenied
 from flota.rpc.forward import kind_of, rpc_handler
 from flota.rpc.trailers import trailers_of
@@ -48,6 +48,8 @@ class _Stream:
     task: asyncio.Task[Any]
     # gRPC's name for the peer.
     peer: str
+    # The caller at the start of a stream into a task.
+    began_as: Caller | None = None
     refusal: FlotaError | None = None
     # gRPC is sending a message. Cancelling it now would leave the client without any answer, forever.
     sending: bool = False
@@ -128,6 +130,8 @@ class OpenStreams:
         stream = _Stream(method, task, context.peer())
         try:
             calling = authenticate(context)
+            if method.path in INTO_TASKS:
+                stream.began_as = self._identify(calling)
         except FlotaError:
             # The handler refuses it.
             yield stream
@@ -175,6 +179,8 @@ class OpenStreams:
             for stream in calls.streams:
                 try:
                     check_call(stream.method, caller)
+                    if stream.began_as is not None:
+                        check_rights_kept(stream.began_as, caller)
                 except PermissionDenied as refusal:
                     stream.end(refusal)
             calls.known = caller

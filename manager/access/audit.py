@@ -8,7 +8,7 @@ that only loses leadership writes it when it leads again. An update that changes
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
@@ -28,6 +28,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import BackupLocation, BackupTarget
 from flota.v1.ids import new_id
 from flota.v1.task_states import task_name
+from flota.v1.tasks_pb2 import ForwardStart
 
 R = TypeVar("R")
 
@@ -94,30 +95,33 @@ class Audit(audit_pb2_grpc.AuditServicer):
         self._store, self._clock = store, clock
         self._waiting: deque[AuditRecord] = deque(maxlen=PAGE * PAGES)
         self._wake = asyncio.Event()
-        self._attempts: Counter[str] = Counter()
+        self._attempts: Counter[Hashable] = Counter()
         self._attempts_since = 0.0
 
     def note(self, method: Method, caller: Caller, request: object) -> Callable[[str], None]:
         """Record the start of a call; call the returned function with its error, or without one."""
-        if caller.user and not caller.user_role and not self._admits_removed(caller.user):
+        if caller.user and not caller.user_role and not self._admits(caller.user, _MAX_OF_REMOVED_USER):
             return lambda _: None
         call = _OpenCall(method.path.rpartition("/")[2])
         _open_call.set(call)
         record = self._record(caller, Action(call.call, self._subject(request)))
 
         def end(error: str) -> None:
+            # Each connection through a forwarded port is a call.
+            if call.call == "Forward" and not self._admits((record.who, record.address, record.subject, error), 1):
+                return
             if error or not call.recorded:
                 record.changes.extend(() if error else call.changes)
                 self._enqueue(record, error)
 
         return end
 
-    def _admits_removed(self, user: str) -> bool:
+    def _admits(self, key: Hashable, per_minute: int) -> bool:
         if abs(self._clock.now() - self._attempts_since) >= _MINUTE:
             self._attempts.clear()
             self._attempts_since = self._clock.now()
-        self._attempts[user] += 1
-        return self._attempts[user] <= _MAX_OF_REMOVED_USER
+        self._attempts[key] += 1
+        return self._attempts[key] <= per_minute
 
     def write_with(self, tx: Transaction, caller: Caller, actions: Sequence[Action]) -> bool:
         """Add the records of those `actions` that change something to their transaction. False if it cannot."""
@@ -210,7 +214,8 @@ class Audit(audit_pb2_grpc.AuditServicer):
         named = getattr(getattr(request, "spec", None), "annotations", request)
         name = str(next(filter(None, (getattr(named, field, "") for field in _NAMING_FIELDS)), ""))
         task = self._store.tasks.get(name)
-        return task_name(task) if task is not None else name
+        name = task_name(task) if task is not None else name
+        return f"{name}:{request.port}" if isinstance(request, ForwardStart) else name
 
 
 def _only_updates(action: Action, writes: Sequence[Write]) -> bool:

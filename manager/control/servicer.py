@@ -9,6 +9,7 @@ from flota.manager.control.git_sync import GitSync
 from flota.manager.control.networks import Networks
 from flota.manager.control.nodes import Nodes
 from flota.manager.control.notifiers import Notifiers
+from flota.manager.control.one_offs import OneOffs
 from flota.manager.control.problems import ProblemCalls
 from flota.manager.control.reboots import RebootCalls
 from flota.manager.control.revisions import Histories
@@ -34,6 +35,7 @@ class Control(
     Explaining,
     ProblemCalls,
     Tasks,
+    OneOffs,
     Nodes,
     RebootCalls,
     Notifiers,

@@ -2,7 +2,9 @@
 
 from collections.abc import Iterable
 
+from flota.manager.dispatcher.networks.peers import is_ready
 from flota.manager.operations.lookup import find
+from flota.manager.orchestrator.tasks import is_heard
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.objects_pb2 import Service, Task
@@ -38,6 +40,21 @@ def running_task(tables: ReadTables, wanted: str) -> Task:
         return _running(find(tables.tasks, "task", wanted))
     except NotFound:
         raise NotFound(f"no such task or service: {wanted}") from None
+
+
+def ready_task(tables: ReadTables, wanted: str) -> Task:
+    """As `running_task`, but a service's name means a replica that gets the service's traffic."""
+    service = _service(tables, wanted)
+    if service is None:
+        return running_task(tables, wanted)
+    ready = [
+        task
+        for task in tables.tasks.by("service", service.id)
+        if is_replica(task) and is_ready(task) and is_heard(tables.nodes.get(task.node_id))
+    ]
+    if not ready:
+        raise FailedPrecondition(f"service {wanted} has no ready task: see flota service ps {wanted}")
+    return _first(ready, f"service {wanted}")
 
 
 def _service(tables: ReadTables, wanted: str) -> Service | None:

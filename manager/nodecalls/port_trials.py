@@ -12,6 +12,7 @@ from flota.v1.front_door import PORTS, THE_DOOR
 from flota.v1.node_ports import IMAGE_PORT, VOLUME_PORTS
 from flota.v1.node_reach import data_path_of
 from flota.v1.objects_pb2 import Cluster, Node
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeTunnels, PortConfig
 
 MAX_PORTS = 100
@@ -65,7 +66,8 @@ def ports_of(tables: ReadTables, node: Node) -> list[CheckedPort]:
 def _published(tables: ReadTables, node_id: str) -> Iterator[tuple[int, int, str, str]]:
     for service in tables.services:
         if ports := _of_mode(service.endpoint.ports, PortConfig.PUBLISH_MODE_INGRESS):
-            idle = "" if any(map(is_ready, tables.tasks.by("service", service.id))) else "no task is ready"
+            replicas = filter(is_replica, tables.tasks.by("service", service.id))
+            idle = "" if any(map(is_ready, replicas)) else "no task is ready"
             for rank, port in enumerate(ports):
                 yield rank, port.published_port, service.spec.annotations.name, _obstacle(port) or idle
     for task in filter(is_ready, tables.tasks.by("node", node_id)):

@@ -1,26 +1,29 @@
 """The Tasks service on the leader: find the task that is meant, and have its node answer."""
 
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from flota.manager.access.permissions import check_stack, stack_of
+from flota.manager.access.permissions import is_admin, needs_role
+from flota.manager.access.task_rights import check_entry, check_own_task
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.nodecalls.finding import running_task
+from flota.manager.nodecalls.finding import ready_task, running_task
 from flota.manager.nodecalls.rounds import Rounds
-from flota.manager.store import Store
+from flota.manager.store import ReadTables, Store
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import InvalidArgument
-from flota.v1 import tasks_pb2_grpc
+from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.v1 import features, tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import task_name
+from flota.v1.task_states import is_one_off
 from flota.v1.tasks_pb2 import (
     AttachRequest,
     AttachResponse,
     ExecRequest,
     ExecResponse,
+    ForwardRequest,
+    ForwardResponse,
     SignalTaskRequest,
     SignalTaskResponse,
     StatsRequest,
@@ -29,7 +32,7 @@ from flota.v1.tasks_pb2 import (
     TopResponse,
 )
 
-M = TypeVar("M", bound=Message)
+R = TypeVar("R", ExecRequest, AttachRequest, ForwardRequest)
 _SERVICE = "/flota.v1.Tasks/"
 
 
@@ -47,23 +50,43 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         self._nodes = nodes
 
     async def Exec(self, requests: AsyncIterator[ExecRequest], context: Any) -> AsyncIterator[ExecResponse]:
-        """Raises InvalidArgument, NotFound, FailedPrecondition (it does not run), Unavailable (its node)."""
-        async with aclosing(self._converse("Exec", "an exec", requests, ExecResponse)) as answers:
+        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition (it does not run), Unavailable."""
+        first, caller = await _first("an exec", requests), current_caller()
+        task = await self._named(first.start)
+        check_entry(self._store.trial(), caller, task, "exec")
+        if first.start.privileged and not is_admin(caller):
+            raise needs_role(caller, "exec --privileged")
+        async with aclosing(self._converse(task, "Exec", first, requests)) as answers:
             async for answer in answers:
-                yield answer
+                yield ExecResponse.FromString(answer)
 
     async def Attach(self, requests: AsyncIterator[AttachRequest], context: Any) -> AsyncIterator[AttachResponse]:
-        """Raises InvalidArgument, NotFound, FailedPrecondition (it does not run), Unavailable (its node)."""
-        async with aclosing(self._converse("Attach", "an attach", requests, AttachResponse)) as answers:
+        """Raises what Exec raises."""
+        first, caller = await _first("an attach", requests), current_caller()
+        task = await self._named(first.start)
+        if not is_one_off(task) and not is_admin(caller):
+            raise needs_role(caller, "attach")
+        check_entry(self._store.trial(), caller, task, "attach")
+        async with aclosing(self._converse(task, "Attach", first, requests)) as answers:
             async for answer in answers:
-                yield answer
+                yield AttachResponse.FromString(answer)
+
+    async def Forward(self, requests: AsyncIterator[ForwardRequest], context: Any) -> AsyncIterator[ForwardResponse]:
+        """Raises what Exec raises, and Unsupported (its node's release)."""
+        first = await _first("a forwarded connection", requests)
+        task = await self._named(first.start, ready_task)
+        check_entry(self._store.trial(), current_caller(), task, "forward")
+        node = self._store.nodes.get(task.node_id)
+        if node is not None and not features.supports(node, features.FORWARDED_PORTS):
+            raise Unsupported(features.node_refusal(node, features.FORWARDED_PORTS))
+        async with aclosing(self._converse(task, "Forward", first, requests)) as answers:
+            async for answer in answers:
+                yield ForwardResponse.FromString(answer)
 
     async def SignalTask(self, request: SignalTaskRequest, context: Any) -> SignalTaskResponse:
-        """Raises InvalidArgument, NotFound, FailedPrecondition (it does not run), Unavailable (its node)."""
+        """Raises what Exec raises."""
         task = await self._named(request)
-        service = self._store.services.get(task.service_id)
-        annotations = service.spec.annotations if service is not None else task.service_annotations
-        check_stack(current_caller(), stack_of(annotations), f"the task {task_name(task)}")
+        check_own_task(self._store.trial(), current_caller(), task)
         return await self._nodes.ask(task.node_id, f"{_SERVICE}SignalTask", request, SignalTaskResponse)
 
     async def Top(self, request: TopRequest, context: Any) -> TopResponse:
@@ -80,30 +103,26 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
             async for answer in answers:
                 yield answer
 
-    async def _named(self, request: _Names) -> Task:
+    async def _named(self, request: _Names, find: Callable[[ReadTables, str], Task] = running_task) -> Task:
         """The task that a request means, which is told its id."""
         await self._store.catch_up()
-        task = running_task(self._store, request.task)
+        task = find(self._store, request.task)
         request.task = task.id
         return task
 
-    async def _converse(
-        self, method: str, what: str, requests: AsyncIterator[ExecRequest] | AsyncIterator[AttachRequest], kind: type[M]
-    ) -> AsyncGenerator[M, None]:
-        """Have the node answer, whose task the first message names."""
-        first: ExecRequest | AttachRequest | None = await anext(aiter(requests), None)
-        if first is None or first.WhichOneof("part") != "start":
-            raise InvalidArgument(f"the first message of {what} must be its start")
-        task = await self._named(first.start)
-        calling = self._nodes.call(task.node_id, _SERVICE + method, _serialized(first, requests))
-        async with aclosing(calling) as answers:
-            async for answer in answers:
-                yield kind.FromString(answer)
+    def _converse(self, task: Task, method: str, first: R, rest: AsyncIterator[R]) -> AsyncGenerator[bytes, None]:
+        """The answers of the task's node."""
+        return self._nodes.call(task.node_id, _SERVICE + method, _serialized(first, rest))
 
 
-async def _serialized(
-    first: Message, rest: AsyncIterator[ExecRequest] | AsyncIterator[AttachRequest]
-) -> AsyncIterator[bytes]:
+async def _first(what: str, requests: AsyncIterator[R]) -> R:
+    first = await anext(aiter(requests), None)
+    if first is None or not first.HasField("start"):
+        raise InvalidArgument(f"the first message of {what} must be its start")
+    return first
+
+
+async def _serialized(first: Message, rest: AsyncIterator[Message]) -> AsyncIterator[bytes]:
     yield first.SerializeToString()
     async for message in rest:
         yield message.SerializeToString()

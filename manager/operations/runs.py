@@ -20,7 +20,7 @@ from flota.v1 import features
 from flota.v1.objects_pb2 import ScheduleStatus, Service
 from flota.v1.schedules_pb2 import JobRun, Schedule
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import TaskState, Version
 
 KEPT_RUNS = 20
@@ -92,6 +92,7 @@ def take_over(tables: ReadTables, service: Service, now: float) -> None:
     iteration = service.job_status.iteration.index
     if any(
         task.job_iteration.index == iteration
+        and not is_one_off(task)
         and task.desired_state <= TaskState.TASK_STATE_COMPLETE
         and not is_terminal(task)
         for task in tables.tasks.by("service", service.id)

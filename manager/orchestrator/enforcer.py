@@ -49,7 +49,8 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
     for task in tasks:
         if not TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING:
             continue
-        if task.desired_state > TaskState.TASK_STATE_COMPLETE:
+        # A debug task is where its target is, and ends with it.
+        if task.desired_state > TaskState.TASK_STATE_COMPLETE or task.one_off.target_id:
             continue
         service = tables.services.get(task.service_id)
         if not fits_its_node(service, task, node):

@@ -24,7 +24,7 @@ from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 
 
@@ -74,6 +74,8 @@ def _slots(service: Service, world: World, decision: Decision, per_node: bool) -
     iteration = service.job_status.iteration.index
     current: list[Task] = []
     for task in world.tables.tasks.by("service", service.id):
+        if is_one_off(task):
+            continue
         if task.job_iteration.index == iteration:
             current.append(task)
         elif not is_scheduled(service):

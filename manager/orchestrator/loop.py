@@ -15,7 +15,7 @@ from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
 from flota.manager.confirmations import asked
-from flota.manager.orchestrator import dependencies, global_services, jobs, replicated, runs
+from flota.manager.orchestrator import dependencies, global_services, jobs, one_offs, replicated, runs
 from flota.manager.orchestrator.equipment import Equipment
 from flota.manager.orchestrator.lost_nodes import returned
 from flota.manager.orchestrator.own_spec import updated_in_place
@@ -29,7 +29,7 @@ from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.services.service_tasks import STOP, is_asleep, is_idle, is_outdated, is_scheduled, place_of
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
+from flota.v1.task_states import is_one_off, is_presumed_lost, is_replica, is_terminal
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 _MODES = {
@@ -60,6 +60,12 @@ def decide(service_id: str, world: World) -> Decision:
     if mode_of(service.spec) == UNKNOWN_MODE:
         # A newer leader's: its tasks stay as they are until there is one again.
         return Decision()
+    decision = _decide_replicas(service, [task for task in tasks if not is_one_off(task)], world)
+    one_offs.tidy(service, world, decision)
+    return decision
+
+
+def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decision:
     aside = returned.to_decide(service, tasks, world)
     returns = returned.decide(service, aside, world)
     if returns.groups:
@@ -74,13 +80,14 @@ def decide(service_id: str, world: World) -> Decision:
         return Decision(drop(service, wanted, TaskState.TASK_STATE_SHUTDOWN, world, why, STOP))
     rests = is_scheduled(service) and not service.schedule_status.HasField("active")
     held = dependencies.waits_for(service, world.tables) if service.spec.depends_on and not rests else ""
-    waiting = service.recovery_hold.reason or (held if held and _is_held(service, world.tables) else "")
+    barred = service.recovery_hold.reason or one_offs.waits_for(world.tables.tasks.by("service", service.id))
+    waiting = barred or (held if held and _is_held(service, world.tables) else "")
     before = service
     if waiting != service.waits_for:
         service = copy.deepcopy(before)
         service.waits_for = waiting
     undecided = frozenset(map(place_of, aside))
-    if service.recovery_hold.reason or (waiting and not dependencies.has_begun(service, world.tables)):
+    if barred or (waiting and not dependencies.has_begun(service, world.tables)):
         decision = Decision(runs.retire(service, world) if is_scheduled(service) else [])
         if update_status.is_under_way(service):
             service = update_status.without_tasks(service, world.now)

@@ -20,7 +20,7 @@ from flota.specs.order import creation_order, slot_order
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import TaskState
 
 DEFAULT_LIMIT = 5
@@ -64,7 +64,8 @@ def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
     if limit < 0 or too_many <= 0:
         return []
     oldest_first = sorted(slot, key=lambda task: (creation_order(task.meta), task.meta.version.index))
-    service = tables.services.get(slot[0].service_id)
+    # No decision rests on one-off tasks.
+    service = None if is_one_off(slot[0]) else tables.services.get(slot[0].service_id)
     if service is not None and is_scheduled(service):
         # Its tasks go run by run (runs.py).
         return []

@@ -13,6 +13,7 @@ from flota.manager.orchestrator.slots import Decision, World, drop
 from flota.specs.schedules import RETRIES, label_replicas, run_name
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
+from flota.v1.task_states import is_one_off
 from flota.v1.types_pb2 import TaskState
 
 # In the environment of a run's tasks: a retry has the same value, so a program can tell what it has done already.
@@ -26,7 +27,7 @@ def decide(service: Service, world: World) -> Decision:
     status = service.schedule_status
     if not status.HasField("active"):
         return Decision()
-    tasks = world.tables.tasks.by("service", service.id)
+    tasks = [task for task in world.tables.tasks.by("service", service.id) if not is_one_off(task)]
     has_begun = any(task.job_iteration.index == status.active.iteration for task in tasks)
     # Runs never overlap, whatever slots and nodes their tasks have.
     if not has_begun and (at := may_start_at(Task(), tasks, world.node, world.tables.waits_restart_at)) > world.now:
@@ -66,7 +67,7 @@ def retire(service: Service, world: World) -> list[Group]:
     active = status.active.iteration if status.HasField("active") else None
     groups: list[Group] = []
     for task in world.tables.tasks.by("service", service.id):
-        if task.job_iteration.index == active:
+        if task.job_iteration.index == active or is_one_off(task):
             continue
         if (run := kept.get(task.job_iteration.index)) is None:
             groups += drop(service, [task], TaskState.TASK_STATE_REMOVE, world)

@@ -3,19 +3,22 @@
 Nothing here decides; nothing here writes. Semantics: SwarmKit's manager/orchestrator/task.go.
 """
 
+from collections.abc import Sequence
 from random import Random
 from typing import TypeAlias
 
-from flota.manager.availability import availability, awaits_reboot, is_restarting
+from flota.manager.availability import availability, awaits_reboot, is_given_up, is_restarting
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, note
+from flota.specs.constraints import affinities_of
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import runs_service_steps_in_task
 from flota.v1 import log_drivers
 from flota.v1.ids import new_id
+from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_terminal
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, TaskState
 
 Desired: TypeAlias = "TaskState.ValueType"
 
@@ -65,6 +68,25 @@ def new_task(
     if why:
         note(task, by, why, now)
     return task
+
+
+def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = False) -> None:
+    """Have a new task run `command` once, without what only one task can have, or what would lead clients to it."""
+    task.measured = False
+    task.ClearField("endpoint")
+    spec, container = task.spec, task.spec.container
+    container.args[:] = command
+    container.healthcheck.CopyFrom(HealthConfig(test=["NONE"]))
+    for index in reversed(range(len(container.mounts))):
+        if container.mounts[index].type == Mount.TYPE_VOLUME and not keeps_volumes:
+            del container.mounts[index]
+    spec.restart.CopyFrom(RestartPolicy(condition=RestartPolicy.CONDITION_NONE))
+    name = task.service_annotations.name
+    kept = [one for one in spec.placement.constraints if all(it.service != name for it in affinities_of([one]))]
+    spec.placement.constraints[:], spec.placement.max_replicas = kept, 0
+    for attachment in spec.networks:
+        del attachment.aliases[:], attachment.addresses[:]
+        attachment.driver_options.pop(STABLE_ADDRESS_OPTION, None)
 
 
 def wanted(task: Task, desired: Desired, now: float, why: str = "", by: str = ORCHESTRATOR) -> Task:
@@ -144,6 +166,13 @@ def is_gone(task: Task, node: Node | None) -> bool:
     if is_terminal(task) or task.status.state < TaskState.TASK_STATE_ASSIGNED:
         return True
     return node is None or node.status.state == NodeState.NODE_STATE_DOWN
+
+
+def may_run(task: Task, node: Node | None) -> bool:
+    """Whether the task runs or may yet run: it has not ended, and its node has not been given up."""
+    if is_terminal(task) or task.status.state < TaskState.TASK_STATE_ASSIGNED:
+        return not is_terminal(task)
+    return node is not None and not (node.status.state == NodeState.NODE_STATE_DOWN and is_given_up(node))
 
 
 def is_heard(node: Node | None) -> bool:

@@ -12,10 +12,11 @@ from flota.specs.networks.policy import needs_enforcement
 from flota.specs.rules.mounts import TEMPLATE
 from flota.specs.services.worker_features import needed_feature
 from flota.specs.volumes.copies import is_copied, is_leased
-from flota.v1.features import Feature
+from flota.v1.features import ONE_OFF_TASKS, Feature
 from flota.v1.network_options import PARENT_OPTION, is_encrypted, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import TaskSpec
+from flota.v1.task_states import is_one_off
 from flota.v1.types_pb2 import GenericResource, PlacementStrategy, PortConfig, Resources
 
 Port = tuple[int, int]
@@ -99,7 +100,7 @@ class Demand:
         reserved = spec.resources.reservations
         placement = spec.placement
         return cls(
-            service_id=task.service_id,
+            service_id=counted_as(task),
             version=task.spec_version.index,
             cpu=reserved.nano_cpus,
             memory=reserved.memory_bytes,
@@ -116,10 +117,15 @@ class Demand:
             volumes=bound_volumes(task),
             copies=any(is_copied(mount) or is_leased(mount) for mount in spec.container.mounts),
             policy=needs_enforcement(task),
-            feature=needed_feature(spec.container),
+            feature=ONE_OFF_TASKS if is_one_off(task) else needed_feature(spec.container),
             devices=_devices(task, find_network),
             plain_networks=_has_plain_networks(task, find_network),
         )
+
+
+def counted_as(task: Task) -> str:
+    """The service among whose tasks it counts. A one-off task must not take a replica's place on a node."""
+    return f"{task.service_id}/one-off" if is_one_off(task) else task.service_id
 
 
 def fills_nodes(spec: TaskSpec) -> bool:

@@ -40,6 +40,7 @@ from flota.specs.ownership import queue_owner
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import is_one_off
 from flota.v1.types_pb2 import NodeAvailability, PlacementStrategy, TaskState
 from flota.v1.volume_moves import outlasts_drain
 
@@ -268,7 +269,7 @@ class Scheduler(WatchLoop):
                 self._placement.place_on(task.id, demand, task.node_id, outcome)
                 continue
             key = (
-                task.service_id or task.id,
+                task.id if is_one_off(task) else task.service_id or task.id,
                 task.spec_version.index,
                 bound_volumes(task),
                 self._avoided_by(task),

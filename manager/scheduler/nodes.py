@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from flota.manager.availability import availability, stable_from
 from flota.manager.clock import seconds
-from flota.manager.scheduler.demand import Demand, GenericPool, Port, host_ports
+from flota.manager.scheduler.demand import Demand, GenericPool, Port, counted_as, host_ports
 from flota.manager.scheduler.sides import Sides
 from flota.specs.constraints import is_admitted, node_fits
 from flota.specs.networks.required_tunnels import ALONE, standing_of
@@ -22,7 +22,7 @@ from flota.v1 import features
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Cluster, Node, Task
 from flota.v1.platforms import platform_fits
-from flota.v1.task_states import is_presumed_lost
+from flota.v1.task_states import is_one_off, is_presumed_lost
 from flota.v1.types_pb2 import GenericResource, NodeAvailability, NodeState, NodeTunnels, TaskState
 
 # Seconds a failure counts, and how many make a node the last choice (SwarmKit's monitorFailures and maxFailures).
@@ -50,7 +50,7 @@ class Held:
         """What a task with a node holds, or held."""
         reserved = task.spec.resources.reservations
         cpu, memory, given = reserved.nano_cpus, reserved.memory_bytes, tuple(task.assigned_generic)
-        return cls(task.node_id, task.service_id, cpu, memory, host_ports(task), given, active)
+        return cls(task.node_id, counted_as(task), cpu, memory, host_ports(task), given, active)
 
 
 class NodeInfo:
@@ -380,7 +380,7 @@ class NodeSet:
     def note_failure(self, task: Task) -> None:
         """Count a task's failure against its node. One stuck task suffices to prefer other nodes."""
         info = self.nodes.get(task.node_id)
-        if info is not None and task.service_id:
+        if info is not None and task.service_id and not is_one_off(task):
             of = (task.service_id, task.spec_version.index)
             when = seconds(task.status.applied_at if task.status.HasField("applied_at") else task.status.timestamp)
             info.failures.setdefault(of, []).extend([when] * (TOO_MANY_FAILURES if task.status.stuck else 1))

@@ -7,9 +7,11 @@ conmon listens on the socket `attach` in the container's bundle: messages begin 
 
 import asyncio
 import os
+import signal
 import socket
+import time
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 
 from flota.base.background import cancel
@@ -25,43 +27,78 @@ from flota.v1.tasks_pb2 import (
 )
 from flota.worker.runtime.container import ContainerError, signal_number
 from flota.worker.runtime.runtime import Runtime
+from flota.worker.tasks.clients import Clients
 
 _STDOUT, _STDERR = 2, 3
 # conmon's messages have 32 KiB at most.
 _LARGEST = 64 << 10
 _PIECE = 8 << 10
+_ACCEPT_TIMEOUT, _ACCEPT_POLL_INTERVAL = 30.0, 0.005
 
 
 async def attach(
-    runtime: Runtime, task: Task, node_id: str, start: AttachStart, requests: AsyncIterator[AttachRequest]
+    runtime: Runtime,
+    task: Task,
+    node_id: str,
+    start: AttachStart,
+    requests: AsyncIterator[AttachRequest],
+    clients: Clients | None = None,
 ) -> AsyncGenerator[AttachResponse, None]:
-    """Until the program ends or the caller cancels. Raises FailedPrecondition, InvalidArgument."""
+    """Until the program ends or the caller cancels. Raises FailedPrecondition, InvalidArgument.
+
+    `clients` are those of a one-off task, whose program starts when the first one is attached.
+    """
     spec = task.spec.container
     if start.stdin and not spec.open_stdin:
         raise FailedPrecondition("the task's program has no input: its service was not created with --interactive")
-    try:
-        connection = await asyncio.to_thread(_connect, runtime.attach_socket(task.id))
-    except OSError as error:
-        raise FailedPrecondition(f"the task's program cannot be attached to: {error.strerror or error}") from None
-    listening: asyncio.Task[None] | None = None
-    try:
-        yield AttachResponse(started=AttachStarted(task_id=task.id, node_id=node_id, tty=spec.tty))
+    async with AsyncExitStack() as stack:
+        # Asked for now, because the container may be removed before a slow client has read all output.
+        ending = asyncio.create_task(_exit_of(runtime, task.id), name="attach: exit")
+        stack.push_async_callback(cancel, ending)
+        try:
+            path = runtime.attach_socket(task.id)
+            if clients is None or clients.arrived.is_set():
+                connection = await asyncio.to_thread(_connect, path)
+            else:
+                connection = await asyncio.to_thread(_connect_accepted, path, runtime.monitor_pid(task.id))
+        except (OSError, ContainerError) as error:
+            reason = getattr(error, "strerror", None) or error
+            raise FailedPrecondition(f"the task's program cannot be attached to: {reason}") from None
+        stack.callback(connection.close)
         if start.HasField("size"):
             _resize(runtime.control_fifo(task.id), start.size)
-        listening = asyncio.create_task(_listen(runtime, task.id, connection, start, requests), name="attach: input")
+        from_start = clients is not None and stack.enter_context(clients.attached())
+        input_ended = asyncio.Event()
+        if clients is not None and start.stdin and not spec.tty:
+            stack.push_async_callback(_kill_unless, input_ended, runtime, task.id)
+        started = AttachStarted(task_id=task.id, node_id=node_id, tty=spec.tty, from_start=from_start)
+        yield AttachResponse(started=started)
+        listening = asyncio.create_task(_listen(runtime, task.id, connection, start, requests, input_ended))
+        stack.push_async_callback(cancel, listening)
         while data := await _received(connection):
             if data[0] == _STDOUT:
                 yield AttachResponse(stdout=data[1:])
             elif data[0] == _STDERR:
                 yield AttachResponse(stderr=data[1:])
-        try:
-            ended = await runtime.wait(task.id)
-        except ContainerError:
-            return
-        yield AttachResponse(exit=ExecExit(code=-1 if ended.code is None else ended.code, error=ended.describe()))
-    finally:
-        await cancel(listening)
-        connection.close()
+        if (exit := await ending) is not None:
+            yield AttachResponse(exit=exit)
+            if clients is not None and start.stdin:
+                # A gRPC client that writes to an ended stream loses the answers that it has not read yet.
+                await listening
+
+
+async def _exit_of(runtime: Runtime, task_id: str) -> ExecExit | None:
+    try:
+        ended = await runtime.wait(task_id)
+    except ContainerError:
+        return None
+    return ExecExit(code=-1 if ended.code is None else ended.code, error=ended.describe())
+
+
+async def _kill_unless(input_ended: asyncio.Event, runtime: Runtime, task_id: str) -> None:
+    """conmon ends the input when a client goes. The program must not act on half of it, as if that were all."""
+    if not input_ended.is_set():
+        await runtime.signal(task_id, signal.SIGKILL)
 
 
 async def _received(connection: socket.socket) -> bytes:
@@ -80,6 +117,7 @@ async def _listen(
     connection: socket.socket,
     start: AttachStart,
     requests: AsyncIterator[AttachRequest],
+    input_ended: asyncio.Event,
 ) -> None:
     loop = asyncio.get_running_loop()
     async for request in requests:
@@ -89,6 +127,7 @@ async def _listen(
                     with suppress(BrokenPipeError, ConnectionResetError):
                         await loop.sock_sendall(connection, request.stdin[place : place + _PIECE])
             case "close_stdin" if start.stdin:
+                input_ended.set()
                 with suppress(OSError):
                     connection.shutdown(socket.SHUT_WR)
             case "resize":
@@ -115,6 +154,27 @@ def _connect(path: Path) -> socket.socket:
     finally:
         os.close(directory)
     return connection
+
+
+def _connect_accepted(path: Path, monitor: int) -> socket.socket:
+    """Connect, and wait until conmon has accepted: it sends no earlier output, and no greeting. Raises OSError."""
+    before, deadline = _sockets_of(monitor), time.monotonic() + _ACCEPT_TIMEOUT
+    with ExitStack() as stack:
+        connection = stack.enter_context(_connect(path))
+        while _sockets_of(monitor) <= before:
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"its monitor did not answer within {_ACCEPT_TIMEOUT:g} s")
+            time.sleep(_ACCEPT_POLL_INTERVAL)
+        stack.pop_all()
+    return connection
+
+
+def _sockets_of(pid: int) -> set[str]:
+    found = set()
+    for name in os.listdir(f"/proc/{pid}/fd"):
+        with suppress(FileNotFoundError):
+            found.add(os.readlink(f"/proc/{pid}/fd/{name}"))
+    return {one for one in found if one.startswith("socket:")}
 
 
 def _resize(fifo: Path, size: TerminalSize) -> None:

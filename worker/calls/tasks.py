@@ -1,9 +1,9 @@
-"""The Tasks service for the tasks of this node (proto/flota/v1/tasks.proto): exec, attach, signals, top, stats."""
+"""The Tasks service for the tasks of this node (tasks.proto): exec, attach, forward, signals, top, stats."""
 
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from typing import Any, Protocol
 
 from flota.base.background import cancel
@@ -20,6 +20,8 @@ from flota.v1.tasks_pb2 import (
     ExecResponse,
     ExecStart,
     ExecStarted,
+    ForwardRequest,
+    ForwardResponse,
     SignalTaskRequest,
     SignalTaskResponse,
     StatsRequest,
@@ -30,11 +32,13 @@ from flota.v1.tasks_pb2 import (
 )
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker.calls.attaching import attach
+from flota.worker.calls.forwarding import Connect, forward
 from flota.worker.runtime import processes
 from flota.worker.runtime.container import BadContainer, ContainerError, signal_number
 from flota.worker.runtime.exec import STDERR, CannotRun, Command, Size
 from flota.worker.runtime.exec_spec import Execution
 from flota.worker.runtime.runtime import Runtime
+from flota.worker.tasks.clients import Clients
 from flota.worker.tasks.state_machine import is_over
 
 _INTERVAL = 1.0
@@ -57,12 +61,16 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
     def __init__(
         self,
         runtime: Runtime,
+        connect: Connect,
         tasks: Callable[[], KnownTasks | None],
         node_id: Callable[[], str],
         record_event: Callable[[str, Task, Mapping[str, str]], None],
         traffic: Callable[[], Traffic | None] = lambda: None,
+        clients: Callable[[str], Clients | None] = lambda task_id: None,
     ) -> None:
         """`tasks` gives None while the machine is in no cluster; `record_event` gets each event of a container."""
+        self._connect = connect
+        self._clients = clients
         self._record_event = record_event
         self._traffic = traffic
         self._runtime = runtime
@@ -141,8 +149,19 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         if first is None or first.WhichOneof("part") != "start":
             raise InvalidArgument("the first message of an attach must be its start")
         task = self.named(first.start.task)
-        async for answer in attach(self._runtime, task, self._node_id(), first.start, requests):
-            yield answer
+        attached = attach(self._runtime, task, self._node_id(), first.start, requests, self._clients(task.id))
+        async with aclosing(attached) as answers:
+            async for answer in answers:
+                yield answer
+
+    async def Forward(self, requests: AsyncIterator[ForwardRequest], context: Any) -> AsyncIterator[ForwardResponse]:
+        """Raises InvalidArgument, NotFound, FailedPrecondition."""
+        first = await anext(aiter(requests), None)
+        if first is None or not first.HasField("start"):
+            raise InvalidArgument("the first message of a forwarded connection must be its start")
+        async with aclosing(forward(self._connect, self.named(first.start.task), first.start, requests)) as answers:
+            async for answer in answers:
+                yield answer
 
     async def SignalTask(self, request: SignalTaskRequest, context: Any) -> SignalTaskResponse:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""

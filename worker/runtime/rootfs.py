@@ -174,12 +174,16 @@ def _network_files(container: Container, directory: Path, root: Account) -> list
     return result
 
 
+def network_file(paths: ContainerPaths, name: str) -> Path:
+    """The file that a container has as /etc/NAME."""
+    file = paths.bundle / _NETWORK / name
+    # Earlier releases kept it in the bundle itself.
+    return file if file.exists() else paths.bundle / name
+
+
 def edit_hosts(paths: ContainerPaths, change: Callable[[str], str]) -> None:
     """Rewrite /etc/hosts of a running container with `change`, in place: the inode stays the same."""
-    file = paths.bundle / _NETWORK / "hosts"
-    if not file.exists():
-        # The container was made by an earlier release.
-        file = paths.bundle / "hosts"
+    file = network_file(paths, "hosts")
     text = file.read_text(errors="surrogateescape")
     if (changed := change(text)) != text:
         owner = file.stat()

@@ -39,6 +39,7 @@ from flota.worker.runtime import (
     apparmor,
     cdi,
     cgroup_tuning,
+    debug_target,
     limits,
     machine,
     mounts,
@@ -259,6 +260,26 @@ class Runtime:
         if not _ID.fullmatch(container.id):
             raise BadContainer(f"invalid container id {container.id!r}: letters, digits, _ . and -")
         self.volumes.check_existing(container.task)
+        if container.task.one_off.target_id:
+            await self._create_beside(container, container.task.one_off.target_id)
+        else:
+            await self._create(container)
+
+    async def _create_beside(self, container: Container, target_id: str) -> None:
+        target = self._containers.get(target_id)
+        if target is not None and target.is_alive:
+            try:
+                paths = self._directories.paths(target_id)
+                await self._create(await self._in_thread(debug_target.beside, container, target.record.pid, paths))
+            except (OSError, ContainerError) as error:
+                if target.is_alive:
+                    raise BadContainer(str(error)) from None
+        # Checked again afterwards: had it ended, its process id could have led to another process's namespaces.
+        if target is None or not target.is_alive:
+            await self.remove(container.id)
+            raise BadContainer("the task to debug has ended")
+
+    async def _create(self, container: Container) -> None:
         async with self._containers.locked(container.id):
             if container.id in self._containers or (
                 not container.again and self._directories.paths(container.id).state.exists()
@@ -408,6 +429,10 @@ class Runtime:
     def attach_socket(self, container_id: str) -> Path:
         """conmon's socket for input and output of the container's main program."""
         return self._directories.paths(container_id).bundle / "attach"
+
+    def monitor_pid(self, container_id: str) -> int:
+        """The process id of the container's conmon. Raises ContainerError."""
+        return self._containers.require(container_id).record.monitor
 
     def control_fifo(self, container_id: str) -> Path:
         """conmon's fifo for the size of the container's main terminal."""

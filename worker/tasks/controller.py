@@ -43,6 +43,7 @@ from flota.worker.runtime.container import (
     Phase,
     WrongStorage,
 )
+from flota.worker.tasks.clients import ABANDONED_AFTER, Clients
 from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Unhealthy
@@ -149,6 +150,10 @@ class Controller:
         # Why the node has killed its program; empty if it has not.
         self.eviction = ""
         self._restarts = LocalRestarts(task, self.status, wall_time())
+        self.clients = Clients(self._abandon) if task.one_off.attached else None
+        if self.clients is not None and self._launched:
+            self.clients.arrived.set()
+        self._end_reason = ""
         self._removed = asyncio.Event()
         # Set when the container is removed, except for what is kept of it.
         self.cleared = asyncio.Event()
@@ -199,6 +204,10 @@ class Controller:
             self._ends = True
             if self._stepping is not None:
                 self._stepping.cancel()
+
+    def _abandon(self) -> None:
+        self._end_reason = f"stopped: it had no client for {ABANDONED_AFTER:g} s"
+        self.end()
 
     async def kill(self) -> None:
         """End the task without its grace period."""
@@ -268,13 +277,16 @@ class Controller:
                 raise
         finally:
             self._stepping = None
+            if self.clients is not None:
+                self.clients.close()
         if self._crash is not None:
             return self._crash
         exit = await self._stop()
         if self._teardown.had_ended and exit is not None and exit.code == 0 and self.task.HasField("job_iteration"):
             # As SHUTDOWN the job would run again.
             return outcome_of(exit)
-        return Outcome(SHUTDOWN, "shutdown", "" if self._parts.again else self._teardown.kill_reason, exit)
+        reason = "" if self._parts.again else self._end_reason or self._teardown.kill_reason
+        return Outcome(SHUTDOWN, "shutdown", reason, exit)
 
     async def _restart_without_managers(self, outcome: Outcome) -> Outcome:
         """Restart the program for as long as its policy says so and no manager answers; how it ended at last."""
@@ -351,6 +363,9 @@ class Controller:
         raise AssertionError("counting ended")
 
     async def _perform(self, work: Work) -> Outcome | None:
+        if self.clients is not None and work in (Work.START, Work.WATCH):
+            self.clients.watch()
+            await self.clients.arrived.wait()
         match work:
             case Work.PREPARE:
                 await self._prepare()

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from flota.overlay import Sandbox
 from flota.specs.image_ownership import why_refused
 from flota.specs.rules.images import same_registry
 from flota.v1.objects_pb2 import Task
@@ -72,8 +73,12 @@ async def prepare_with_steps(
     files = _files(confidential, parts)
     log = log_of(task.log_driver)
     order = _order(wanted, image.id, image.config, parts.node.hostname)
-    async with parts.attachments.slot():
-        sandbox = await parts.networks.attach(wanted)
+    if task.one_off.target_id:
+        # The runtime gives it the namespace of its target.
+        sandbox = Sandbox(None, "", ())
+    else:
+        async with parts.attachments.slot():
+            sandbox = await parts.networks.attach(wanted)
     prepared.ports.extend(sandbox.ports)
     main = Container(
         confidential,
@@ -86,7 +91,8 @@ async def prepare_with_steps(
         order,
         parts.again,
         {name: one.layers for name, one in mounted.items()},
-        parts.keeps_input,
+        # A client that lost its connection returns to its terminal.
+        parts.keeps_input or (task.one_off.attached and container.tty),
         parts.options,
         volume_data or {},
     )

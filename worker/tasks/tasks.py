@@ -22,6 +22,7 @@ from flota.v1.task_states import is_sent_as_set_aside, short_name
 from flota.v1.types_pb2 import ContainerHealth, Mount, TaskStatus
 from flota.worker import metrics
 from flota.worker.runtime.container import ContainerState
+from flota.worker.tasks.clients import Clients
 from flota.worker.tasks.controller import Controller
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.journal import Journal, Remembered
@@ -82,6 +83,11 @@ class Tasks:
         """Results of a task's health checks; None without one."""
         controller = self._controllers.get(task_id)
         return controller.health if controller is not None else None
+
+    def clients(self, task_id: str) -> Clients | None:
+        """The clients of a one-off task that needs one."""
+        controller = self._controllers.get(task_id)
+        return controller.clients if controller is not None else None
 
     def only_reads(self, container_id: str, volume: str) -> bool:
         """Whether the container is a task's that cannot write to the volume."""

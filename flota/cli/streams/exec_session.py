@@ -23,6 +23,7 @@ from flota.v1.tasks_pb2 import (
     AttachRequest,
     AttachResponse,
     AttachStart,
+    AttachStarted,
     ExecRequest,
     ExecResponse,
     ExecStart,
@@ -50,7 +51,9 @@ class Conversation:
         self._asked_to_end = 0
         self._detached = False
         # The exit status when this side ended it.
-        self._given_up = 0
+        self.given_up = 0
+        # The first answer of an attach.
+        self.attached: AttachStarted | None = None
         # Messages are written one after the other.
         self._turn = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -73,7 +76,7 @@ class Conversation:
             if first.WhichOneof("part") == "exit":
                 raise CommandFailed(first.exit.error, first.exit.code)
             if isinstance(first, AttachResponse):
-                self._tty = first.started.tty
+                self.attached, self._tty = first.started, first.started.tty
             if isinstance(start, ExecStart) and start.detach:
                 return 0
             if self._tty and start.stdin:
@@ -99,9 +102,9 @@ class Conversation:
             try:
                 return await self._listen()
             except asyncio.CancelledError:
-                if not self._given_up and not self._detached:
+                if not self.given_up and not self._detached:
                     raise
-                return self._given_up
+                return self.given_up
 
     async def _listen(self) -> int:
         async for answer in self._answers():
@@ -164,7 +167,7 @@ class Conversation:
         self._do(self._say(self._request(signal=number.name)))
 
     def _abort(self, status: int = _HUNG_UP) -> None:
-        self._given_up = status
+        self.given_up = status
         self._call.cancel()
 
     def _do(self, work: Any) -> None:

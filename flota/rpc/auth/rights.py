@@ -34,14 +34,13 @@ Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateS
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
 Control/ApplyStack Control/RollbackStack Control/RemoveStack Control/FollowStack Control/UnfollowStack Control/SyncStack
 Control/SuspendStack
+Control/CreateRunTask Control/CreateDebugTask Tasks/Exec Tasks/Attach Tasks/Forward
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
 Backups/BackUp Backups/ListBackups Backups/VerifyBackup Backups/VerifyCopy
 NodeDisks/GetDiskUsage
 """
-# Exec and Attach among them: a container may have been given a hold on its node by an admin.
 _ADMIN = """
-Tasks/Exec Tasks/Attach
 Control/CreateNotifier Control/ListNotifiers Control/RemoveNotifier Control/TestNotifier
 VolumeCopies/PromoteVolume
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
@@ -98,6 +97,8 @@ RECORDED = frozenset(
     for path, role in (NEEDED | NEEDED_HERE).items()
     if role > UserRole.USER_ROLE_VIEWER and not path.rpartition("/")[2].startswith(_READ_ONLY)
 ) | {"/flota.v1.Users/RenewCertificate"}
+# Streams whose handler checks the caller's role and stacks only at their start.
+INTO_TASKS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward"))
 
 
 def role_word(role: "UserRole.ValueType") -> str:
@@ -113,6 +114,13 @@ def check_call(method: Method, caller: Caller) -> None:
             raise PermissionDenied(f"a {who} may not call {method.path}")
         return
     _check_rights(NEEDED, method.path, caller)
+
+
+def check_rights_kept(before: Caller, now: Caller) -> None:
+    """Raises PermissionDenied if a user has lost a role or a stack since `before`."""
+    has_fewer_stacks = bool(now.stacks) and not (before.stacks and before.stacks <= now.stacks)
+    if now.user_role < before.user_role or has_fewer_stacks:
+        raise PermissionDenied(f"the rights of user {now.user} were reduced: connect again")
 
 
 def check_call_here(path: str, caller: Caller) -> None:

@@ -4,26 +4,23 @@ It may be a migration of a database. So it is never started twice for one attemp
 stopped only by its time limit, or with its service. The same task first runs the service's steps of `pre_start`.
 """
 
-from flota.manager.availability import is_given_up
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.restart import why_ended
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, World, drop, fresh
-from flota.manager.orchestrator.tasks import is_heard
+from flota.manager.orchestrator.tasks import is_heard, make_command, may_run
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
-from flota.specs.constraints import affinities_of
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import was_stopped_with_its_service
 from flota.specs.volumes.writers import lasting_volumes
-from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import RELEASE_SLOT, is_terminal
-from flota.v1.types_pb2 import HealthConfig, Mount, NodeState, RestartPolicy, TaskState, UpdateConfig
+from flota.v1.types_pb2 import TaskState, UpdateConfig
 
 TIMEOUT = 300.0
 _COMPLETE = TaskState.TASK_STATE_COMPLETE
@@ -46,7 +43,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
         return gate_status.at_step(service, 0, "the release command was removed", world.now)
     if update_status.is_paused(service):
         return service
-    if any(_may_run(one, world) for one in world.in_slot(service.id, RELEASE_SLOT)):
+    if any(may_run(one, world.node(one.node_id)) for one in world.in_slot(service.id, RELEASE_SLOT)):
         service = gate_status.telling(service, "waits for the end of the release command before", world.now)
         limit = Plan.of(service).deadline + _timeout(service)
         if is_overdue(service, seconds(service.gate.since), limit, world, decision):
@@ -82,19 +79,12 @@ def _task_of(service: Service, world: World) -> Task | None:
     return next((one for one in own if one.status.state == _COMPLETE or not was_stopped_with_its_service(one)), None)
 
 
-def _may_run(task: Task, world: World) -> bool:
-    if is_terminal(task) or task.status.state < TaskState.TASK_STATE_ASSIGNED:
-        return not is_terminal(task)
-    node = world.node(task.node_id)
-    return node is not None and not (node.status.state == NodeState.NODE_STATE_DOWN and is_given_up(node))
-
-
 def _fault_of(service: Service, task: Task, world: World, decision: Decision) -> str:
     """Why a command that has not succeeded never will; empty while it may."""
     node = world.node(task.node_id)
     if is_terminal(task) and not task.status.lost:
         return why_ended(task, node)
-    if not _may_run(task, world):
+    if not may_run(task, node):
         return "was lost with its node, and may have run"
     runs = task.HasField("running_since")
     since = seconds(task.running_since if runs else task.meta.created_at)
@@ -114,23 +104,9 @@ def _timeout(service: Service) -> float:
 
 
 def _new_task(service: Service, world: World) -> Task:
-    """Like a replica, without what only one task can have, or what would lead clients to it."""
     task = fresh(service, RELEASE_SLOT, world, _COMPLETE, why="runs the release command", by=UPDATE)
-    task.gate_attempt, task.measured = service.gate.attempt, False
-    task.ClearField("endpoint")
-    spec, container = task.spec, task.spec.container
-    container.args[:] = service.spec.release.command
-    container.healthcheck.CopyFrom(HealthConfig(test=["NONE"]))
-    for index in reversed(range(len(container.mounts))):
-        if container.mounts[index].type == Mount.TYPE_VOLUME:
-            del container.mounts[index]
-    spec.restart.CopyFrom(RestartPolicy(condition=RestartPolicy.CONDITION_NONE))
-    name = service.spec.annotations.name
-    kept = [one for one in spec.placement.constraints if all(it.service != name for it in affinities_of([one]))]
-    spec.placement.constraints[:], spec.placement.max_replicas = kept, 0
-    for attachment in spec.networks:
-        del attachment.aliases[:], attachment.addresses[:]
-        attachment.driver_options.pop(STABLE_ADDRESS_OPTION, None)
+    task.gate_attempt = service.gate.attempt
+    make_command(task, service.spec.release.command)
     return task
 
 

@@ -17,6 +17,7 @@ from flota.specs.constraints import task_fits
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
+from flota.v1.task_states import is_one_off, task_name
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 from flota.v1.volume_moves import is_unfinished
 
@@ -118,6 +119,8 @@ def _not_now(group: Group) -> str:
     for task in filter(is_wanted, group.placed):
         if task.HasField("job_iteration"):
             return f"job {task.service_annotations.name} to end"
+        if is_one_off(task):
+            return f"task {task_name(task)} to end"
         if (task.service_id, task.slot) in slots:
             return f"the update of {slot_name(task)}"
         slots.add((task.service_id, task.slot))

@@ -8,7 +8,7 @@ from flota.manager.volumes import homes
 from flota.specs.order import creation_order
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
-from flota.v1.task_states import is_canary, is_release, is_terminal
+from flota.v1.task_states import is_release, is_replica, is_terminal
 from flota.v1.types_pb2 import TaskState
 
 
@@ -86,8 +86,8 @@ def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple
     replicas = replicas_of(service) if service.spec.HasField("replicated") else 1
     slots: dict[int, list[Task]] = {slot: [] for slot in range(1, max(replicas, 1) + 1)}
     for task in tables.tasks.by("service", service.id):
-        # A release command mounts no volume, and a canary that has ended gets no successor in its slot.
-        if is_release(task) or (is_canary(task) and is_terminal(task)):
+        # A release command mounts no volume, and a canary or one-off task gets no successor in its slot.
+        if is_release(task) or (not is_replica(task) and is_terminal(task)):
             continue
         # A slot that was scaled away keeps its volume.
         in_slot = slots.setdefault(task.slot, [])

@@ -20,7 +20,7 @@ from flota.manager.volumes.moves.targets import name_of
 from flota.rpc.errors import FailedPrecondition
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
 
@@ -87,7 +87,7 @@ def replace_tasks(
         # A job's orchestrator makes its own tasks.
         if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in has_successor:
             continue
-        if awaits_gate(service, task, tx):
+        if is_one_off(task) or awaits_gate(service, task, tx):
             continue
         has_successor.add((task.service_id, task.slot))
         ready, told = TaskState.TASK_STATE_READY, f"replaces {short(task.id)}: {why}"

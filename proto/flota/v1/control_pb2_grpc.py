@@ -86,6 +86,16 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_control__pb2.ListTasksRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.ListTasksResponse.FromString,
                 _registered_method=True)
+        self.CreateRunTask = channel.unary_unary(
+                '/flota.v1.Control/CreateRunTask',
+                request_serializer=flota_dot_v1_dot_control__pb2.CreateRunTaskRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.CreateTaskResponse.FromString,
+                _registered_method=True)
+        self.CreateDebugTask = channel.unary_unary(
+                '/flota.v1.Control/CreateDebugTask',
+                request_serializer=flota_dot_v1_dot_control__pb2.CreateDebugTaskRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.CreateTaskResponse.FromString,
+                _registered_method=True)
         self.ConfirmTasks = channel.unary_unary(
                 '/flota.v1.Control/ConfirmTasks',
                 request_serializer=flota_dot_v1_dot_control__pb2.ConfirmTasksRequest.SerializeToString,
@@ -432,6 +442,19 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListTasks(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateRunTask(self, request, context):
+        """One-off tasks (OneOff). When one is STARTING, Tasks.Attach starts its program.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateDebugTask(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -842,6 +865,16 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListTasks,
                     request_deserializer=flota_dot_v1_dot_control__pb2.ListTasksRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.ListTasksResponse.SerializeToString,
+            ),
+            'CreateRunTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateRunTask,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.CreateRunTaskRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.CreateTaskResponse.SerializeToString,
+            ),
+            'CreateDebugTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateDebugTask,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.CreateDebugTaskRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.CreateTaskResponse.SerializeToString,
             ),
             'ConfirmTasks': grpc.unary_unary_rpc_method_handler(
                     servicer.ConfirmTasks,
@@ -1377,6 +1410,60 @@ class Control:
             '/flota.v1.Control/ListTasks',
             flota_dot_v1_dot_control__pb2.ListTasksRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.ListTasksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateRunTask(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/CreateRunTask',
+            flota_dot_v1_dot_control__pb2.CreateRunTaskRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.CreateTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateDebugTask(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/CreateDebugTask',
+            flota_dot_v1_dot_control__pb2.CreateDebugTaskRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.CreateTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,9 @@ class ControlStub:
     """What a reboot or a drain of a node would do now. Changes nothing."""
     GetTask: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]
     ListTasks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]
+    CreateRunTask: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateRunTaskRequest, _control_pb2.CreateTaskResponse]
+    """One-off tasks (OneOff). When one is STARTING, Tasks.Attach starts its program."""
+    CreateDebugTask: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateDebugTaskRequest, _control_pb2.CreateTaskResponse]
     ConfirmTasks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ConfirmTasksRequest, _control_pb2.ConfirmTasksResponse]
     """Asks the tasks' nodes whether the tasks still run, and waits up to five seconds for the answers."""
     GetService: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetServiceRequest, _control_pb2.GetServiceResponse]
@@ -132,6 +135,9 @@ class ControlAsyncStub(ControlStub):
     """What a reboot or a drain of a node would do now. Changes nothing."""
     GetTask: _aio.UnaryUnaryMultiCallable[_control_pb2.GetTaskRequest, _control_pb2.GetTaskResponse]  # type: ignore[assignment]
     ListTasks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]  # type: ignore[assignment]
+    CreateRunTask: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateRunTaskRequest, _control_pb2.CreateTaskResponse]  # type: ignore[assignment]
+    """One-off tasks (OneOff). When one is STARTING, Tasks.Attach starts its program."""
+    CreateDebugTask: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateDebugTaskRequest, _control_pb2.CreateTaskResponse]  # type: ignore[assignment]
     ConfirmTasks: _aio.UnaryUnaryMultiCallable[_control_pb2.ConfirmTasksRequest, _control_pb2.ConfirmTasksResponse]  # type: ignore[assignment]
     """Asks the tasks' nodes whether the tasks still run, and waits up to five seconds for the answers."""
     GetService: _aio.UnaryUnaryMultiCallable[_control_pb2.GetServiceRequest, _control_pb2.GetServiceResponse]  # type: ignore[assignment]
@@ -266,6 +272,21 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListTasksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListTasksResponse, _abc.Awaitable[_control_pb2.ListTasksResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def CreateRunTask(
+        self,
+        request: _control_pb2.CreateRunTaskRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CreateTaskResponse, _abc.Awaitable[_control_pb2.CreateTaskResponse]]:
+        """One-off tasks (OneOff). When one is STARTING, Tasks.Attach starts its program."""
+
+    @_abc_1.abstractmethod
+    def CreateDebugTask(
+        self,
+        request: _control_pb2.CreateDebugTaskRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CreateTaskResponse, _abc.Awaitable[_control_pb2.CreateTaskResponse]]: ...
 
     @_abc_1.abstractmethod
     def ConfirmTasks(

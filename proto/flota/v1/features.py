@@ -76,6 +76,8 @@ VOLUME_LINEAGE = Feature(5, "the lineage of a volume")
 REMOTE_BUILDS = Feature(5, "a build that the leader runs on another node")
 RESERVED_NODES = Feature(5, "a reserved node")
 RUN_CONFIRMATIONS = Feature(5, "a question to a node whether a task still runs")
+ONE_OFF_TASKS = Feature(5, "a one-off task")
+FORWARDED_PORTS = Feature(5, "a forwarded port")
 REBOOTS = Feature(5, "a rolling reboot")
 SECRET_VARIABLES = Feature(5, "a secret in a variable")
 NETWORK_HEALTH_CHECKS = Feature(5, "an HTTP or TCP health check")
@@ -94,6 +96,12 @@ def refusal(cluster: Cluster | None, feature: Feature, what: str = "") -> str:
         f"{what or feature.what} needs feature level {feature.level}, and the swarm has {_level(cluster)}: "
         "upgrade flota on all managers; the level rises ten minutes after the last"
     )
+
+
+def node_refusal(node: Node, feature: Feature) -> str:
+    """The error text for a feature that a node's release does not have."""
+    name, version = node.description.hostname or node.id, node.description.engine.version
+    return f"flota {version} on node {name} is too old for {feature.what}: upgrade it"
 
 
 def used_by(spec: Message, stored: Message | None = None) -> Iterator[Feature]:

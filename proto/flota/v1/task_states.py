@@ -20,6 +20,9 @@ TERMINAL = frozenset(
 )
 # Slots above those of replicas (specs/limits.py): the release command's, and canary n's at CANARY_SLOTS + n.
 RELEASE_SLOT, CANARY_SLOTS = 2_000_000, 3_000_000
+# Likewise for the tasks of `flota run` and `flota debug`.
+RUN_SLOTS, DEBUG_SLOTS = 2_100_000, 2_200_000
+_NAMED_SLOTS = ((CANARY_SLOTS, "canary"), (DEBUG_SLOTS, "debug"), (RUN_SLOTS, "run"))
 
 
 def is_release(task: Task) -> bool:
@@ -32,16 +35,21 @@ def is_canary(task: Task) -> bool:
     return task.slot > CANARY_SLOTS
 
 
+def is_one_off(task: Task) -> bool:
+    """True when a user has asked for the task with `flota run` or `flota debug`."""
+    return RUN_SLOTS < task.slot < CANARY_SLOTS
+
+
 def is_replica(task: Task) -> bool:
-    """True for all tasks but release commands and canaries."""
+    """True for all tasks but release commands, one-off tasks and canaries."""
     return task.slot < RELEASE_SLOT
 
 
 def slot_name(slot: int) -> str:
-    """For people: `3`, `release`, `canary-1`; empty for the tasks of global services."""
-    if slot > CANARY_SLOTS:
-        return f"canary-{slot - CANARY_SLOTS}"
-    return "release" if slot == RELEASE_SLOT else str(slot or "")
+    """For people: `3`, `release`, `run-1`, `canary-1`; empty for the tasks of global services."""
+    if slot < RELEASE_SLOT:
+        return str(slot or "")
+    return next((f"{word}-{slot - first}" for first, word in _NAMED_SLOTS if slot > first), "release")
 
 
 def is_terminal(task: Task) -> bool:

@@ -44,6 +44,11 @@ class TasksStub:
                 request_serializer=flota_dot_v1_dot_tasks__pb2.AttachRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_tasks__pb2.AttachResponse.FromString,
                 _registered_method=True)
+        self.Forward = channel.stream_stream(
+                '/flota.v1.Tasks/Forward',
+                request_serializer=flota_dot_v1_dot_tasks__pb2.ForwardRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_tasks__pb2.ForwardResponse.FromString,
+                _registered_method=True)
         self.SignalTask = channel.unary_unary(
                 '/flota.v1.Tasks/SignalTask',
                 request_serializer=flota_dot_v1_dot_tasks__pb2.SignalTaskRequest.SerializeToString,
@@ -73,6 +78,14 @@ class TasksServicer:
 
     def Attach(self, request_iterator, context):
         """Input and output of a task's own program, from now on (what was before is in its logs).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Forward(self, request_iterator, context):
+        """One TCP connection to a port of a task, made from inside the task's network namespace. The caller ends its
+        requests when both directions have ended, or after a reset; then the answers end.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -110,6 +123,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.Attach,
                     request_deserializer=flota_dot_v1_dot_tasks__pb2.AttachRequest.FromString,
                     response_serializer=flota_dot_v1_dot_tasks__pb2.AttachResponse.SerializeToString,
+            ),
+            'Forward': grpc.stream_stream_rpc_method_handler(
+                    servicer.Forward,
+                    request_deserializer=flota_dot_v1_dot_tasks__pb2.ForwardRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_tasks__pb2.ForwardResponse.SerializeToString,
             ),
             'SignalTask': grpc.unary_unary_rpc_method_handler(
                     servicer.SignalTask,
@@ -181,6 +199,33 @@ class Tasks:
             '/flota.v1.Tasks/Attach',
             flota_dot_v1_dot_tasks__pb2.AttachRequest.SerializeToString,
             flota_dot_v1_dot_tasks__pb2.AttachResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Forward(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/flota.v1.Tasks/Forward',
+            flota_dot_v1_dot_tasks__pb2.ForwardRequest.SerializeToString,
+            flota_dot_v1_dot_tasks__pb2.ForwardResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,6 +44,10 @@ class TasksStub:
     """Runs a command in a task's container."""
     Attach: _grpc.StreamStreamMultiCallable[_tasks_pb2.AttachRequest, _tasks_pb2.AttachResponse]
     """Input and output of a task's own program, from now on (what was before is in its logs)."""
+    Forward: _grpc.StreamStreamMultiCallable[_tasks_pb2.ForwardRequest, _tasks_pb2.ForwardResponse]
+    """One TCP connection to a port of a task, made from inside the task's network namespace. The caller ends its
+    requests when both directions have ended, or after a reset; then the answers end.
+    """
     SignalTask: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.SignalTaskRequest, _tasks_pb2.SignalTaskResponse]
     """A signal for a task's program. What ends by it is replaced as the service's restart policy says."""
     Top: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TopRequest, _tasks_pb2.TopResponse]
@@ -57,6 +61,10 @@ class TasksAsyncStub(TasksStub):
     """Runs a command in a task's container."""
     Attach: _aio.StreamStreamMultiCallable[_tasks_pb2.AttachRequest, _tasks_pb2.AttachResponse]  # type: ignore[assignment]
     """Input and output of a task's own program, from now on (what was before is in its logs)."""
+    Forward: _aio.StreamStreamMultiCallable[_tasks_pb2.ForwardRequest, _tasks_pb2.ForwardResponse]  # type: ignore[assignment]
+    """One TCP connection to a port of a task, made from inside the task's network namespace. The caller ends its
+    requests when both directions have ended, or after a reset; then the answers end.
+    """
     SignalTask: _aio.UnaryUnaryMultiCallable[_tasks_pb2.SignalTaskRequest, _tasks_pb2.SignalTaskResponse]  # type: ignore[assignment]
     """A signal for a task's program. What ends by it is replaced as the service's restart policy says."""
     Top: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TopRequest, _tasks_pb2.TopResponse]  # type: ignore[assignment]
@@ -79,6 +87,16 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_tasks_pb2.AttachResponse], _abc.AsyncIterator[_tasks_pb2.AttachResponse]]:
         """Input and output of a task's own program, from now on (what was before is in its logs)."""
+
+    @_abc_1.abstractmethod
+    def Forward(
+        self,
+        request_iterator: _MaybeAsyncIterator[_tasks_pb2.ForwardRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_tasks_pb2.ForwardResponse], _abc.AsyncIterator[_tasks_pb2.ForwardResponse]]:
+        """One TCP connection to a port of a task, made from inside the task's network namespace. The caller ends its
+        requests when both directions have ended, or after a reset; then the answers end.
+        """
 
     @_abc_1.abstractmethod
     def SignalTask(

@@ -74,6 +74,7 @@ TABLE = f"""
     operator | bank_site is of the stack bank | {SET} --env-add A=1 bank_site
     operator | bank_site is of the stack bank | service rebalance bank_site
     operator | is of the stack bank | task kill --signal WINCH bank_web.1
+    operator | is of the stack bank | exec bank_web.1 true
     operator | bank_spare is of the stack bank | volume rm --node m1 bank_spare
     operator | bank_site is of the stack bank | service rm bank_site
     admin    | a bind mount needs | {NEW} --mount type=bind,src=/srv,dst=/srv busybox
@@ -90,7 +91,7 @@ TABLE = f"""
     admin    | flota.shared-with | secret create --label flota.shared-with=* mine $FILE
     admin    | driver options | volume create --node m1 --opt type=tmpfs --opt device=tmpfs scratch
     admin    | PruneImages needs the role admin | image prune --force --all-nodes
-    admin    | Exec needs the role admin | exec bank_web.1 true
+    admin    | exec --privileged needs the role admin | exec --privileged bank_web.1 true
     admin    | UpdateNode needs the role admin | node update --label-add a=b m1
 """  # noqa: E501
 DASHBOARD = 8443

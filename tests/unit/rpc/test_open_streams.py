@@ -2,13 +2,16 @@ import asyncio
 from typing import Any
 
 import grpc
+import pytest
 
 from flota.rpc.auth.callers import Caller
 from flota.rpc.contract import methods
 from flota.rpc.open_streams import Calling, OpenStreams
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.types_pb2 import NodeRole
+from flota.v1.users_pb2 import UserRole
 
+OPERATOR = UserRole.USER_ROLE_OPERATOR
 WORKER = Caller(Kind.CALLER_WORKER, "n1", NodeRole.NODE_ROLE_WORKER)
 MANAGER = Caller(Kind.CALLER_MANAGER, "n1", NodeRole.NODE_ROLE_MANAGER)
 
@@ -52,3 +55,21 @@ async def test_a_stream_that_began_while_its_caller_was_more_ends_although_the_c
     assert done == {watch}
     assert isinstance(watch.exception(), PermissionError)
     session.cancel()
+
+
+@pytest.mark.parametrize(("role", "stacks"), [(UserRole.USER_ROLE_ADMIN, ()), (OPERATOR, ()), (OPERATOR, ("a", "b"))])
+async def test_a_shell_ends_when_its_user_loses_a_role_or_a_stack(role: Any, stacks: tuple[str, ...]) -> None:
+    now = Caller(Kind.CALLER_USER, user="ann", user_role=role, stacks=frozenset(stacks))
+    streams = OpenStreams(lambda _: now, interval=0.001)
+
+    async def endless(request: Any, context: Any) -> Any:
+        await asyncio.Event().wait()
+        yield request
+
+    made = grpc.stream_stream_rpc_method_handler(endless)
+    handler = streams.keep(methods()["/flota.v1.Tasks/Exec"], made, lambda _: Calling(now))
+    shell = asyncio.create_task(anext(handler.stream_stream(None, Context())))
+    await asyncio.sleep(0)
+    now = Caller(Kind.CALLER_USER, user="ann", user_role=OPERATOR, stacks=frozenset("a"))
+    with pytest.raises(PermissionError, match="were reduced"):
+        await asyncio.wait_for(shell, 60)

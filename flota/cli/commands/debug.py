@@ -1,0 +1,34 @@
+"""`flota debug`."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+from flota.cli import completion
+from flota.cli.groups import Command
+from flota.cli.session import Session, talks
+
+
+@click.command(
+    cls=Command,
+    examples=["flota debug web.1 --image busybox", "flota debug web.1 --image busybox -- ls -l /proc/1/root/etc"],
+)
+@click.option("--image", required=True, metavar="IMAGE", help="The image with the tools.")
+@click.argument("task", metavar="TASK|SERVICE[.SLOT]", shell_complete=completion.tasks)
+@click.argument("command", nargs=-1, metavar="[-- COMMAND [ARG]...]")
+@talks
+async def debug(session: Session, task: str, image: str, command: tuple[str, ...]) -> None:
+    """Run a container in a task's network and process namespaces, with the task's user and capabilities.
+
+    The task's own files are under /proc/1/root. Without COMMAND the image's command runs. It gets standard input, and a
+    terminal if this command has one. The exit status is the command's.
+    """
+    from flota.cli.streams import one_off
+    from flota.v1.control_pb2 import CreateDebugTaskRequest
+
+    tty = sys.stdin.isatty() and sys.stdout.isatty()
+    request = CreateDebugTaskRequest(task=task, image=image, command=command, tty=tty)
+    if status := await one_off.follow(session, (await session.control.CreateDebugTask(request)).task):
+        raise click.exceptions.Exit(status)

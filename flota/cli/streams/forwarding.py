@@ -1,0 +1,96 @@
+"""The client's end of `flota forward`: a local listener, and one stream for each connection that it accepts.
+
+A connection that fails is reported and reset; the listener goes on.
+"""
+
+import asyncio
+import os
+import socket
+from contextlib import aclosing, suppress
+from typing import Any
+
+import click
+import grpc
+
+from flota.base.background import cancel
+from flota.cli.failures import CommandFailed
+from flota.client.session import Session
+from flota.rpc.tcp_relay import TcpRelay, reset
+from flota.v1.tasks_pb2 import ForwardRequest, ForwardResponse, ForwardStart
+
+_ADDRESS = "127.0.0.1"
+# Further connections wait in the listener's backlog.
+MAX_CONNECTIONS = 100
+
+
+async def serve(session: Session, task: str, local_port: int, port: int) -> None:
+    """Runs until cancelled. Raises AioRpcError if the task cannot be reached at first, and CommandFailed."""
+    try:
+        listener = socket.create_server((_ADDRESS, local_port))
+    except OSError as error:
+        raise CommandFailed(f"cannot listen on {_ADDRESS}:{local_port}: {os.strerror(error.errno or 0)}") from None
+    connections: set[asyncio.Task[None]] = set()
+    try:
+        listener.setblocking(False)
+        check = session.tasks.Forward()
+        await _begin(check, ForwardStart(task=task, port=port, check_only=True))
+        check.cancel()
+        click.echo(f"Forwarding {_ADDRESS}:{listener.getsockname()[1]} to port {port} of {task}. Press Ctrl-C to end.")
+        while True:
+            if len(connections) >= MAX_CONNECTIONS:
+                await asyncio.wait(connections, return_when=asyncio.FIRST_COMPLETED)
+            with suppress(ConnectionAbortedError):
+                connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+                forwarding = asyncio.create_task(_forward(session, connection, ForwardStart(task=task, port=port)))
+                connections.add(forwarding)
+                forwarding.add_done_callback(connections.discard)
+    finally:
+        listener.close()
+        await cancel(*connections)
+
+
+async def _forward(session: Session, connection: socket.socket, start: ForwardStart) -> None:
+    call = session.tasks.Forward()
+    receiving: asyncio.Task[None] | None = None
+    try:
+        await _begin(call, start)
+        relay = TcpRelay(connection)
+        receiving = asyncio.create_task(_receive(call, relay))
+        async with aclosing(relay.parts()) as parts:
+            async for part in parts:
+                await _send(call, ForwardRequest(part=part))
+        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            await call.done_writing()
+        # The node may still be writing: it ends the stream.
+        await receiving
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.UNAVAILABLE:
+            session.doubt_manager()
+        session.warn(f"a connection failed: {session.failure(error)}")
+    except CommandFailed as error:
+        session.warn(f"a connection failed: {error}")
+    finally:
+        # The relay has closed it, unless the stream did not begin.
+        reset(connection)
+        call.cancel()
+        await cancel(receiving)
+
+
+async def _begin(call: Any, start: ForwardStart) -> None:
+    await _send(call, ForwardRequest(start=start))
+    if not isinstance(await call.read(), ForwardResponse):
+        raise CommandFailed("the daemon closed the stream without an answer")
+
+
+async def _send(call: Any, request: ForwardRequest) -> None:
+    # The reading side reports how the call ended.
+    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        await call.write(request)
+
+
+async def _receive(call: Any, relay: TcpRelay) -> None:
+    try:
+        while isinstance(answer := await call.read(), ForwardResponse):
+            relay.receive(answer.part)
+    finally:
+        relay.end_of_stream()

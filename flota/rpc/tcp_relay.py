@@ -1,0 +1,142 @@
+"""One end of a TCP connection that is forwarded over a gRPC stream (Tasks.Forward). Client and worker have one each.
+
+    socket ──► data, end, reset ──► the other end's socket
+           ◄── acknowledged ◄──────
+
+The stream shares its connections with the nodes' heartbeats, and gRPC would queue megabytes before those. So each
+direction has a window of its own, from end to end, as a channel of SSH has (RFC 4254, 5.2).
+
+A half-close is passed on, and there is no idle limit. A connection that did not end in order is reset, so that a
+program never takes a part of the data for the whole.
+"""
+
+import asyncio
+import socket
+import struct
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+
+from flota.base.background import cancel
+from flota.base.pipe import Pipe
+from flota.v1.tasks_pb2 import ForwardPart
+
+# Bytes that may be unacknowledged in each direction, and in one message.
+WINDOW = 256 << 10
+_PIECE = 64 << 10
+# Seconds for writing the data that came before a reset.
+_FLUSH_TIMEOUT = 5.0
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+
+
+def reset(connection: socket.socket) -> None:
+    """Close a connection so that its peer gets an error instead of the end of the data."""
+    with suppress(OSError):
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+    connection.close()
+
+
+class TcpRelay:
+    """Send what `parts` yields to the other end, and `receive` what that sends."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        """`connection` is connected and non-blocking; `parts` closes it."""
+        self._connection = connection
+        self._outgoing: Pipe[ForwardPart] = Pipe()
+        self._credit, self._has_credit = WINDOW, asyncio.Event()
+        self._incoming, self._has_incoming = bytearray(), asyncio.Event()
+        self._has_sent_end = self._has_received_end = self._cannot_write = False
+        self._is_reset = asyncio.Event()
+
+    def receive(self, part: ForwardPart) -> None:
+        """Take a part from the other end. It never waits, so that data does not hold up acknowledgements."""
+        if part.reset or len(self._incoming) + len(part.data) > WINDOW:
+            self._is_reset.set()
+        elif not self._is_reset.is_set():
+            self._incoming += part.data
+            self._credit += part.acknowledged
+            self._has_received_end |= part.end
+        self._has_incoming.set()
+        self._has_credit.set()
+
+    def end_of_stream(self) -> None:
+        """The other end sends nothing more. Unless both directions have ended, that counts as a reset."""
+        if not (self._has_sent_end and self._has_received_end):
+            self.receive(ForwardPart(reset=True))
+
+    async def parts(self) -> AsyncGenerator[ForwardPart, None]:
+        """The parts for the other end, until both directions have ended or the connection is reset."""
+        with suppress(OSError):
+            self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        copying = asyncio.create_task(self._copy(), name="forwarded connection")
+        copying.add_done_callback(lambda _: self._outgoing.end())
+        is_whole = False
+        try:
+            async for part in self._outgoing:
+                yield part
+            is_whole = copying.result()
+        finally:
+            try:
+                await cancel(copying)
+            finally:
+                self._connection.close() if is_whole else reset(self._connection)
+        if not is_whole:
+            yield ForwardPart(reset=True)
+
+    async def _copy(self) -> bool:
+        """Whether both directions ended in order."""
+        reading = asyncio.create_task(self._read())
+        both = asyncio.gather(reading, writing := asyncio.create_task(self._write(reading)))
+        flushing = asyncio.create_task(self._until_flush_timeout())
+        try:
+            await asyncio.wait((both, flushing), return_when=asyncio.FIRST_COMPLETED)
+            return both.done() and both.exception() is None
+        finally:
+            for task in (reading, writing, flushing):
+                task.cancel()
+            await asyncio.gather(both, reading, writing, flushing, return_exceptions=True)
+
+    async def _until_flush_timeout(self) -> None:
+        await self._is_reset.wait()
+        await asyncio.sleep(_FLUSH_TIMEOUT if self._incoming else 0)
+
+    async def _read(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            while self._credit <= 0:
+                self._has_credit.clear()
+                await self._has_credit.wait()
+            data = await loop.sock_recv(self._connection, min(self._credit, _PIECE))
+            if not data:
+                break
+            self._credit -= len(data)
+            await self._outgoing.put(ForwardPart(data=data))
+        if self._cannot_write:
+            # The kernel reports a reset once, and the write has got it.
+            raise ConnectionResetError
+        self._has_sent_end = True
+        await self._outgoing.put(ForwardPart(end=True))
+
+    async def _write(self, reading: "asyncio.Task[None]") -> None:
+        loop, written = asyncio.get_running_loop(), 0
+        while self._incoming or not self._has_received_end:
+            if not self._incoming:
+                if self._is_reset.is_set():
+                    raise ConnectionResetError
+                self._has_incoming.clear()
+                await self._has_incoming.wait()
+                continue
+            data = self._incoming[:_PIECE]
+            try:
+                await loop.sock_sendall(self._connection, data)
+            except OSError:
+                # What the program sent before its reset, often the reason, is still to be read.
+                self._cannot_write = True
+                await asyncio.wait([reading])
+                raise
+            del self._incoming[: len(data)]
+            if (written := written + len(data)) >= _PIECE:
+                await self._outgoing.put(ForwardPart(acknowledged=written))
+                written = 0
+        # If the program has closed the connection, reading tells how.
+        with suppress(OSError):
+            self._connection.shutdown(socket.SHUT_WR)

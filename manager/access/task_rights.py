@@ -1,0 +1,36 @@
+"""Who may enter a task: with `exec`, `run`, `debug` or `forward`.
+
+Operators may enter the tasks of their stacks that have no hold on a node (holds.py). The task's own spec decides, not
+its service's: a task of an earlier version keeps what that version was given.
+"""
+
+from flota.manager.access.holds import holds
+from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
+from flota.manager.store import Transaction
+from flota.rpc.auth.callers import Caller
+from flota.v1.objects_pb2 import Task
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.task_states import task_name
+
+
+def check_own_task(tx: Transaction, caller: Caller, task: Task) -> None:
+    """Raises PermissionDenied unless the task is of a stack that the caller may change."""
+    service = tx.services.get(task.service_id)
+    annotations = service.spec.annotations if service is not None else task.service_annotations
+    check_stack(caller, stack_of(annotations), f"the task {task_name(task)}")
+
+
+def check_entry(tx: Transaction, caller: Caller, task: Task, command: str) -> None:
+    """Raises PermissionDenied. `command` names the way in."""
+    if is_admin(caller):
+        return
+    check_own_task(tx, caller, task)
+    spec = ServiceSpec(annotations=task.service_annotations, task=task.spec)
+    if hold := next(holds(tx, caller, spec), ""):
+        raise needs_role(caller, f"this task of {spec.annotations.name} has {hold.rstrip(',')}, so {command}")
+    if task.one_off.target_id:
+        # A debug task reaches its target's mounts and devices through /proc.
+        target = tx.tasks.get(task.one_off.target_id)
+        if target is None:
+            raise needs_role(caller, f"the task that {task_name(task)} debugs is gone, so {command}")
+        check_entry(tx, caller, target, command)

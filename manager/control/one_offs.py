@@ -1,0 +1,189 @@
+"""Creates the tasks of `flota run` and `flota debug`. orchestrator/one_offs.py ends them.
+
+Both are tasks of a service, in slots of their own. A run task is made from the service's present spec, and is placed
+as any task. A debug task is made from its target's spec, and has its target's node from the start.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+from flota.manager.access.image_rights import check_images, limit_images
+from flota.manager.access.permissions import check_stack, stack_of
+from flota.manager.access.redaction import shown_task
+from flota.manager.access.task_rights import check_entry
+from flota.manager.control.base import ControlBase
+from flota.manager.nodecalls.finding import running_task
+from flota.manager.operations.logins import login_for
+from flota.manager.operations.lookup import find
+from flota.manager.operations.operation import Operation
+from flota.manager.operations.registries import check_registry_allowed
+from flota.manager.operations.rules import check_image
+from flota.manager.operations.signatures import check_signed
+from flota.manager.orchestrator import one_offs
+from flota.manager.orchestrator.tasks import is_heard, make_command, new_task
+from flota.manager.store import Transaction
+from flota.manager.volumes.homes import mounting
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unsupported
+from flota.specs.constraints import task_fits
+from flota.specs.services.replicas import max_replicas
+from flota.specs.services.service_tasks import is_idle
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.writers import lasting_volumes, written_alone
+from flota.v1 import features, log_drivers
+from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest, CreateTaskResponse
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
+from flota.v1.task_states import DEBUG_SLOTS, RUN_SLOTS, is_terminal, task_name
+from flota.v1.types_pb2 import Driver, TaskState
+
+# Tasks of each kind that a service may have at once. It also bounds their history, which is kept by slot.
+MAX_AT_ONCE = 20
+
+
+class OneOffs(ControlBase):
+    """The calls that create one-off tasks."""
+
+    async def CreateRunTask(self, request: CreateRunTaskRequest, context: Any) -> CreateTaskResponse:
+        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, ResourceExhausted, Unsupported."""
+        id = self._id_for(request)
+        task = await self._operate(lambda tx, op: tx.tasks.get(id) or create_run_task(tx, op, request, id))
+        return CreateTaskResponse(task=shown_task(task))
+
+    async def CreateDebugTask(self, request: CreateDebugTaskRequest, context: Any) -> CreateTaskResponse:
+        """Raises what CreateRunTask raises."""
+        id = self._id_for(request)
+        task = await self._operate(lambda tx, op: tx.tasks.get(id) or create_debug_task(tx, op, request, id))
+        return CreateTaskResponse(task=shown_task(task))
+
+
+def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskRequest, id: str) -> Task:
+    """A task like the service's replicas that runs the request's command."""
+    service, caller = find(tx.services, "service", request.service_id), op.caller_in(tx)
+    name = service.spec.annotations.name
+    op.record("CreateRunTask", name)
+    check_stack(caller, stack_of(service.spec.annotations), f"the service {name}")
+    if not request.command:
+        raise InvalidArgument("no command: say what to run in the task")
+    if request.detach and (request.tty or request.stdin):
+        raise InvalidArgument("a detached task has neither a terminal nor input")
+    if service.recovery_hold.reason:
+        raise FailedPrecondition(f"service {name} waits for {service.recovery_hold.reason}")
+    task = _new_task(tx, op, service, RUN_SLOTS, id, request.command, keeps_volumes=request.volumes)
+    task.spec.container.tty, task.spec.container.open_stdin = request.tty, request.stdin
+    if not request.detach:
+        _expect_client(task)
+    check_entry(tx, caller, task, "run")
+    if request.volumes:
+        task.one_off.sole_volumes.extend(_sole_volumes(tx, service, task))
+    nodes = [node for node in tx.nodes if is_heard(node) and task_fits(task, node)]
+    if nodes and not any(features.supports(node, features.ONE_OFF_TASKS) for node in nodes):
+        raise Unsupported(features.node_refusal(nodes[0], features.ONE_OFF_TASKS))
+    tx.require(service)
+    tx.create(task)
+    return task
+
+
+def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRequest, id: str) -> Task:
+    """A task of the request's image beside a running one."""
+    target, caller = running_task(tx, request.task), op.caller_in(tx)
+    op.record("CreateDebugTask", task_name(target))
+    check_entry(tx, caller, target, "debug")
+    service, node = tx.services.get(target.service_id), tx.nodes.get(target.node_id)
+    if service is None or target.one_off.target_id:
+        raise FailedPrecondition(f"task {task_name(target)} cannot be debugged: name a task of a service")
+    if node is None or not is_heard(node):
+        raise FailedPrecondition(f"the node of task {task_name(target)} does not answer")
+    if not features.supports(node, features.ONE_OFF_TASKS):
+        raise Unsupported(features.node_refusal(node, features.ONE_OFF_TASKS))
+    check_image(request.image)
+    tools = Service(id=service.id, spec=_debug_spec(service, target, request), spec_version=target.spec_version)
+    check_registry_allowed(tx, tools.spec)
+    check_signed(tx, tools.spec, op.proofs)
+    if caller.stacks:
+        check_images(tx, caller, tools.spec, None)
+    limit_images(tx, caller, tools, None, goes_back=False)
+    task = _new_task(tx, op, tools, DEBUG_SLOTS, id, request.command)
+    _expect_client(task)
+    # It needs neither addresses nor room, so allocator and scheduler have nothing to do.
+    task.one_off.target_id, task.node_id = target.id, target.node_id
+    task.status.state, task.status.message = TaskState.TASK_STATE_ASSIGNED, "assigned"
+    tx.create(task)
+    return task
+
+
+def _debug_spec(service: Service, target: Task, request: CreateDebugTaskRequest) -> ServiceSpec:
+    """The target's privileges and limits with another image. Its node adds the user and the namespaces."""
+    own, spec = target.spec.container, ServiceSpec(annotations=service.spec.annotations)
+    spec.task.container.CopyFrom(
+        ContainerSpec(
+            image=request.image,
+            tty=request.tty,
+            open_stdin=True,
+            capability_add=own.capability_add,
+            capability_drop=own.capability_drop,
+            no_new_privileges=own.no_new_privileges,
+            seccomp_unconfined=own.seccomp_unconfined,
+            seccomp_profile=own.seccomp_profile,
+            apparmor=own.apparmor,
+            privileged=own.privileged,
+            userns=own.userns,
+            pid=own.pid,
+        )
+    )
+    spec.task.container.registry_auth = login_for(spec, ServiceSpec(task=target.spec))
+    spec.task.resources.limits.CopyFrom(target.spec.resources.limits)
+    return spec
+
+
+def _new_task(
+    tx: Transaction,
+    op: Operation,
+    service: Service,
+    slots: int,
+    id: str,
+    command: Sequence[str],
+    *,
+    keeps_volumes: bool = False,
+) -> Task:
+    """A task in the first free slot above `slots`."""
+    if not features.supports(tx.cluster, features.ONE_OFF_TASKS):
+        raise Unsupported(features.refusal(tx.cluster, features.ONE_OFF_TASKS))
+    if any("\0" in word for word in command):
+        raise InvalidArgument("invalid command: it must not contain a NUL character")
+    op.serialize()
+    taken = {task.slot for task in tx.tasks.by("service", service.id) if not is_terminal(task)}
+    slot = next((one for one in range(slots + 1, slots + 1 + MAX_AT_ONCE) if one not in taken), None)
+    if slot is None:
+        name = service.spec.annotations.name
+        raise ResourceExhausted(f"service {name} has {MAX_AT_ONCE} such tasks already: see flota service ps {name}")
+    why = f"{op.caller_in(tx).user or 'root'} asked for it"
+    task = new_task(tx.cluster, service, slot, "", TaskState.TASK_STATE_COMPLETE, op.now(), op.rng, why)
+    task.id = id
+    task.one_off.SetInParent()
+    task.ClearField("job_iteration")
+    make_command(task, command, keeps_volumes=keeps_volumes)
+    return task
+
+
+def _expect_client(task: Task) -> None:
+    task.one_off.attached = True
+    # Viewers read logs, and what a user types or prints here may be a secret or a whole database.
+    task.log_driver.CopyFrom(Driver(name=log_drivers.NONE))
+
+
+def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
+    """The volumes of which the task will be the one writer. Raises FailedPrecondition while there may be another."""
+    name, tasks = service.spec.annotations.name, tx.tasks.by("service", service.id)
+    for mount in lasting_volumes(task.spec.container.mounts):
+        if ".Task.Slot" in mount.source:
+            raise FailedPrecondition(f"each replica of service {name} has its own volume {mount.source}: use exec")
+    volumes = [expand(mount.source, task, None) for mount in written_alone(service.spec)]
+    for volume in volumes:
+        if other := one_offs.waits_for(tasks):
+            raise FailedPrecondition(f"volume {volume} has one writer at a time: wait for {other}")
+        # A service that crashes has no running task at times, but the next one may start at any moment.
+        if max_replicas(service.spec) and not is_idle(service):
+            raise FailedPrecondition(f"volume {volume} has one writer at a time: first run `flota service stop {name}`")
+        if writer := next((one for one in mounting(volume, tasks) if not is_terminal(one)), None):
+            raise FailedPrecondition(f"volume {volume} has one writer at a time: task {task_name(writer)} still runs")
+    return volumes

@@ -1,0 +1,48 @@
+"""Ends the tasks of `flota run` and `flota debug` (control/one_offs.py creates them). Pure.
+
+Such a task may be a migration. So it is never replaced, and goes on when its service is updated, scaled, stopped or put
+to sleep. Its node ends it when its client is gone (worker/tasks/clients.py).
+"""
+
+from collections.abc import Iterable
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.slots import Decision, World, drop
+from flota.manager.orchestrator.tasks import may_run
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_one_off, is_terminal, slot_name
+from flota.v1.types_pb2 import NodeAvailability, TaskState
+
+# Seconds that a task waits for a node. A command that starts hours later would surprise its user.
+PLACEMENT_TIMEOUT = 60.0
+
+
+def tidy(service: Service, world: World, decision: Decision) -> None:
+    """Make history of the service's one-off tasks that are over, or cannot go on."""
+    for task in filter(is_one_off, world.tables.tasks.by("service", service.id)):
+        if task.desired_state <= TaskState.TASK_STATE_COMPLETE and (why := _why_over(task, world, decision)):
+            decision.groups += drop(service, [task], TaskState.TASK_STATE_SHUTDOWN, world, why)
+
+
+def waits_for(tasks: Iterable[Task]) -> str:
+    """The one-off task that has a volume in the place of its one writer, in words; empty if there is none."""
+    for task in filter(is_one_off, tasks):
+        if task.one_off.sole_volumes and not is_terminal(task):
+            name = f"{task.service_annotations.name}.{slot_name(task.slot)}"
+            return f"the end of task {name}, which has volume {task.one_off.sole_volumes[0]}"
+    return ""
+
+
+def _why_over(task: Task, world: World, decision: Decision) -> str:
+    if is_terminal(task):
+        return "it has ended"
+    if task.status.state < TaskState.TASK_STATE_ASSIGNED:
+        deadline = seconds(task.meta.created_at) + PLACEMENT_TIMEOUT
+        if world.now >= deadline:
+            return f"it got no node within {PLACEMENT_TIMEOUT:g} s"
+        decision.wake(deadline)
+        return ""
+    node = world.node(task.node_id)
+    if node is None or not may_run(task, node):
+        return "its node was lost"
+    return "its node is drained" if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN else ""
