@@ -283,7 +283,7 @@ class Manager:
         users = Users(self.store, note=self._audit.note, managers=lambda: (one.address for one in self._members()))
         users_pb2_grpc.add_UsersServicer_to_server(users, server)
         sessions_pb2_grpc.add_SessionsServicer_to_server(Sessions(self.store, note=self._audit.note), server)
-        disks_pb2_grpc.add_NodeDisksServicer_to_server(DiskCalls(self._node_calls), server)
+        disks_pb2_grpc.add_NodeDisksServicer_to_server(DiskCalls(self.store, self._node_calls), server)
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
         add_VolumeMovesServicer_to_server(VolumeMoves(self._operations, self._moves), server)
         checks_pb2_grpc.add_NetworkChecksServicer_to_server(NetworkCheckCalls(self.store, self._node_calls), server)

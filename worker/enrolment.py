@@ -39,6 +39,7 @@ from flota.worker.images.nodes.fetching import OtherNodes
 from flota.worker.images.store import ImageStore
 from flota.worker.load import LoadReporter
 from flota.worker.logs import LogPublisher, TaskLog
+from flota.worker.logs.archive import Archive
 from flota.worker.logs.entries import AccessParser
 from flota.worker.runtime import cdi
 from flota.worker.runtime.runtime import Runtime
@@ -67,6 +68,7 @@ class Enrolment:
         words: SessionMessages,
         answering: Companion,
         logs: Callable[[], Iterator[TaskLog]],
+        log_archive: Archive,
         runtime: Runtime,
         shutting_down: Callable[[], bool],
         leases: Leases,
@@ -89,7 +91,8 @@ class Enrolment:
         self.labels: dict[str, str] = {}
         self.is_manager = self.identity.role == NodeRole.NODE_ROLE_MANAGER
         self._reporter = Reporter()
-        self._logs = LogPublisher(logs, self._access_logs)
+        self._log_archive = log_archive
+        self._logs = LogPublisher(logs, log_archive, self._access_logs)
         self._gauge = Gauge(state, lambda: tasks.running, containers_memory=runtime.memory.left_and_limit)
         self._gauge.poll()
         managers = Managers(config.managers, SystemRandom(), config.join_addresses)
@@ -262,6 +265,8 @@ class Enrolment:
             self._addresses.on_message(message)
             self._images.use_registries(message.registry_mirrors, message.insecure_registries)
             self._bridges.offer(message.local_subnets)
+            if message.node.id:
+                self._log_archive.configure(message)
             self._listeners.pop(_MANAGER_PORT, None)
             host, _, port = message.node.manager_status.address.rpartition(":")
             if port.isdecimal():

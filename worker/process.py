@@ -73,7 +73,10 @@ from flota.worker.images.garbage_collection import needs_unknown, no_needs
 from flota.worker.images.gc_policy import Rules
 from flota.worker.images.store import ImageStore
 from flota.worker.logs import TaskLog
+from flota.worker.logs.archive import Archive
+from flota.worker.logs.calls import LogCalls
 from flota.worker.logs.changes import Changes
+from flota.worker.logs.retention import Origin
 from flota.worker.memory import MemoryGuard
 from flota.worker.runtime.container import Phase
 from flota.worker.runtime.runtime import Runtime
@@ -108,7 +111,7 @@ _log = structlog.get_logger("worker")
 _GRACE = 0.5
 
 
-class Agent(ImageCalls, BuildCalls, VolumeCalls, AgentServicer):
+class Agent(ImageCalls, BuildCalls, VolumeCalls, LogCalls, AgentServicer):
     """The Agent service: the worker's API for the daemon and users of this machine (proto/flota/v1/local.proto)."""
 
     def __init__(
@@ -119,6 +122,7 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, AgentServicer):
         self.record_event = record_event
         self.image_store = image_store
         self.volumes = volumes
+        self.log_archive, self.live_logs = worker.log_archive, worker.logs
 
     async def Status(self, request: AgentStatusRequest, context: Any) -> AgentStatusResponse:
         """Never fails."""
@@ -208,14 +212,17 @@ class Worker:
             dialer=self._network,
         )
         self._leases = Leases(lambda: self._runtime.watchdogs)
-        of_tasks = replace(parts, managers_take_over=self._managers_take_over, leases=self._leases)
+        self.log_archive = Archive(state / "log-archive")
+        of_tasks = replace(
+            parts, managers_take_over=self._managers_take_over, leases=self._leases, archive_log=self._archive_log
+        )
         self._restore_tests = RestoreTestServicer(state, self._runtime, parts)
         self._tasks = Tasks(of_tasks, self._journal, self._report, self._forgotten)
         self._containers = Containers(
             state / "containers", replace(parts, again=True), self._bridges, self._history, self._runtime
         )
         self._index = ContainerIndex(self._tasks, self._containers)
-        self.disk_survey = Survey(state, self._runtime, self._index.all)
+        self.disk_survey = Survey(state, self._runtime, self._index.all, self.log_archive)
         self.handover = Handover(run, self._tasks, self._containers, self._is_connected, self._refresh_description)
         # While the machine is a member of a cluster.
         self._enrolment: Enrolment | None = None
@@ -238,7 +245,9 @@ class Worker:
         await self._snapshots.start()
         stack.push_async_callback(self._snapshots.stop)
         await self._serve(stack)
-        guard = DiskGuard(Path(self.config.state_directory), self.disk_survey, self._tasks, self._images.make_room)
+        stack.push_async_callback(cancel, asyncio.create_task(lasting(self.log_archive.run, "the archive of logs")))
+        state = Path(self.config.state_directory)
+        guard = DiskGuard(state, self.disk_survey, self._tasks, self._images.make_room, self.log_archive)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(guard.run, "watching the free disk space")))
         stack.push_async_callback(self._end_enrolment)
         stack.push_async_callback(self._announce_restart)
@@ -274,7 +283,8 @@ class Worker:
             (self._secret_files, self._attachments),
             self.session_messages,
             self._reverse_calls.run,
-            self._logs,
+            self.logs,
+            self.log_archive,
             self._runtime,
             lambda: self.handover.announced,
             self._leases,
@@ -304,6 +314,7 @@ class Worker:
         # No manager will send assignments: only this node's local networks exist.
         for taker in (self._network, self._secret_files, self._attachments):
             taker.apply([], complete=True)
+        await self.log_archive.discard()
         if count := await self._tasks.remove_all(kill=False):
             _log.info("removed the tasks of the cluster that this machine left", tasks=count)
         await self._containers.stop_on_swarm_networks()
@@ -462,12 +473,16 @@ class Worker:
         if self._enrolment is not None:
             self._enrolment.description.refresh()
 
-    def _logs(self) -> Iterator[TaskLog]:
+    async def _archive_log(self, task: Task, status: TaskStatus) -> None:
+        await self.log_archive.add(task, status, self._runtime.log_file(task.id))
+
+    def logs(self) -> Iterator[TaskLog]:
         """Where this node's tasks have their logs."""
         for task in self._tasks.all():
             status = self._tasks.status(task.id)
             ended = status is not None and is_over(status.state)
-            yield TaskLog(task.id, task.service_id, self._runtime.log_file(task.id), ended)
+            path, archive_path = self._runtime.log_file(task.id), self.log_archive.path_of(task.id)
+            yield TaskLog(task.id, task.service_id, path, ended, origin=Origin.of(task), archive_path=archive_path)
 
     # What the Agent service answers.
 

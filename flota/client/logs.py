@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.client.reconnect import RECONNECT_SECONDS
 from flota.client.session import Session
+from flota.specs.ownership import STACK
 from flota.specs.syntax.units import NANO
 from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, SubscribeLogsRequest
+from flota.v1.objects_pb2 import Service
 from flota.v1.plain_text import plain
 
 _RETRY_SECONDS = 0.2
@@ -55,6 +57,16 @@ class LineSink(ABC):
         for message, data in self._parts.values():
             await self.show_line(message, data)
         self._parts.clear()
+
+
+def select_by_name(name: str, services: Iterable[Service]) -> LogSelector:
+    """Select the live and archived logs of a service or else a stack. If neither exists, whatever had that name."""
+    services = list(services)
+    if ids := [service.id for service in services if service.spec.annotations.name == name]:
+        return LogSelector(service_ids=ids, service_name=name)
+    if ids := [service.id for service in services if name and service.spec.annotations.labels.get(STACK) == name]:
+        return LogSelector(service_ids=ids, stack=name)
+    return LogSelector(service_name=name, stack=name, task_name=name)
 
 
 async def follow(

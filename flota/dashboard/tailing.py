@@ -1,4 +1,4 @@
-"""Logs: of a service over all nodes, or of one task, as they are written; with a search that the server does.
+"""Logs of a service, a stack or a task as they are written; the nodes search them, with those of removed tasks.
 
 Lines are sent as text, without terminal escape codes. Slow pages cause backpressure up to the nodes.
 """
@@ -15,11 +15,12 @@ from aiohttp import web
 
 from flota.base.wall_time import wall_time
 from flota.client.human import seconds_of
-from flota.client.logs import LineSink, follow
+from flota.client.logs import LineSink, follow, select_by_name
 from flota.client.summaries import display_name
 from flota.dashboard import services
 from flota.dashboard.pages import CLUSTER, open_stream, session_of, show, tell
-from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, LogStream
+from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogSelector, LogStream
+from flota.v1.task_states import slot_name
 
 routes = web.RouteTableDef()
 
@@ -27,7 +28,8 @@ routes = web.RouteTableDef()
 _MAX_WAITING = 500
 _LONGEST = 4000
 _TAIL = 100
-_SINCE = {"15m": 900, "1h": 3600, "24h": 86400}
+_SINCE = {"15m": 900, "1h": 3600, "24h": 86400, "7d": 7 * 86400}
+_MAX_NOTES = 100
 _CODES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])|[\x00-\x08\x0b-\x1f\x7f]")
 
 
@@ -39,11 +41,10 @@ def plain(data: bytes) -> str:
 class Reader(LineSink):
     """Collects whole lines that match, for one page."""
 
-    def __init__(self, names: Mapping[str, tuple[str, str]], words: str) -> None:
-        """`names`: tasks' and nodes' names by the ids of tasks."""
+    def __init__(self, names: Names, words: str) -> None:
         super().__init__()
         self._task_names = names
-        self._words = words.lower()
+        self._words = words.encode().lower()
         self.lines: list[tuple[float, str, str, str, str]] = []
         self.notes: list[str] = []
         self.news = asyncio.Event()
@@ -52,21 +53,21 @@ class Reader(LineSink):
 
     async def show_line(self, message: LogMessage, data: bytes) -> None:
         """Buffer a line for the page."""
-        text = plain(data)
-        if self._words and self._words not in text.lower():
+        # A leader of an earlier release sends all lines.
+        if self._words and self._words not in data.lower():
             return
         await self._room.wait()
         context = message.context
-        task, node = self._task_names.get(context.task_id, (context.task_id[:12], context.node_id[:12]))
+        task, node = self._task_names.of(context)
         stream = "err" if message.stream == LogStream.LOG_STREAM_STDERR else "out"
-        self.lines.append((seconds_of(message.timestamp), task, node, stream, text))
+        self.lines.append((seconds_of(message.timestamp), task, node, stream, plain(data)))
         if len(self.lines) >= _MAX_WAITING:
             self._room.clear()
             self.news.set()
 
     def warn(self, text: str) -> None:
         """Show a warning on the page."""
-        self.notes = [*self.notes[-4:], text]
+        self.notes = [*self.notes, text][:_MAX_NOTES]
         self.news.set()
 
     def flush(self) -> None:
@@ -83,24 +84,23 @@ class Reader(LineSink):
         return lines, notes
 
 
-class Names(Mapping[str, tuple[str, str]]):
+class Names:
     """The current names of tasks and their nodes."""
 
     def __init__(self, request: web.Request) -> None:
         self._cluster = request.app[CLUSTER]
 
-    def __getitem__(self, task_id: str) -> tuple[str, str]:
-        tables = self._cluster.tables
-        task = tables.tasks[task_id]
-        node = tables.nodes.get(task.node_id)
-        name = display_name(task) if task.slot else task.service_annotations.name
-        return name, node.description.hostname if node is not None else task.node_id[:12]
+    def of_task(self, task_id: str) -> str:
+        """Empty if the managers do not have the task."""
+        task = self._cluster.tables.tasks.get(task_id)
+        return "" if task is None else display_name(task) if task.slot else task.service_annotations.name
 
-    def __iter__(self) -> Any:
-        return iter(self._cluster.tables.tasks)
-
-    def __len__(self) -> int:
-        return len(self._cluster.tables.tasks)
+    def of(self, context: LogContext) -> tuple[str, str]:
+        """The names of a line's task and node."""
+        archived = ".".join(filter(None, (context.service_name, slot_name(context.slot))))
+        node = self._cluster.tables.nodes.get(context.node_id)
+        hostname = node.description.hostname if node is not None else context.node_id[:12]
+        return self.of_task(context.task_id) or archived or context.task_id[:12], hostname
 
 
 @routes.get("/services/{name}/logs")
@@ -110,33 +110,54 @@ async def service_logs(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         task = request.query.get("task", "")
-        name = names[task][0] if task in names else ""
+        name = names.of_task(task)
         return {"service": services.find(request), "q": request.query.get("q", ""), "task": name and task, "name": name}
 
     # No updates of the page: browsers open only six connections to a host, and the log lines use one.
     return await show(request, "logs.html", make, live=False)
 
 
-@routes.get("/lines")
-async def lines(request: web.Request) -> web.StreamResponse:
-    """`service` or `task`: an id; `q`: words that lines have; `since`: 15m, 1h, 24h, or the newest lines.
+@routes.get("/logs")
+async def logs_by_name(request: web.Request) -> web.StreamResponse:
+    """The log page for the name of a stack or service, which need not exist any more."""
 
-    A page that reconnects gives `after`, in seconds since 1970.
-    """
-    query = request.query
-    selector = LogSelector(
-        service_ids=[query["service"]] if query.get("service") else (),
-        task_ids=[query["task"]] if query.get("task") else (),
-    )
-    options = LogOptions(follow=True)
-    since = _SINCE.get(query.get("since", ""), _SINCE["24h"] if query.get("q") else 0)
+    async def make() -> Mapping[str, Any]:
+        return {"service": None, "q": request.query.get("q", ""), "task": "", "name": request.query.get("name", "")}
+
+    return await show(request, "logs.html", make, live=False)
+
+
+def _subscription(request: web.Request) -> tuple[LogSelector, LogOptions]:
+    query, services = request.query, request.app[CLUSTER].tables.services
+    options = LogOptions(follow=True, text=query.get("q", "").strip(), ignore_case=True)
+    since = _SINCE.get(query.get("since", ""), 0)
     if re.fullmatch(r"[0-9]{1,11}", query.get("after", "")):
         options.since.FromSeconds(int(query["after"]))
     elif since:
         options.since.FromSeconds(int(wall_time()) - since)
-    else:
+    elif not options.text:
         options.tail = _TAIL
-    reader = Reader(Names(request), query.get("q", ""))
+    if query.get("task"):
+        return LogSelector(task_ids=[query["task"]]), options
+    if (service := services.get(query.get("service", ""))) is not None:
+        selector = LogSelector(service_ids=[service.id], service_name=service.spec.annotations.name)
+    elif query.get("service"):
+        selector = LogSelector(service_ids=[query["service"]])
+    else:
+        selector = select_by_name(query.get("name", ""), services.values())
+    # The newest lines of something that exists are those of its present tasks.
+    options.archived = bool(since or options.text or not selector.service_ids)
+    return selector if options.archived else LogSelector(service_ids=selector.service_ids), options
+
+
+@routes.get("/lines")
+async def lines(request: web.Request) -> web.StreamResponse:
+    """`service` or `task` is an id, `name` a stack's or service's; `q` is a text to search; `since` is a key of _SINCE.
+
+    A page that reconnects gives `after`, in seconds since 1970.
+    """
+    selector, options = _subscription(request)
+    reader = Reader(Names(request), options.text)
     with open_stream(request) as response:
         await response.prepare(request)
         following = asyncio.create_task(follow(session_of(request), selector, options, reader))

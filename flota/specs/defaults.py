@@ -11,6 +11,8 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Placement, UpdateConfig
 
+LOG_RETENTION_SECONDS = 7 * 86400
+LOG_SPACE = 1 << 30
 STOP_GRACE_SECONDS = 10
 RESTART_DELAY_SECONDS = 5
 MONITOR_SECONDS = 5

@@ -27,6 +27,7 @@ from flota.v1.audit_pb2 import AuditChange, AuditPage, AuditRecord, ListAuditReq
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import BackupLocation, BackupTarget
 from flota.v1.ids import new_id
+from flota.v1.logs_pb2 import LogSelector
 from flota.v1.task_states import task_name
 from flota.v1.tasks_pb2 import ForwardStart
 
@@ -193,6 +194,8 @@ class Audit(audit_pb2_grpc.AuditServicer):
         request = getattr(request, "start", None) or getattr(request, "request", None) or request
         if isinstance(location := getattr(request, "location", None), BackupLocation):
             return location.volume or "the swarm"
+        if isinstance(logs := getattr(request, "selector", None), LogSelector):
+            return logs.service_name or logs.stack or logs.task_name
         for word, table in (
             ("service", self._store.services),
             ("network", self._store.networks),

@@ -38,6 +38,8 @@ class SessionContents:
             registry_mirrors=cluster.spec.registry_mirrors,
             insecure_registries=cluster.spec.insecure_registries,
             local_subnets=self.subnets.current,
+            log_retention=cluster.spec.log_retention if cluster.spec.HasField("log_retention") else None,
+            log_space=cluster.spec.log_space if cluster.spec.HasField("log_space") else None,
         )
 
     def is_outdated(self, sent: SessionMessage, node: Node) -> bool:
@@ -54,6 +56,7 @@ class SessionContents:
             or list(sent.floating_addresses) != _floating_addresses(cluster, node)
             or sent.succeeds_to_floating_addresses != (node.id in cluster.floating_address_successors)
             or _registries(sent) != _registries(cluster.spec)
+            or _log_limits(sent) != _log_limits(cluster.spec)
             or self.subnets.current not in (None, sent.local_subnets)
         )
 
@@ -67,6 +70,7 @@ def affects_sessions(old: Cluster, new: Cluster) -> bool:
         old.floating_addresses != new.floating_addresses
         or old.floating_address_successors != new.floating_address_successors
         or _registries(old.spec) != _registries(new.spec)
+        or _log_limits(old.spec) != _log_limits(new.spec)
     )
 
 
@@ -77,3 +81,10 @@ def _floating_addresses(cluster: Cluster, node: Node) -> list[FloatingAddress]:
 
 def _registries(settings: ClusterSpec | SessionMessage) -> tuple[list[str], list[str]]:
     return list(settings.registry_mirrors), list(settings.insecure_registries)
+
+
+def _log_limits(settings: ClusterSpec | SessionMessage) -> tuple[object, object]:
+    return (
+        settings.log_retention if settings.HasField("log_retention") else None,
+        settings.log_space if settings.HasField("log_space") else None,
+    )

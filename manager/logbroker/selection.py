@@ -2,16 +2,22 @@
 
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.v1.logs_pb2 import LogSelector, LogStream, SubscribeLogsRequest
+from flota.v1.logs_pb2 import LogOptions, LogSelector, LogStream, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
+
+# Characters. A worker holds the last matches of each task in memory, which limits the tail.
+MAX_TEXT, MAX_SEARCH_TAIL = 1000, 10_000
 
 
 def check(request: SubscribeLogsRequest, tables: ReadTables) -> None:
     """Raises InvalidArgument, NotFound."""
     selector, options = request.selector, request.options
-    if not selector.service_ids and not selector.task_ids:
+    name = selector.service_name or selector.stack or selector.task_name
+    if name and not options.archived:
+        raise InvalidArgument(f"the name {name} selects archived logs: set the option archived, or use an id")
+    if not selector.service_ids and not selector.task_ids and not name:
         raise InvalidArgument("no logs are selected: name at least one service or task")
     for service_id in selector.service_ids:
         if tables.services.get(service_id) is None:
@@ -22,9 +28,22 @@ def check(request: SubscribeLogsRequest, tables: ReadTables) -> None:
     if options.HasField("tail") and options.tail < 0:
         raise InvalidArgument.of("tail", options.tail, "a number of lines from 0, or unset for all")
     if options.access:
+        if options.archived or options.text:
+            raise InvalidArgument("an access log is neither archived nor searched")
         _check_access(selector, tables)
+    if options.text:
+        _check_search(options)
     if LogStream.LOG_STREAM_UNSPECIFIED in options.streams:
         raise InvalidArgument.of("stream", "UNSPECIFIED", "allowed are STDOUT and STDERR; none = both")
+
+
+def _check_search(options: LogOptions) -> None:
+    if len(options.text) > MAX_TEXT:
+        raise InvalidArgument.of("length of the text", len(options.text), f"at most {MAX_TEXT} characters are allowed")
+    if "\n" in options.text:
+        raise InvalidArgument.of("text", options.text, "a text without a newline is needed")
+    if options.tail > MAX_SEARCH_TAIL:
+        raise InvalidArgument.of("tail", options.tail, f"a search allows at most {MAX_SEARCH_TAIL} lines")
 
 
 def _check_access(selector: LogSelector, tables: ReadTables) -> None:
@@ -38,10 +57,15 @@ def _check_access(selector: LogSelector, tables: ReadTables) -> None:
 
 
 class Selection:
-    """A selector, asked about tasks. `access`: it means the front doors, which every node has."""
+    """A selector, asked about tasks."""
 
-    def __init__(self, selector: LogSelector, access: bool = False) -> None:
-        self.access = access
+    def __init__(self, selector: LogSelector, options: LogOptions) -> None:
+        self.access = options.access
+        # Every node has a front door and an archive, whatever tasks it has now.
+        self.asks_all_nodes = options.access or options.archived
+        # If nothing but a name selects, only the nodes know whether it exists.
+        has_ids = selector.service_ids or selector.task_ids
+        self.sole_name = "" if has_ids else selector.service_name or selector.stack or selector.task_name
         self._services = frozenset(selector.service_ids)
         self._tasks = frozenset(selector.task_ids)
 

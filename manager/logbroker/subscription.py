@@ -22,7 +22,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from flota.base.wall_time import wall_time_ns
 from flota.manager.logbroker.metrics import LINES
 from flota.manager.logbroker.selection import Selection
-from flota.rpc.errors import FlotaError
+from flota.rpc.errors import FlotaError, NotFound
 from flota.v1.logs_pb2 import LogMessage, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 
 # Bytes that wait for a subscriber, of one node and of all, and that go into one message to it (each about: a worker's
@@ -34,6 +34,8 @@ MAX_MESSAGE = 256 << 10
 _LAST_LINES = 3.0
 # Seconds for which `logs --follow` waits for the earlier lines of an unreachable node.
 _ORDER = 1.0
+# Warnings that wait for a subscriber, beyond one for each node.
+_MAX_NOTES = 100
 # So that a moment that is waited for has passed.
 _MOMENT = 0.001
 
@@ -69,11 +71,13 @@ class Subscription:
 
     def __init__(self, id: str, request: SubscribeLogsRequest, limit: float, name_of: Callable[[str], str]) -> None:
         self.id = id
-        self.selection = Selection(request.selector, request.options.access)
+        self.selection = Selection(request.selector, request.options)
+        self.options = request.options
         self._request = request
         self._limit = limit
         self._name_of = name_of
-        self._follows = request.options.follow
+        self._follows = request.options.follow and not self.selection.sole_name
+        self._has_logs = False
         self._leaving = False
         self._nodes: dict[str, _NodePart] = {}
         self._warnings: list[str] = []
@@ -110,6 +114,7 @@ class Subscription:
         asked = self._nodes[node_id]
         asked.part, asked.warned, asked.publisher, asked.at = Part.OPEN, False, None, self._time()
         options = copy.deepcopy(self._request.options)
+        options.follow = options.follow and not self.selection.sole_name
         if asked.newest is not None:
             options.since.FromNanoseconds(asked.newest.ToNanoseconds() + 1)
             options.ClearField("tail")
@@ -124,8 +129,17 @@ class Subscription:
             asked.part = Part.DONE
         if not asked.warned:
             asked.warned = True
-            self._warnings.append(f"node {self._name_of(node_id)} {why}")
+            self.note(node_id, why)
+
+    def note(self, node_id: str, text: str) -> None:
+        """Warn the subscriber about a node, without giving it up."""
+        if len(self._warnings) < len(self._nodes) + _MAX_NOTES:
+            self._warnings.append(f"node {self._name_of(node_id)} {text}")
             self._news.set()
+
+    def found_logs(self) -> None:
+        """A node has a log that is selected."""
+        self._has_logs = True
 
     @property
     def follows(self) -> bool:
@@ -139,6 +153,8 @@ class Subscription:
             self._limit = min(self._limit, _LAST_LINES)
             for asked in self._nodes.values():
                 asked.at = self._time()
+                if asked.warned:
+                    asked.part = Part.DONE
             self._news.set()
 
     # Lines.
@@ -190,7 +206,7 @@ class Subscription:
         self._room.set()
 
     async def messages(self) -> AsyncIterator[SubscribeLogsMessage]:
-        """The subscriber's stream. Raises what `end` was given."""
+        """The subscriber's stream. Raises what `end` was given, and NotFound for a name that no node knows."""
         while True:
             if self._error is not None:
                 raise self._error
@@ -200,6 +216,8 @@ class Subscription:
             if self._ready or self._warnings:
                 yield self._next()
             elif self._ended or self._is_over():
+                if self.selection.sole_name and not self._has_logs:
+                    raise NotFound(f"no node has logs of {self.selection.sole_name}")
                 return
             else:
                 await self._wait()

@@ -9,12 +9,17 @@ from flota.manager.logbroker.subscription import Subscription
 from flota.manager.store import Event, Store, WatchClosed
 from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied
 from flota.specs.node_names import node_name
+from flota.v1 import features
 from flota.v1.ids import new_id
 from flota.v1.logs_pb2 import LogMessage, PublishLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.plain_text import plain
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState
+
+# Characters of a worker's warning.
+_MAX_WARNING = 500
 
 
 class Listener:
@@ -100,7 +105,7 @@ class Term:
         """Send the subscription to every node that has one of its tasks."""
         for task in subscription.selection.tasks(self._store):
             self._involve(subscription, task.node_id)
-        for node in self._store.nodes if subscription.selection.access else ():
+        for node in self._store.nodes if subscription.selection.asks_all_nodes else ():
             self._involve(subscription, node.id)
         if not subscription.selection.goes_on(self._store):
             subscription.leave()
@@ -114,9 +119,21 @@ class Term:
         if node is None:
             subscription.warn(node_id, "was removed from the cluster: lines are missing")
         elif listener is not None:
-            listener.tell(subscription.question(node_id))
+            self._ask(subscription, node_id, listener)
         elif node.status.state == NodeState.NODE_STATE_DOWN:
             subscription.warn(node_id, "is down: lines are missing")
+
+    def _ask(self, subscription: Subscription, node_id: str, listener: Listener) -> None:
+        """A worker of an earlier release would ignore the options that it does not know, so the subscriber is told."""
+        node = self._store.nodes.get(node_id)
+        if node is not None and not features.supports(node, features.LOG_ARCHIVE):
+            release = f"runs flota {node.description.engine.version}"
+            if subscription.options.text:
+                subscription.warn(node_id, f"{release}, which cannot search logs: lines are missing")
+                return
+            if subscription.options.archived:
+                subscription.note(node_id, f"{release}, which keeps no logs of removed tasks: lines may be missing")
+        listener.tell(subscription.question(node_id))
 
     def _name_of(self, node_id: str) -> str:
         node = self._store.nodes.get(node_id)
@@ -134,7 +151,7 @@ class Term:
         LISTENERS.set(len(self._listeners))
         for subscription in self._subscriptions.values():
             if node_id in subscription and not subscription.is_done(node_id):
-                listener.tell(subscription.question(node_id))
+                self._ask(subscription, node_id, listener)
         return listener
 
     def stop_listening(self, node_id: str, listener: Listener) -> None:
@@ -159,6 +176,10 @@ class Term:
                 if subscription not in brings:
                     brings.add(subscription)
                     subscription.begin(node_id, this_call)
+                if request.has_logs:
+                    subscription.found_logs()
+                for warning in request.warnings:
+                    subscription.note(node_id, plain(warning[:_MAX_WARNING]))
                 lines = self._own(node_id, request.messages)
                 await subscription.put(node_id, this_call, lines, caught_up=request.caught_up)
                 if request.close:
@@ -216,7 +237,7 @@ class Term:
                 self._involve(subscription, task.node_id)
             elif began and subscription.is_done(task.node_id) and (listener := self._listeners.get(task.node_id)):
                 # The worker had nothing left to follow; now it has.
-                listener.tell(subscription.question(task.node_id))
+                self._ask(subscription, task.node_id, listener)
 
     def _warn_of(self, node_id: str, why: str) -> None:
         for subscription in self._subscriptions.values():

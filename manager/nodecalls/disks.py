@@ -1,4 +1,4 @@
-"""The NodeDisks service on the leader: the node that is named answers."""
+"""The NodeDisks service on the leader: the node that is named answers, or all nodes for a purge of logs."""
 
 from typing import Any, TypeVar
 
@@ -6,10 +6,14 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from flota.manager.nodecalls.calls import NodeCalls
+from flota.manager.nodecalls.log_purge import purge_logs
+from flota.manager.store import Store
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.v1 import disks_pb2_grpc
 from flota.v1.disks_pb2 import NodeDiskRequest, PruneNodeImagesRequest
 from flota.v1.local_pb2 import GetDiskUsageResponse, ListImagesResponse, PruneBuildCacheResponse, PruneImagesResponse
+from flota.v1.logs_pb2 import PurgeLogsRequest, PurgeLogsResponse
 
 M = TypeVar("M", bound=Message)
 
@@ -18,7 +22,8 @@ class DiskCalls(disks_pb2_grpc.NodeDisksServicer):
     """Register it on a manager's servers. All calls raise InvalidArgument, NotFound and Unavailable (the node), and
     what the node's worker raises."""
 
-    def __init__(self, nodes: NodeCalls) -> None:
+    def __init__(self, store: Store, nodes: NodeCalls) -> None:
+        self._store = store
         self._nodes = nodes
 
     async def ListImages(self, request: NodeDiskRequest, context: Any) -> ListImagesResponse:
@@ -36,6 +41,10 @@ class DiskCalls(disks_pb2_grpc.NodeDisksServicer):
     async def GetDiskUsage(self, request: NodeDiskRequest, context: Any) -> GetDiskUsageResponse:
         """What takes the space on that node."""
         return await self._ask(request.node_id, "GetDiskUsage", Empty(), GetDiskUsageResponse)
+
+    async def PurgeLogs(self, request: PurgeLogsRequest, context: Any) -> PurgeLogsResponse:
+        """Nodes that fail are named in the answer. Raises InvalidArgument, PermissionDenied."""
+        return await purge_logs(request.selector, current_caller(), self._store, self._nodes)
 
     async def _ask(self, node_id: str, method: str, request: Message, kind: type[M]) -> M:
         if not node_id:

@@ -28,7 +28,8 @@ def sample(node):
                 counts[kind, program] = max(counts[kind, program], count)
             counts["processes", program] += 1
     for name, top in (("state", node.disk / "flota"), ("run", node.run_directory / "flota")):
-        for entry in top.iterdir():
+        # The archive of logs grows until it reaches its own limits, which take longer than a storm.
+        for entry in set(top.iterdir()) - {top / "log-archive"}:
             is_folder = entry.is_dir() and not entry.is_symlink()
             counts["files", f"{name}/{entry.name}" if is_folder else name] += _count_files(entry) if is_folder else 1
     return {(node.name, *key): count for key, count in counts.items()}

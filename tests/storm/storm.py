@@ -270,7 +270,8 @@ class Storm:
             run = node.run_directory / "flota"
             # Networks stay for a minute after their last task, and namespaces for the next tasks are kept ready.
             namespaces = [path for path in run.glob("netns/*") if path.name.isalnum()]
-            for path in (*run.glob("tasks/*"), *node.disk.glob("flota/tasks/*"), *namespaces):
+            unfinished = node.disk.glob("flota/log-archive/*.partial")
+            for path in (*run.glob("tasks/*"), *node.disk.glob("flota/tasks/*"), *unfinished, *namespaces):
                 yield f"{node.name} still has {path}"
 
     def _read_logs(self):

@@ -28,6 +28,8 @@ from flota.v1.raft_pb2 import LogFileHeader, Member, SnapshotMeta
 from flota.v1.store_pb2 import BackupHeader
 from flota.v1.types_pb2 import Driver
 from flota.worker.images.index import ImageRecord, Index, LayerRecord
+from flota.worker.logs import archive
+from flota.worker.logs.retention import ArchivedLog
 from flota.worker.logs.rotation import Rule
 from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.monitor import Record
@@ -82,6 +84,7 @@ DOCUMENTS = [
     ),
     Document("record.json", Record("boot", 1, 2, 3, 4).write, Record.read),
     Document("rotation.json", Rule(10, 2).write, Rule.read),
+    Document("task.json", lambda where: archive.write_record(where, ArchivedLog("t1")), archive.read_record),
     Document("keys.json", KeyRing.open, KeyRing.open, StorageCorrupt, lambda where: KeyRing.open(where).renew(None)),
     Document("member.json", save_member, member, StorageCorrupt, save_member),
 ]

@@ -1,9 +1,11 @@
-"""Keeps the node's disk from filling up: collects caches, then evicts a task, or else reports what takes the space.
+"""Keeps the node's disk from filling up: deletes archived logs, collects caches, evicts a task, or else reports why.
 
-It never deletes volume data or logs, and never stops a container that has no service. eviction.py chooses the task.
+It never deletes volume data or the logs of existing tasks, and never stops a container that has no service. eviction.py
+chooses the task.
 """
 
 import asyncio
+import math
 import os
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -21,6 +23,7 @@ from flota.v1.local_pb2 import DiskItem
 from flota.worker.agent.node_pressure import RELIEF, disk_thresholds
 from flota.worker.disk.eviction import Measurement, victim
 from flota.worker.disk.survey import LAYER, LOG, TIME_LIMIT, VOLUME, Survey
+from flota.worker.logs.archive import Archive
 from flota.worker.tasks.tasks import Tasks
 
 _log = structlog.get_logger("disk")
@@ -71,7 +74,10 @@ class Space(NamedTuple):
 class DiskGuard:
     """Watches the file system of `state`. `collect` removes unused images and build cache."""
 
-    def __init__(self, state: Path, survey: Survey, tasks: Tasks, collect: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, state: Path, survey: Survey, tasks: Tasks, collect: Callable[[], Awaitable[None]], archive: Archive
+    ) -> None:
+        self._archive = archive
         self._state, self._survey, self._tasks, self._collect = state, survey, tasks, collect
         # Earlier measurements by unit, oldest first.
         self._baselines: dict[str, deque[Measurement]] = defaultdict(lambda: deque(maxlen=_BASELINES))
@@ -82,7 +88,7 @@ class DiskGuard:
         now = asyncio.get_running_loop().time
         examination = _Due()
         while True:
-            spaces = self._spaces()
+            spaces = await self._shrink_archive()
             if any(space.free < space.reserve for space in spaces):
                 if examination.is_reached(now(), spaces):
                     levels = [min(space.free, space.reserve) - space.reserve // 4 for space in spaces]
@@ -94,6 +100,18 @@ class DiskGuard:
                 await self._keep_baselines(now(), spaces)
             headroom = spaces[0].free - spaces[0].reserve
             await asyncio.sleep(min(max(headroom / _FASTEST_WRITER, _MIN_POLL), _MAX_POLL))
+
+    async def _shrink_archive(self) -> tuple[Space, Space]:
+        """The free space, after archived logs have given way. They do so while the node could be under pressure."""
+        spaces = self._spaces()
+        size, files = (math.ceil(space.reserve * RELIEF) - space.free for space in spaces)
+        if max(size, files) <= 0 or not self._shares_disk(self._archive.directory):
+            return spaces
+        try:
+            await self._archive.give_way(size, files)
+        except OSError as error:
+            _log.warning("cannot delete archived logs on a disk that is nearly full", reason=str(error))
+        return self._spaces()
 
     async def _keep_baselines(self, now: float, spaces: Sequence[Space]) -> None:
         for space in spaces:
@@ -169,8 +187,11 @@ class DiskGuard:
     def _is_on_this_disk(self, item: DiskItem) -> bool:
         """An operator may have mounted another disk at STATE/volumes or STATE/tasks."""
         directory = "volumes" if item.kind == VOLUME and not item.container_id else "tasks"
+        return self._shares_disk(self._state / directory)
+
+    def _shares_disk(self, directory: Path) -> bool:
         try:
-            return (self._state / directory).stat().st_dev == self._state.stat().st_dev
+            return directory.stat().st_dev == self._state.stat().st_dev
         except FileNotFoundError:
             return False
 
@@ -212,6 +233,8 @@ def causes(items: Iterable[DiskItem], space: Space) -> dict[str, str]:
 def _subject(item: DiskItem) -> str:
     if item.volume:
         return f"volume {item.volume}"
+    if item.kind == LOG and item.services and not item.container_id:
+        return f"the archived logs of service {item.services[0]}"
     if not item.container_id:
         return "the buffer for log collectors" if item.kind == LOG else "data of volume snapshots and transfers"
     what = {LAYER: "the writable layer", LOG: "the log", VOLUME: "an anonymous volume"}[item.kind]

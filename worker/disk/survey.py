@@ -17,6 +17,8 @@ from flota.specs.ownership import STACK
 from flota.v1.local_pb2 import DiskItem, GetDiskUsageResponse
 from flota.v1.objects_pb2 import Task
 from flota.worker.disk.sizes import BLOCK, deleted_sizes, file_sizes
+from flota.worker.logs.archive import Archive
+from flota.worker.logs.retention import ArchivedLog
 from flota.worker.runtime import mounts
 from flota.worker.runtime.runtime import Runtime
 
@@ -31,8 +33,10 @@ Walk = tuple[DiskItem, Iterator[int]]
 class Survey:
     """`containers` gives the tasks and standalone containers of this node."""
 
-    def __init__(self, state: Path, runtime: Runtime, containers: Callable[[], Iterable[Task]]) -> None:
-        self._state, self._runtime, self._containers = state, runtime, containers
+    def __init__(
+        self, state: Path, runtime: Runtime, containers: Callable[[], Iterable[Task]], archive: Archive
+    ) -> None:
+        self._state, self._runtime, self._containers, self._archive = state, runtime, containers, archive
 
     async def layers(self, task_ids: Sequence[str], seconds: float) -> list[DiskItem]:
         """The writable layers of these tasks."""
@@ -41,7 +45,8 @@ class Survey:
     async def everything(self) -> list[DiskItem]:
         """All that takes space, except images and the build cache. Raises OSError."""
         tasks = {task.id: task for task in self._containers()}
-        return await _in_thread(lambda: [*self._of_containers(tasks), *self._volumes(tasks)], TIME_LIMIT)
+        items = await _in_thread(lambda: [*self._of_containers(tasks), *self._volumes(tasks)], TIME_LIMIT)
+        return [*items, *_archived(await self._archive.logs())]
 
     async def usage(self) -> GetDiskUsageResponse:
         """`everything`, with its sums and the file system's size. Raises OSError."""
@@ -121,6 +126,17 @@ def _item(kind: "DiskItem.Kind.ValueType", users: Sequence[Task], container_id: 
         services=sorted({service.name for service in services}),
         stack=min((service.labels[STACK] for service in services if STACK in service.labels), default=""),
     )
+
+
+def _archived(logs: Iterable[ArchivedLog]) -> Iterable[DiskItem]:
+    """One item for each service that has archived logs."""
+    items: dict[tuple[str, str], DiskItem] = {}
+    for log in logs:
+        if (key := (log.stack, log.service_name)) not in items:
+            items[key] = DiskItem(kind=LOG, stack=log.stack, services=filter(None, [log.service_name]))
+        items[key].bytes += log.size
+        items[key].files += log.files
+    return items.values()
 
 
 def _mounted(top: Path) -> frozenset[str]:

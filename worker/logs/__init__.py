@@ -6,6 +6,8 @@ to subscribers.
     rotation    which logs are kept in several files, and when conmon has put a new one in place
     files       one log: from where on (tail, since), part by part, from file to file
     changes     wakes readers when files grow (inotify)
+    search      the lines that contain a text
+    archive     the logs of removed tasks; retention: which go first; archive_reader: many of them as one stream
     merging     logs of many tasks ──► one stream in order of time
     publisher   subscriptions of the managers ──► lines of this node's tasks (proto/flota/v1/logs.proto)
 """

@@ -11,9 +11,11 @@ it, nothing is lost as long as `arrange` is called once for every two files: a w
 Everything here blocks. Names with numbers, and log.tmp as long as conmon has not opened it, are ours alone.
 """
 
+import errno
 import gzip
 import os
 import shutil
+import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -62,7 +64,7 @@ def opened(path: Path) -> BinaryIO:
     try:
         with gzip.open(packed) as content:
             shutil.copyfileobj(content, file, _CHUNK)
-    except EOFError as error:
+    except (EOFError, zlib.error) as error:
         file.close()
         raise OSError(f"{path} is damaged: {error}") from None
     except BaseException:
@@ -78,7 +80,7 @@ def beginning(path: Path, size: int) -> bytes:
     try:
         with gzip.open(packed) if packed is not None else path.open("rb", buffering=0) as file:
             return file.read(size)
-    except EOFError as error:
+    except (EOFError, zlib.error) as error:
         raise OSError(f"{path} is damaged: {error}") from None
 
 
@@ -138,6 +140,33 @@ def finish(log: Path) -> None:
         if waiting and _inode(path) == waiting:
             path.unlink(missing_ok=True)
     _next(log).unlink(missing_ok=True)
+
+
+def link(log: Path, target: Path) -> None:
+    """Give the files of a log that has ended further names, as the log `target`; on another file system, copy them.
+
+    Raises OSError.
+    """
+    inode = _inode(log)
+    for number, path in in_order(log):
+        named = _called(target, number) if number else target
+        try:
+            _link_or_copy(path, named if path.suffix != f".{_PACKED}" else Path(f"{named}.{_PACKED}"))
+        except FileNotFoundError:
+            # Rotation has just compressed or removed it.
+            with suppress(FileNotFoundError):
+                _link_or_copy(Path(f"{path}.{_PACKED}"), Path(f"{named}.{_PACKED}"))
+        if number and _inode(path) == inode:
+            os.link(named, target)
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    try:
+        os.link(source, target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        shutil.copyfile(source, target)
 
 
 def tidy(log: Path) -> None:

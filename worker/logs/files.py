@@ -8,13 +8,14 @@ Everything here blocks: call it in threads.
 
 import contextlib
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs import chain
 from flota.worker.logs.entries import LogEntry, Parser
+from flota.worker.logs.search import LineFilter
 
 # Size of a chunk: limits the memory for a reader that does not keep up.
 CHUNK = 64 << 10
@@ -35,16 +36,21 @@ class LogFile:
         since: int = 0,
         streams: Collection["LogStream.ValueType"] = (),
         parser: Parser | None = None,
+        line_filter: LineFilter | None = None,
+        moves_to: Path | None = None,
     ) -> None:
         """`tail` lines from the end, None = all; not before `since` (nanoseconds); of these streams, none = all.
 
-        `parser` reads its lines, if they are not conmon's.
+        `parser` reads its lines, if they are not conmon's. With a `line_filter` it gives only matching lines, which
+        `tail` does not consider. `moves_to`: where it goes on if the log is archived meanwhile.
         """
         self.path = path
         self._tail = tail
         self._since = since
         self._streams = frozenset(streams)
         self._parser = parser or Parser()
+        self._filter = line_filter
+        self._moves_to = moves_to
         self._file: BinaryIO | None = None
         # Of the open file, or the last one before it.
         self._number = 0
@@ -53,6 +59,21 @@ class LogFile:
 
     def read(self) -> list[LogEntry] | None:
         """The next entries; empty if they are all of no interest, None if there are no more now. Raises OSError."""
+        entries = self._read()
+        return self._read() if entries is None and self._follow_move() else entries
+
+    def unfinished(self) -> list[LogEntry]:
+        """At the end of the log: the lines without a newline that its filter has held back."""
+        return self._wanted(self._filter.unfinished()) if self._filter is not None else []
+
+    def _follow_move(self) -> bool:
+        """Whether the log has been archived since the last call. From then on it is read there."""
+        if self._moves_to is None or not self._moves_to.parent.exists():
+            return False
+        self.path, self._moves_to = self._moves_to, None
+        return True
+
+    def _read(self) -> list[LogEntry] | None:
         if self._file is None:
             self._open()
         while self._file is not None:
@@ -112,6 +133,7 @@ class LogFile:
 
     def _later(self) -> list[tuple[int, Path]]:
         """Those after the last one that was open."""
+        self._follow_move()
         try:
             there = chain.in_order(self.path)
         except FileNotFoundError:
@@ -142,16 +164,22 @@ class LogFile:
         except FileNotFoundError:
             return False
         ours = os.fstat(file.fileno())
-        return (there.st_ino, there.st_dev) != (ours.st_ino, ours.st_dev)
+        # On another file system it is the archive's copy, in which only numbered files can be new.
+        return there.st_ino != ours.st_ino if there.st_dev == ours.st_dev else self._number > 0
 
     def _was_truncated(self, file: BinaryIO) -> bool:
         return os.fstat(file.fileno()).st_size < file.tell()
 
     def _entries(self, chunk: bytes) -> list[LogEntry]:
-        *lines, self._rest = (self._rest + chunk).split(b"\n")
+        block = self._rest + chunk
+        self._rest = block[block.rfind(b"\n") + 1 :]
         if len(self._rest) > _LONGEST:
             self._rest = b""
-        found = (self._parser.entry(line) for line in lines)
+        if self._filter is not None:
+            return self._wanted(self._filter.matches(block))
+        return self._wanted(map(self._parser.entry, block.split(b"\n")[:-1]))
+
+    def _wanted(self, found: Iterable[LogEntry | None]) -> list[LogEntry]:
         return [one for one in found if one is not None and one.time >= self._since and self._wants(one.stream)]
 
     def _wants(self, stream: "LogStream.ValueType") -> bool:

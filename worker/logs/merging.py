@@ -6,16 +6,25 @@ one before it, even if the clock was set back.
 """
 
 import asyncio
+from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from pathlib import Path
+from typing import Protocol
 
 from flota.base.wall_time import wall_time_ns
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions
-from flota.worker.logs.entries import Parser
+from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.files import LogFile
+from flota.worker.logs.retention import Origin
+from flota.worker.logs.search import LineFilter
 
-_TO_THE_END = 1 << 63
+TO_THE_END = 1 << 63
+# A search reads so many chunks at once, unless it has found BATCH lines before.
+_SEARCH_CHUNKS = 128
+BATCH = 500
 # What a message takes beside its data, about.
 _FRAME = 100
 
@@ -31,6 +40,20 @@ class TaskLog:
     ended: bool
     # Makes what reads its lines.
     parser: Callable[[], Parser] = Parser
+    # Of a service's task: its names, and where its log will be when it is removed.
+    origin: Origin | None = None
+    archive_path: Path | None = None
+
+
+class Source(Protocol):
+    """Lines in order of time, read part by part."""
+
+    waiting: list[tuple[int, LogMessage]]
+    finished: bool
+
+    @property
+    def needs_more(self) -> bool: ...
+    def read_part(self) -> None: ...
 
 
 class Reader:
@@ -45,11 +68,25 @@ class Reader:
         self.finished = False
         self.waiting: list[tuple[int, LogMessage]] = []
         since = max(0, options.since.ToNanoseconds())
-        self._file = LogFile(log.path, tail=tail, since=since, streams=options.streams, parser=log.parser())
+        line_filter = LineFilter(options.text, ignore_case=options.ignore_case) if options.text else None
+        # The tail of a search is known only at the end of the log.
+        self._last_matches = deque[LogEntry](maxlen=tail) if line_filter and tail is not None else None
+        self._chunks_at_once = _SEARCH_CHUNKS if line_filter else 1
+        self._file = LogFile(
+            log.path,
+            tail=None if line_filter else tail,
+            since=since,
+            streams=options.streams,
+            parser=log.parser(),
+            line_filter=line_filter,
+            moves_to=log.archive_path,
+        )
         self._context = LogContext(service_id=log.service_id, task_id=log.task_id)
-        self._until = options.until.ToNanoseconds() if options.HasField("until") else _TO_THE_END
+        if options.archived and log.origin is not None:
+            self._context.service_name, self._context.slot = log.origin.service_name, log.origin.slot
+        self._until = options.until.ToNanoseconds() if options.HasField("until") else TO_THE_END
         # Without follow, later lines are left out: a task may write faster than its log is read.
-        self._asked_at = _TO_THE_END if options.follow else wall_time_ns()
+        self._asked_at = TO_THE_END if options.follow else wall_time_ns()
         self._newest = 0
 
     def wake(self, subscription: asyncio.Event) -> None:
@@ -70,23 +107,41 @@ class Reader:
 
     def read_part(self) -> None:
         """Read on. Blocks; raises OSError."""
-        ended = self.ended
-        self.news.clear()
-        entries = self._file.read()
-        if entries is None:
-            self.finished = ended
-            return
-        self.news.set()
-        now = wall_time_ns()
+        for _ in range(self._chunks_at_once):
+            ended = self.ended
+            self.news.clear()
+            entries = self._file.read()
+            if entries is not None:
+                self.news.set()
+            is_over = not self._accept(entries if entries is not None else self._file.unfinished() if ended else [])
+            if entries is None or is_over:
+                self._release_tail()
+                self.finished = ended or is_over
+                return
+            if len(self.waiting) >= BATCH:
+                return
+
+    def _accept(self, entries: list[LogEntry]) -> bool:
+        """False if they go beyond the last wanted line."""
+        now = wall_time_ns() if entries else 0
+        keep = self._enqueue if self._last_matches is None else self._last_matches.append
         for entry in entries:
             # A line from the future was written before the clock was set back.
             if entry.time > self._until or self._asked_at < entry.time <= now:
-                self.finished = True
-                return
-            self._newest = max(self._newest, entry.time)
-            message = LogMessage(context=self._context, stream=entry.stream, data=entry.data)
-            message.timestamp.FromNanoseconds(entry.time)
-            self.waiting.append((self._newest, message))
+                return False
+            keep(entry)
+        return True
+
+    def _release_tail(self) -> None:
+        for entry in self._last_matches or ():
+            self._enqueue(entry)
+        self._last_matches = None
+
+    def _enqueue(self, entry: LogEntry) -> None:
+        self._newest = max(self._newest, entry.time)
+        message = LogMessage(context=self._context, stream=entry.stream, data=entry.data)
+        message.timestamp.FromNanoseconds(entry.time)
+        self.waiting.append((self._newest, message))
 
     def close(self) -> None:
         """Read no more."""
@@ -94,35 +149,23 @@ class Reader:
         self._file.close()
 
 
-def merged(readers: Iterable[Reader]) -> list[LogMessage]:
-    """Take the lines that are next in order of time; none if no reader has any."""
-    holding = [reader for reader in readers if reader.waiting]
-    # A reader without more lines at the moment does not delay the others.
-    going_on = [reader.waiting[-1][0] for reader in holding if not reader.finished]
-    horizon = min(going_on, default=_TO_THE_END)
-    if len(holding) == 1:
-        taken, holding[0].waiting = holding[0].waiting, []
-        return [message for _, message in taken]
+def merged(sources: Iterable[Source]) -> list[LogMessage]:
+    """Take the lines that are next in order of time; none if no source has any."""
+    return [message for _, message in take_until(sources, TO_THE_END)]
+
+
+def take_until(sources: Iterable[Source], limit: int) -> list[tuple[int, LogMessage]]:
+    """The same with their times, and only those up to the time `limit`."""
+    holding = [source for source in sources if source.waiting]
+    # A source without more lines at the moment does not delay the others.
+    horizon = min([limit, *(source.waiting[-1][0] for source in holding if not source.finished)])
     ready: list[tuple[int, LogMessage]] = []
-    for reader in holding:
-        count = _count_until(reader.waiting, horizon)
-        ready += reader.waiting[:count]
-        del reader.waiting[:count]
-    ready.sort(key=lambda one: one[0])
-    return [message for _, message in ready]
-
-
-def _count_until(waiting: Sequence[tuple[int, LogMessage]], horizon: int) -> int:
-    if waiting[-1][0] <= horizon:
-        return len(waiting)
-    low, high = 0, len(waiting)
-    while low < high:
-        middle = (low + high) // 2
-        if waiting[middle][0] <= horizon:
-            low = middle + 1
-        else:
-            high = middle
-    return low
+    for source in holding:
+        count = bisect_right(source.waiting, horizon, key=itemgetter(0))
+        ready += source.waiting[:count]
+        del source.waiting[:count]
+    ready.sort(key=itemgetter(0))
+    return ready
 
 
 def parts(messages: Sequence[LogMessage], most: int) -> Iterator[list[LogMessage]]:

@@ -10,6 +10,7 @@ still need the logs.
 """
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -28,8 +29,11 @@ from flota.v1.logs_pb2 import (
     SubscriptionMessage,
 )
 from flota.v1.logs_pb2_grpc import LogBrokerStub
+from flota.worker.logs.archive import Archive
+from flota.worker.logs.archive_reader import ArchiveReader
 from flota.worker.logs.changes import Changes
-from flota.worker.logs.merging import Reader, TaskLog, merged, parts
+from flota.worker.logs.merging import Reader, Source, TaskLog, merged, parts
+from flota.worker.logs.retention import ArchivedLog
 
 if TYPE_CHECKING:
     from flota.v1.logs_pb2_grpc import LogBrokerAsyncStub
@@ -40,16 +44,18 @@ _FIRST_PAUSE = 0.2
 _MAX_PAUSE = 5.0
 # Bytes in one message, about.
 _MAX_BYTES = 256 << 10
+# Seconds after which a search that has found nothing says that it goes on: the leader gives up on a node that is idle.
+_KEEPALIVE = 0.3
 
 
 class LogPublisher:
     """One per worker. `start` it, `run` it with every session's channel, `stop` it; all methods on the event loop."""
 
     def __init__(
-        self, logs: Callable[[], Iterable[TaskLog]], access: Callable[[], Iterable[TaskLog]] = lambda: ()
+        self, logs: Callable[[], Iterable[TaskLog]], archive: Archive, access: Callable[[], Iterable[TaskLog]] = tuple
     ) -> None:
         """`logs` gives all tasks of this node that there are now; `access` the front door's part of each service."""
-        self._logs, self._access = logs, access
+        self._logs, self._archive, self._access = logs, archive, access
         self._changes = Changes()
         self._threads = ThreadPoolExecutor(_THREADS, "logs")
         self._subscriptions: dict[str, tuple[_Subscription, asyncio.Task[None]]] = {}
@@ -95,9 +101,8 @@ class LogPublisher:
     def _take(self, message: SubscriptionMessage, stub: "LogBrokerAsyncStub", serving: "_Serving") -> None:
         self._close(message.id)
         if not message.close:
-            subscription = _Subscription(
-                message, self._access if message.options.access else self._logs, self._changes, self._threads
-            )
+            logs = self._access if message.options.access else self._logs
+            subscription = _Subscription(message, logs, self._archive, self._changes, self._threads)
             task = serving.begin(self._serve(subscription, stub), f"logs: {message.id}")
             self._subscriptions[message.id] = subscription, task
 
@@ -147,6 +152,7 @@ class _Subscription:
         self,
         message: SubscriptionMessage,
         logs: Callable[[], Iterable[TaskLog]],
+        archive: Archive,
         changes: Changes,
         threads: ThreadPoolExecutor,
     ) -> None:
@@ -154,7 +160,8 @@ class _Subscription:
         # Also when a file has changed: each reader knows whether it was its own.
         self.tasks_changed = asyncio.Event()
         self._services = frozenset(message.selector.service_ids)
-        self._tasks = frozenset(message.selector.task_ids)
+        self._tasks = set(message.selector.task_ids)
+        self._selector = message.selector
         self._options = message.options
         self._follows = message.options.follow
         self._logs = logs
@@ -163,19 +170,37 @@ class _Subscription:
         self._readers: dict[str, Reader] = {}
         self._watched: dict[str, ExitStack] = {}
         self._first = True
+        self._archive = archive
+        self._archived = ArchiveReader((), archive.path_of, message.options)
+        self._archived_ids: set[str] = set()
+        self._has_logs = False
+        self._sent_at = time.monotonic()
 
     async def run(self, stub: "LogBrokerAsyncStub") -> None:
         """Send everything that is wanted. Raises AioRpcError, OSError."""
         self._call = stub.PublishLogs()
         try:
+            if self._options.archived:
+                self._select_archived(await self._archive.logs())
             await self._send_all()
-            await self._call.write(PublishLogsMessage(subscription_id=self.id, close=True))
+            await self._send(PublishLogsMessage(close=True))
             await self._call.done_writing()
             await self._call
         finally:
             self._call.cancel()
+            self._archived.close()
             for watched in self._watched.values():
                 watched.close()
+
+    def _select_archived(self, logs: Iterable[ArchivedLog]) -> None:
+        """Choose once among the archived logs, and among the live ones by name. Live readers follow a later move."""
+        selected = [log for log in logs if self._wants(log) or log.is_named_by(self._selector)]
+        self._archived = ArchiveReader(selected, self._archive.path_of, self._options)
+        self._archived_ids = {log.task_id for log in selected}
+        self._has_logs = bool(selected)
+        # A client follows the services that a stack gets later by their ids, and must not get their lines twice.
+        live = (log.origin for log in self._logs() if log.ended or not self._follows)
+        self._tasks |= {origin.task_id for origin in live if origin is not None and origin.is_named_by(self._selector)}
 
     async def _send_all(self) -> None:
         """What there is, and with follow what comes; returns when there will be no more of it."""
@@ -189,7 +214,7 @@ class _Subscription:
                 return
             if not caught_up:
                 caught_up = True
-                await self._call.write(PublishLogsMessage(subscription_id=self.id, caught_up=True))
+                await self._send(PublishLogsMessage(caught_up=True))
             try:
                 async with asyncio.timeout(self._time_left()):
                     await self.tasks_changed.wait()
@@ -200,9 +225,10 @@ class _Subscription:
 
     def _sync_readers(self) -> bool:
         """Have a reader for each task there is now; whether there may be more of them."""
-        there = {one.task_id: one for one in self._logs() if self._wants(one)}
+        there = {one.task_id: one for one in self._logs() if self._wants(one) and one.task_id not in self._archived_ids}
         for task_id, log in there.items():
             if task_id not in self._readers and log.path.exists():
+                self._has_logs = True
                 self._readers[task_id] = reader = Reader(log, self._options, with_tail=self._first)
                 self._watched[task_id] = watched = ExitStack()
                 watched.callback(reader.close)
@@ -216,7 +242,7 @@ class _Subscription:
         self._first = False
         return bool(self._services) or any(not log.ended for log in there.values())
 
-    def _wants(self, log: TaskLog) -> bool:
+    def _wants(self, log: TaskLog | ArchivedLog) -> bool:
         return log.service_id in self._services or log.task_id in self._tasks
 
     def _unfinished(self) -> bool:
@@ -234,11 +260,20 @@ class _Subscription:
         False if there are none.
         """
         loop = asyncio.get_running_loop()
-        readers = list(self._readers.values())
+        readers: list[Source] = [self._archived, *self._readers.values()]
         for reader in readers:
             while reader.needs_more:
                 await loop.run_in_executor(self._threads, reader.read_part)
+                if time.monotonic() > self._sent_at + _KEEPALIVE:
+                    await self._send(PublishLogsMessage())
         messages = merged(readers)
         for part in parts(messages, _MAX_BYTES):
-            await self._call.write(PublishLogsMessage(subscription_id=self.id, messages=part))
+            await self._send(PublishLogsMessage(messages=part))
         return bool(messages)
+
+    async def _send(self, message: PublishLogsMessage) -> None:
+        message.subscription_id, message.has_logs = self.id, self._has_logs
+        message.warnings.extend(self._archived.warnings)
+        self._archived.warnings.clear()
+        await self._call.write(message)
+        self._sent_at = time.monotonic()

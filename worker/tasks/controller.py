@@ -4,7 +4,7 @@
       └─ told to end: the current step is cancelled ──► stop: signal, grace period, SIGKILL ─┘
 
 A task leaves its networks before it is reported ended, because its addresses are then given to another task. After that
-the container is removed, except its log, which stays readable as long as the managers know the task. Cancelling `run`
+the container is removed, except its log, which is archived when the managers delete the task. Cancelling `run`
 means that the worker stops: the container runs on, and a controller of the next worker adopts it (`found`).
 
 A task that crashes while no manager answers is restarted in place (restarting.py), and stays RUNNING for the managers.
@@ -243,6 +243,7 @@ class Controller:
             await self._teardown.clean_up(keep=True)
             self.cleared.set()
             await self._removed.wait()
+        await self._teardown.archive_log(self.task, self.status)
         await self._teardown.clean_up(keep=False)
         self.cleared.set()
         await self._removed.wait()

@@ -118,6 +118,10 @@ async def _never_restarted_here(task_id: str, status: TaskStatus, timeout_second
     return True
 
 
+async def _no_archive(task: Task, status: TaskStatus) -> None:
+    pass
+
+
 @dataclass(frozen=True)
 class TaskDependencies:
     """The dependencies, shared by all controllers of a node."""
@@ -138,6 +142,8 @@ class TaskDependencies:
     options: HostOptions | None = None
     # Whether the managers will deal with a crashed task, or none answers within so many seconds (worker/autonomy.py).
     managers_take_over: Callable[[str, TaskStatus, float], Awaitable[bool]] = _never_restarted_here
+    # Keeps the log of a task whose files are about to be deleted. Raises nothing.
+    archive_log: Callable[[Task, TaskStatus], Awaitable[None]] = _no_archive
     endings: Endings = field(default_factory=Endings)
     # The overlay serves attachments in their order of arrival, so a stack's backlog has to wait here.
     attachments: FairLimiter = field(default_factory=lambda: FairLimiter(_MAX_ATTACHMENTS, _MAX_STACK_ATTACHMENTS))

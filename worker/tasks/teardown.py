@@ -14,6 +14,7 @@ from flota.overlay import OverlayError
 from flota.specs.volumes.writers import written_mounts
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
+from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import ContainerError, Exit, signal_number
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import seconds
@@ -99,6 +100,12 @@ class Teardown:
             with self._overdue_after(CLEAN_UP_TIMEOUT):
                 await self._retry(lambda: self._parts.networks.detach(self._id))
             self.is_detached = True
+
+    async def archive_log(self, task: Task, status: TaskStatus) -> None:
+        """Keep the log beyond the last `clean_up`."""
+        if self.has_resources:
+            with self._overdue_after(CLEAN_UP_TIMEOUT):
+                await self._parts.archive_log(task, status)
 
     async def clean_up(self, *, keep: bool) -> None:
         """Remove the container. `keep` preserves its log, and also its files if it may be started again."""

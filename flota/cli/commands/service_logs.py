@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -15,6 +15,9 @@ from flota.cli.groups import Command
 from flota.cli.output.colours import wanted
 from flota.cli.session import Session, talks
 from flota.client import lookup
+
+if TYPE_CHECKING:
+    from flota.v1.logs_pb2 import LogSelector
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -32,7 +35,7 @@ def log_options(function: F) -> F:
                 help="Number of lines from the end of each task's log (all).",
             ),
             click.option(
-                "--since", metavar="TIME", help="Start at this time: 10m, 2026-01-31T13:45:00Z, or Unix seconds."
+                "--since", metavar="TIME", help="Start at this time: 10m, 2d, 2026-01-31T13:45:00Z, or Unix seconds."
             ),
             click.option("--until", metavar="TIME", help="End at this time."),
             click.option("-t", "--timestamps", is_flag=True, help="Print timestamps."),
@@ -107,14 +110,19 @@ async def show_logs(
     service_ids: Sequence[str] = (),
     task_ids: Sequence[str] = (),
     stack: str = "",
+    archived: LogSelector | None = None,
+    grep: str = "",
 ) -> None:
-    """`largest`: the largest number of a slot. `stack`: its later services are followed, too."""
+    """`largest`: the largest number of a slot. `stack`: its later services are followed, too.
+
+    `archived` has the names by which the logs of removed tasks are selected.
+    """
     from flota.cli.service.scalars import read_flag
     from flota.cli.streams.logs import Style, Writer, parse_since
     from flota.client.logs import follow as follow_logs
     from flota.v1.logs_pb2 import LogOptions, LogSelector
 
-    options = LogOptions(follow=follow, access=access)
+    options = LogOptions(follow=follow, access=access, archived=archived is not None, text=grep)
     if tail != "all":
         if not tail.isascii() or not tail.isdigit() or int(tail) >= 2**63:
             raise BadFlag(f"invalid --tail {tail!r}: a number of lines is needed, or all")
@@ -141,4 +149,6 @@ async def show_logs(
         await follow_stack(session, stack, service_ids, options, lambda: Writer(session, style))
         return
     selector = LogSelector(service_ids=service_ids, task_ids=task_ids)
+    if archived is not None:
+        selector.MergeFrom(archived)
     await follow_logs(session, selector, options, Writer(session, style))

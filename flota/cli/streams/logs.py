@@ -49,7 +49,7 @@ def parse_since(text: str, now: float) -> Timestamp:
         except (ValueError, OverflowError, OSError):
             raise BadValue(text, SINCE_FORM) from None
     try:
-        before = int(now * NANO) - parse_duration(text)
+        before = int(now * NANO) - parse_duration(text, days=True)
     except BadValue:
         raise BadValue(text, SINCE_FORM) from None
     return Timestamp(seconds=max(0, before) // NANO, nanos=max(0, before) % NANO)
@@ -124,7 +124,8 @@ class Writer(LineSink):
         """The prefix of a task's lines, and its details."""
         known = self._authors.get(context.task_id)
         if known is None:
-            task = None if self.style.access else await self._task(context.task_id)
+            needs_task = not self.style.access and (self.style.details or not context.service_name)
+            task = await self._task(context.task_id) if needs_task else None
             text = await self._name(context, task)
             if self.style.colour:
                 text = f"\x1b[{next(self._colours)}m{text}\x1b[0m"
@@ -137,9 +138,10 @@ class Writer(LineSink):
         if style.access:
             return f"{context.node_id if style.no_resolve else await self._hostname(context.node_id)}    | "
         service, place, width = context.service_id, "", 0
-        if task is not None:
-            service = service if style.no_resolve else task.service_annotations.name or service
-            place, width = f".{slot_name(task.slot)}", style.slot_width - len(slot_name(task.slot))
+        if task is not None or context.service_name:
+            name, slot = (task.service_annotations.name, task.slot) if task else (context.service_name, context.slot)
+            service = service if style.no_resolve else name or service
+            place, width = f".{slot_name(slot)}", style.slot_width - len(slot_name(slot))
         task_id = "" if style.no_task_ids else f".{short_id(context.task_id, style.no_trunc)}"
         node = context.node_id if style.no_resolve else await self._hostname(context.node_id)
         return f"{service}{place}{task_id}@{node}{' ' * width}    | "

@@ -29,7 +29,7 @@ async def follow_stack(
         return {service.id for service in await services_of(session, name)}
 
     async def subscribe(ids: Collection[str], options: LogOptions) -> None:
-        selector = LogSelector(service_ids=ids)
+        selector = LogSelector(service_ids=ids, stack=name if options.archived else "")
 
         async def drop_removed() -> bool:
             selector.service_ids[:] = sorted(set(ids) & await current())
@@ -39,6 +39,7 @@ async def follow_stack(
 
     from_the_start = copy.deepcopy(options)
     from_the_start.ClearField("tail")
+    from_the_start.archived = False
     known = set(service_ids)
     streams = {asyncio.create_task(subscribe(service_ids, options))}
     try:

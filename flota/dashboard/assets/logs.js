@@ -1,4 +1,4 @@
-// Lines of a service's logs: text, newest last, at most so many.
+// Lines of logs: text, newest last, at most so many.
 "use strict";
 {
   const MOST = 5000;
@@ -16,7 +16,9 @@
   // The time of the last line of each task's streams.
   let heard = new Map();
   const source = ([, task, node, kind]) => `${task} ${node} ${kind}`;
-  const whose = box.dataset.task ? { task: box.dataset.task } : { service: box.dataset.service };
+  const missing = document.querySelector("#missing");
+  const { task, service } = box.dataset;
+  const whose = () => (task ? { task } : service ? { service } : { name: filter.whose.value.trim() });
 
   function hue(name) {
     let sum = 0;
@@ -39,7 +41,9 @@
     const time = document.createElement("time");
     const moment = new Date(at * 1000);
     time.dateTime = moment.toISOString();
-    time.textContent = moment.toLocaleTimeString([], { hour12: false });
+    const isToday = moment.toDateString() === new Date().toDateString();
+    const day = isToday ? "" : `${moment.toLocaleDateString([], { month: "short", day: "numeric" })} `;
+    time.textContent = day + moment.toLocaleTimeString([], { hour12: false });
     const who = document.createElement("b");
     who.className = hue(task);
     who.textContent = task;
@@ -53,6 +57,14 @@
     line.className = "said";
     line.textContent = text;
     list.append(line);
+  }
+  // Above the lines, where later ones cannot push it out.
+  function warn(text) {
+    if ([...missing.children].some((shown) => shown.textContent === text)) return;
+    const note = document.createElement("p");
+    note.className = "trouble";
+    note.textContent = text;
+    missing.append(note);
   }
   function show(lines) {
     if (hold.getAttribute("aria-pressed") === "true") {
@@ -69,11 +81,18 @@
   }
   function begin() {
     list.replaceChildren();
+    missing.replaceChildren();
     waiting = [];
     heard = new Map();
     const words = filter.q.value.trim();
+    if (whose().name === "") {
+      stream?.close();
+      stream = null;
+      told.textContent = "Enter the name of a stack or service.";
+      return;
+    }
     told.textContent = words ? `Searching for “${words}”…` : "Reading…";
-    connect({ ...whose, q: words, since: filter.since.value });
+    connect({ ...whose(), q: words, since: filter.since.value });
   }
   // The lines stay when the connection is lost, and the next one goes on after them.
   function connect(query) {
@@ -92,9 +111,13 @@
       const fresh = lines.filter((line) => line[0] > (before.get(source(line)) ?? -1));
       for (const line of fresh) heard.set(source(line), line[0]);
       show(fresh);
-      notes.forEach(say);
+      notes.forEach(warn);
     });
-    mine.addEventListener("end", (event) => { say(JSON.parse(event.data)); mine.close(); });
+    mine.addEventListener("end", (event) => {
+      told.textContent = `${list.childElementCount} lines`;
+      say(JSON.parse(event.data));
+      mine.close();
+    });
     mine.addEventListener("lost", (event) => again(`${LOST}: ${JSON.parse(event.data)}`));
     mine.addEventListener("error", () => { again(LOST); reloadIfLoggedOut(); });
   }

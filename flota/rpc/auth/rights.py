@@ -38,7 +38,7 @@ Control/CreateRunTask Control/CreateDebugTask Tasks/Exec Tasks/Attach Tasks/Forw
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
 Backups/BackUp Backups/ListBackups Backups/VerifyBackup Backups/VerifyCopy
-NodeDisks/GetDiskUsage
+NodeDisks/GetDiskUsage NodeDisks/PurgeLogs
 """
 _ADMIN = """
 Control/CreateNotifier Control/ListNotifiers Control/RemoveNotifier Control/TestNotifier

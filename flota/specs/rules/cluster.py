@@ -31,6 +31,8 @@ MAX_WINDOW_SECONDS = 7 * 86400
 
 # Bytes a second.
 SLOWEST_MOVE = 64 << 10
+# Bytes. A size without a unit, such as 500, would otherwise empty the archives of all nodes.
+MIN_LOG_SPACE = 1 << 20
 
 
 def check_policies(spec: ClusterSpec) -> None:
@@ -53,6 +55,9 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
     if 0 < spec.volume_move_rate < SLOWEST_MOVE:
         allowed = "0 for no limit, or at least 64k is allowed"
         raise SpecError.of("volume_move_rate", "limit for moves of volumes", spec.volume_move_rate, allowed)
+    check_duration("log_retention", "log retention", spec.log_retention)
+    if 0 < spec.log_space < MIN_LOG_SPACE:
+        raise SpecError.of("log_space", "log space", spec.log_space, "0 for no archive, or at least 1m is allowed")
     check_annotations(spec.annotations)
     with within("acme"):
         _check_acme(spec.acme)

@@ -5,6 +5,7 @@ import warnings
 
 from flota.v1 import disks_pb2 as flota_dot_v1_dot_disks__pb2
 from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
+from flota.v1 import logs_pb2 as flota_dot_v1_dot_logs__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -55,6 +56,11 @@ class NodeDisksStub:
                 request_serializer=flota_dot_v1_dot_disks__pb2.NodeDiskRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.GetDiskUsageResponse.FromString,
                 _registered_method=True)
+        self.PurgeLogs = channel.unary_unary(
+                '/flota.v1.NodeDisks/PurgeLogs',
+                request_serializer=flota_dot_v1_dot_logs__pb2.PurgeLogsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_logs__pb2.PurgeLogsResponse.FromString,
+                _registered_method=True)
 
 
 class NodeDisksServicer:
@@ -84,6 +90,13 @@ class NodeDisksServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PurgeLogs(self, request, context):
+        """Deletes archived logs on all nodes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NodeDisksServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -106,6 +119,11 @@ def add_NodeDisksServicer_to_server(servicer, server):
                     servicer.GetDiskUsage,
                     request_deserializer=flota_dot_v1_dot_disks__pb2.NodeDiskRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.GetDiskUsageResponse.SerializeToString,
+            ),
+            'PurgeLogs': grpc.unary_unary_rpc_method_handler(
+                    servicer.PurgeLogs,
+                    request_deserializer=flota_dot_v1_dot_logs__pb2.PurgeLogsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_logs__pb2.PurgeLogsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -216,6 +234,33 @@ class NodeDisks:
             '/flota.v1.NodeDisks/GetDiskUsage',
             flota_dot_v1_dot_disks__pb2.NodeDiskRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.GetDiskUsageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PurgeLogs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NodeDisks/PurgeLogs',
+            flota_dot_v1_dot_logs__pb2.PurgeLogsRequest.SerializeToString,
+            flota_dot_v1_dot_logs__pb2.PurgeLogsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -8,6 +8,7 @@ tasks.proto), with the method of the same name of Agent in local.proto.
 from collections import abc as _abc
 from flota.v1 import disks_pb2 as _disks_pb2
 from flota.v1 import local_pb2 as _local_pb2
+from flota.v1 import logs_pb2 as _logs_pb2
 from grpc import aio as _aio
 import abc as _abc_1
 import grpc as _grpc
@@ -38,6 +39,8 @@ class NodeDisksStub:
     PruneImages: _grpc.UnaryUnaryMultiCallable[_disks_pb2.PruneNodeImagesRequest, _local_pb2.PruneImagesResponse]
     PruneBuildCache: _grpc.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.PruneBuildCacheResponse]
     GetDiskUsage: _grpc.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.GetDiskUsageResponse]
+    PurgeLogs: _grpc.UnaryUnaryMultiCallable[_logs_pb2.PurgeLogsRequest, _logs_pb2.PurgeLogsResponse]
+    """Deletes archived logs on all nodes."""
 
 @_typing.type_check_only
 class NodeDisksAsyncStub(NodeDisksStub):
@@ -46,6 +49,8 @@ class NodeDisksAsyncStub(NodeDisksStub):
     PruneImages: _aio.UnaryUnaryMultiCallable[_disks_pb2.PruneNodeImagesRequest, _local_pb2.PruneImagesResponse]  # type: ignore[assignment]
     PruneBuildCache: _aio.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.PruneBuildCacheResponse]  # type: ignore[assignment]
     GetDiskUsage: _aio.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.GetDiskUsageResponse]  # type: ignore[assignment]
+    PurgeLogs: _aio.UnaryUnaryMultiCallable[_logs_pb2.PurgeLogsRequest, _logs_pb2.PurgeLogsResponse]  # type: ignore[assignment]
+    """Deletes archived logs on all nodes."""
 
 class NodeDisksServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -75,5 +80,13 @@ class NodeDisksServicer(metaclass=_abc_1.ABCMeta):
         request: _disks_pb2.NodeDiskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.GetDiskUsageResponse, _abc.Awaitable[_local_pb2.GetDiskUsageResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PurgeLogs(
+        self,
+        request: _logs_pb2.PurgeLogsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_logs_pb2.PurgeLogsResponse, _abc.Awaitable[_logs_pb2.PurgeLogsResponse]]:
+        """Deletes archived logs on all nodes."""
 
 def add_NodeDisksServicer_to_server(servicer: NodeDisksServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -80,6 +80,8 @@ class SessionMessage(_message.Message):
     CLONE_REASON_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     LOCAL_SUBNETS_FIELD_NUMBER: _builtins.int
+    LOG_RETENTION_FIELD_NUMBER: _builtins.int
+    LOG_SPACE_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     root_ca: _builtins.bytes
     """PEM of the root(s) to trust."""
@@ -89,6 +91,8 @@ class SessionMessage(_message.Message):
     """The worker calls RenewAddresses also when it holds none: it may be given one while it has no session."""
     clone_reason: _builtins.str
     """Only from a worker to its daemon, and then alone: why the managers have refused this machine as a clone."""
+    log_space: _builtins.int
+    """As in ClusterSpec."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node:
         """The worker's own node object: its wanted role and availability."""
@@ -121,6 +125,10 @@ class SessionMessage(_message.Message):
     def local_subnets(self) -> Global___LocalSubnets:
         """Unset while the leader does not know them yet, and from older managers."""
 
+    @_builtins.property
+    def log_retention(self) -> _duration_pb2.Duration:
+        """As in ClusterSpec."""
+
     def __init__(
         self,
         *,
@@ -137,12 +145,16 @@ class SessionMessage(_message.Message):
         clone_reason: _builtins.str = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         local_subnets: Global___LocalSubnets | None = ...,
+        log_retention: _duration_pb2.Duration | None = ...,
+        log_space: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["local_subnets", b"local_subnets", "node", b"node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clone_reason", b"clone_reason", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "local_subnets", b"local_subnets", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "clone_reason", b"clone_reason", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__log_space: _TypeAlias = _typing.Literal["log_space"]  # noqa: Y015
+    _WhichOneofArgType__log_space: _TypeAlias = _typing.Literal["_log_space", b"_log_space"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__log_space) -> _WhichOneofReturnType__log_space | None: ...
 
 Global___SessionMessage: _TypeAlias = SessionMessage  # noqa: Y015
 

@@ -82,6 +82,7 @@ REBOOTS = Feature(5, "a rolling reboot")
 SECRET_VARIABLES = Feature(5, "a secret in a variable")
 NETWORK_HEALTH_CHECKS = Feature(5, "an HTTP or TCP health check")
 HOOKS = Feature(5, "pre_start, post_start and pre_stop")
+LOG_ARCHIVE = Feature(5, "searching or purging logs")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 
@@ -108,7 +109,8 @@ def used_by(spec: Message, stored: Message | None = None) -> Iterator[Feature]:
     """The features that the fields set in a spec declare with `(since)`, except for fields that equal `stored`."""
     for field, value in spec.ListFields():
         before = None if stored is None else getattr(stored, field.name)
-        if value == before:
+        # An explicit zero equals the value of an unset field, and yet is a change.
+        if stored is not None and value == before and (not field.has_presence or stored.HasField(field.name)):
             continue
         if feature := _feature_of(field):
             yield feature

@@ -6,6 +6,7 @@ import warnings
 from flota.v1 import checks_pb2 as flota_dot_v1_dot_checks__pb2
 from flota.v1 import dispatcher_pb2 as flota_dot_v1_dot_dispatcher__pb2
 from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
+from flota.v1 import logs_pb2 as flota_dot_v1_dot_logs__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -429,6 +430,11 @@ class AgentStub:
                 request_serializer=flota_dot_v1_dot_local__pb2.GetDiskUsageRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.GetDiskUsageResponse.FromString,
                 _registered_method=True)
+        self.PurgeLogs = channel.unary_unary(
+                '/flota.v1.Agent/PurgeLogs',
+                request_serializer=flota_dot_v1_dot_logs__pb2.PurgeNodeLogsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_logs__pb2.PurgeLogsResponse.FromString,
+                _registered_method=True)
         self.CheckRegistryAuth = channel.unary_unary(
                 '/flota.v1.Agent/CheckRegistryAuth',
                 request_serializer=flota_dot_v1_dot_local__pb2.CheckRegistryAuthRequest.SerializeToString,
@@ -618,6 +624,13 @@ class AgentServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PurgeLogs(self, request, context):
+        """Deletes logs from this node's archive.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CheckRegistryAuth(self, request, context):
         """Whether the registry takes these credentials: PERMISSION_DENIED if it does not.
         """
@@ -784,6 +797,11 @@ def add_AgentServicer_to_server(servicer, server):
                     servicer.GetDiskUsage,
                     request_deserializer=flota_dot_v1_dot_local__pb2.GetDiskUsageRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.GetDiskUsageResponse.SerializeToString,
+            ),
+            'PurgeLogs': grpc.unary_unary_rpc_method_handler(
+                    servicer.PurgeLogs,
+                    request_deserializer=flota_dot_v1_dot_logs__pb2.PurgeNodeLogsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_logs__pb2.PurgeLogsResponse.SerializeToString,
             ),
             'CheckRegistryAuth': grpc.unary_unary_rpc_method_handler(
                     servicer.CheckRegistryAuth,
@@ -1399,6 +1417,33 @@ class Agent:
             '/flota.v1.Agent/GetDiskUsage',
             flota_dot_v1_dot_local__pb2.GetDiskUsageRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.GetDiskUsageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PurgeLogs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Agent/PurgeLogs',
+            flota_dot_v1_dot_logs__pb2.PurgeNodeLogsRequest.SerializeToString,
+            flota_dot_v1_dot_logs__pb2.PurgeLogsResponse.FromString,
             options,
             channel_credentials,
             insecure,

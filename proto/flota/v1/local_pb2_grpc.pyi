@@ -9,6 +9,7 @@ from collections import abc as _abc
 from flota.v1 import checks_pb2 as _checks_pb2
 from flota.v1 import dispatcher_pb2 as _dispatcher_pb2
 from flota.v1 import local_pb2 as _local_pb2
+from flota.v1 import logs_pb2 as _logs_pb2
 from grpc import aio as _aio
 import abc as _abc_1
 import grpc as _grpc
@@ -140,6 +141,8 @@ class AgentStub:
     """Copy an image that no registry has from another node, so that it outlives that node."""
     GetDiskUsage: _grpc.UnaryUnaryMultiCallable[_local_pb2.GetDiskUsageRequest, _local_pb2.GetDiskUsageResponse]
     """What takes the space on this node's disk. Counts all files, which takes its time."""
+    PurgeLogs: _grpc.UnaryUnaryMultiCallable[_logs_pb2.PurgeNodeLogsRequest, _logs_pb2.PurgeLogsResponse]
+    """Deletes logs from this node's archive."""
     CheckRegistryAuth: _grpc.UnaryUnaryMultiCallable[_local_pb2.CheckRegistryAuthRequest, _local_pb2.CheckRegistryAuthResponse]
     """Whether the registry takes these credentials: PERMISSION_DENIED if it does not."""
     CreateVolume: _grpc.UnaryUnaryMultiCallable[_local_pb2.CreateVolumeRequest, _local_pb2.CreateVolumeResponse]
@@ -196,6 +199,8 @@ class AgentAsyncStub(AgentStub):
     """Copy an image that no registry has from another node, so that it outlives that node."""
     GetDiskUsage: _aio.UnaryUnaryMultiCallable[_local_pb2.GetDiskUsageRequest, _local_pb2.GetDiskUsageResponse]  # type: ignore[assignment]
     """What takes the space on this node's disk. Counts all files, which takes its time."""
+    PurgeLogs: _aio.UnaryUnaryMultiCallable[_logs_pb2.PurgeNodeLogsRequest, _logs_pb2.PurgeLogsResponse]  # type: ignore[assignment]
+    """Deletes logs from this node's archive."""
     CheckRegistryAuth: _aio.UnaryUnaryMultiCallable[_local_pb2.CheckRegistryAuthRequest, _local_pb2.CheckRegistryAuthResponse]  # type: ignore[assignment]
     """Whether the registry takes these credentials: PERMISSION_DENIED if it does not."""
     CreateVolume: _aio.UnaryUnaryMultiCallable[_local_pb2.CreateVolumeRequest, _local_pb2.CreateVolumeResponse]  # type: ignore[assignment]
@@ -375,6 +380,14 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.GetDiskUsageResponse, _abc.Awaitable[_local_pb2.GetDiskUsageResponse]]:
         """What takes the space on this node's disk. Counts all files, which takes its time."""
+
+    @_abc_1.abstractmethod
+    def PurgeLogs(
+        self,
+        request: _logs_pb2.PurgeNodeLogsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_logs_pb2.PurgeLogsResponse, _abc.Awaitable[_logs_pb2.PurgeLogsResponse]]:
+        """Deletes logs from this node's archive."""
 
     @_abc_1.abstractmethod
     def CheckRegistryAuth(

@@ -45,6 +45,14 @@ class LogSelector(_message.Message):
 
     SERVICE_IDS_FIELD_NUMBER: _builtins.int
     TASK_IDS_FIELD_NUMBER: _builtins.int
+    SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    TASK_NAME_FIELD_NUMBER: _builtins.int
+    service_name: _builtins.str
+    """The names select logs also of what the managers have forgotten, and need LogOptions.archived. Feature level 5."""
+    stack: _builtins.str
+    task_name: _builtins.str
+    """SERVICE.SLOT, a task's id or its first 12 characters, or both with a dot between them."""
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -54,10 +62,13 @@ class LogSelector(_message.Message):
         *,
         service_ids: _abc.Iterable[_builtins.str] | None = ...,
         task_ids: _abc.Iterable[_builtins.str] | None = ...,
+        service_name: _builtins.str = ...,
+        stack: _builtins.str = ...,
+        task_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_ids", b"service_ids", "task_ids", b"task_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_ids", b"service_ids", "service_name", b"service_name", "stack", b"stack", "task_ids", b"task_ids", "task_name", b"task_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -73,12 +84,21 @@ class LogOptions(_message.Message):
     STREAMS_FIELD_NUMBER: _builtins.int
     UNTIL_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
+    ARCHIVED_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    IGNORE_CASE_FIELD_NUMBER: _builtins.int
     follow: _builtins.bool
     """Go on as new lines come, also from tasks that the service gets later."""
     tail: _builtins.int
     """Lines from the end per task; unset = all."""
     access: _builtins.bool
     """Instead of what tasks have written: what the nodes' front doors have, of requests for the selected services."""
+    archived: _builtins.bool
+    """Also the logs of removed tasks, for which all nodes are asked. Feature level 5."""
+    text: _builtins.str
+    """Only lines that contain this text, each in one message; `tail` counts these. Feature level 5."""
+    ignore_case: _builtins.bool
+    """`text` matches ASCII letters of either case."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -98,10 +118,13 @@ class LogOptions(_message.Message):
         streams: _abc.Iterable[Global___LogStream.ValueType] | None = ...,
         until: _timestamp_pb2.Timestamp | None = ...,
         access: _builtins.bool = ...,
+        archived: _builtins.bool = ...,
+        text: _builtins.str = ...,
+        ignore_case: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "since", b"since", "tail", b"tail", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "follow", b"follow", "since", b"since", "streams", b"streams", "tail", b"tail", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "since", b"since", "streams", b"streams", "tail", b"tail", "text", b"text", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tail: _TypeAlias = _typing.Literal["tail"]  # noqa: Y015
     _WhichOneofArgType__tail: _TypeAlias = _typing.Literal["_tail", b"_tail"]  # noqa: Y015
@@ -116,19 +139,27 @@ class LogContext(_message.Message):
     SERVICE_ID_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
+    SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     node_id: _builtins.str
     task_id: _builtins.str
+    service_name: _builtins.str
+    """Set with LogOptions.archived, because the managers may no longer know the task."""
+    slot: _builtins.int
+    """As in Task. Set together with `service_name`."""
     def __init__(
         self,
         *,
         service_id: _builtins.str = ...,
         node_id: _builtins.str = ...,
         task_id: _builtins.str = ...,
+        service_name: _builtins.str = ...,
+        slot: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "service_id", b"service_id", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -280,6 +311,8 @@ class PublishLogsMessage(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
     CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    HAS_LOGS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
     close: _builtins.bool
     """This node has sent all it will: without follow everything it has (also when that is nothing), with follow nothing
@@ -289,8 +322,16 @@ class PublishLogsMessage(_message.Message):
     """With follow: everything that had been written when the worker was asked has been sent. Until then its lines are
     sent in order of time, also those of different tasks.
     """
+    has_logs: _builtins.bool
+    """The node has a selected log, whether or not any of its lines are wanted. During a long search a worker also sends
+    messages without lines, so that it is not given up.
+    """
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogMessage]: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For people: logs that the node could not read."""
+
     def __init__(
         self,
         *,
@@ -298,10 +339,12 @@ class PublishLogsMessage(_message.Message):
         messages: _abc.Iterable[Global___LogMessage] | None = ...,
         close: _builtins.bool = ...,
         caught_up: _builtins.bool = ...,
+        has_logs: _builtins.bool = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "close", b"close", "messages", b"messages", "subscription_id", b"subscription_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "close", b"close", "has_logs", b"has_logs", "messages", b"messages", "subscription_id", b"subscription_id", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -321,3 +364,109 @@ class PublishLogsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PublishLogsResponse: _TypeAlias = PublishLogsResponse  # noqa: Y015
+
+@_typing.final
+class PurgeLogsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SELECTOR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def selector(self) -> Global___LogSelector:
+        """Only its names may be set."""
+
+    def __init__(
+        self,
+        *,
+        selector: Global___LogSelector | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["selector", b"selector"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["selector", b"selector"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeLogsRequest: _TypeAlias = PurgeLogsRequest  # noqa: Y015
+
+@_typing.final
+class PurgeNodeLogsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SELECTOR_FIELD_NUMBER: _builtins.int
+    ONLY_STACKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def selector(self) -> Global___LogSelector: ...
+    @_builtins.property
+    def only_stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The caller may delete only the logs of these stacks; empty = all logs."""
+
+    def __init__(
+        self,
+        *,
+        selector: Global___LogSelector | None = ...,
+        only_stacks: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["selector", b"selector"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_stacks", b"only_stacks", "selector", b"selector"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeNodeLogsRequest: _TypeAlias = PurgeNodeLogsRequest  # noqa: Y015
+
+@_typing.final
+class PurgeLogsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FailedNodesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    DELETED_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    OF_OTHER_STACKS_FIELD_NUMBER: _builtins.int
+    NOT_ARCHIVED_FIELD_NUMBER: _builtins.int
+    FAILED_NODES_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.int
+    """The number of tasks whose archived logs were deleted."""
+    bytes: _builtins.int
+    """The disk space that these logs took."""
+    of_other_stacks: _builtins.int
+    """Selected logs that stay because they belong to none of the caller's stacks."""
+    not_archived: _builtins.int
+    """Selected logs that stay because their tasks are not removed yet."""
+    @_builtins.property
+    def failed_nodes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Nodes that may still have selected logs, by name, with the reason."""
+
+    def __init__(
+        self,
+        *,
+        deleted: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        of_other_stacks: _builtins.int = ...,
+        not_archived: _builtins.int = ...,
+        failed_nodes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "deleted", b"deleted", "failed_nodes", b"failed_nodes", "not_archived", b"not_archived", "of_other_stacks", b"of_other_stacks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeLogsResponse: _TypeAlias = PurgeLogsResponse  # noqa: Y015

@@ -46,7 +46,8 @@ class LogsServicer:
 
     def SubscribeLogs(self, request, context):
         """Without follow it ends when all nodes have sent what they have, or cannot be reached. With follow it ends when
-        the selected services are removed and the selected tasks have ended.
+        the selected services are removed and the selected tasks have ended. A selector that has only names ends with
+        NOT_FOUND if no node that answered has a log for it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -35,7 +35,8 @@ class LogsStub:
     def __new__(cls, channel: _aio.Channel) -> LogsAsyncStub: ...
     SubscribeLogs: _grpc.UnaryStreamMultiCallable[_logs_pb2.SubscribeLogsRequest, _logs_pb2.SubscribeLogsMessage]
     """Without follow it ends when all nodes have sent what they have, or cannot be reached. With follow it ends when
-    the selected services are removed and the selected tasks have ended.
+    the selected services are removed and the selected tasks have ended. A selector that has only names ends with
+    NOT_FOUND if no node that answered has a log for it.
     """
 
 @_typing.type_check_only
@@ -43,7 +44,8 @@ class LogsAsyncStub(LogsStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     SubscribeLogs: _aio.UnaryStreamMultiCallable[_logs_pb2.SubscribeLogsRequest, _logs_pb2.SubscribeLogsMessage]  # type: ignore[assignment]
     """Without follow it ends when all nodes have sent what they have, or cannot be reached. With follow it ends when
-    the selected services are removed and the selected tasks have ended.
+    the selected services are removed and the selected tasks have ended. A selector that has only names ends with
+    NOT_FOUND if no node that answered has a log for it.
     """
 
 class LogsServicer(metaclass=_abc_1.ABCMeta):
@@ -54,7 +56,8 @@ class LogsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_logs_pb2.SubscribeLogsMessage], _abc.AsyncIterator[_logs_pb2.SubscribeLogsMessage]]:
         """Without follow it ends when all nodes have sent what they have, or cannot be reached. With follow it ends when
-        the selected services are removed and the selected tasks have ended.
+        the selected services are removed and the selected tasks have ended. A selector that has only names ends with
+        NOT_FOUND if no node that answered has a log for it.
         """
 
 def add_LogsServicer_to_server(servicer: LogsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1165,6 +1165,8 @@ class ClusterSpec(_message.Message):
     VOLUME_MOVE_RATE_FIELD_NUMBER: _builtins.int
     NODE_TUNNELS_FIELD_NUMBER: _builtins.int
     REBOOT_WINDOW_FIELD_NUMBER: _builtins.int
+    LOG_RETENTION_FIELD_NUMBER: _builtins.int
+    LOG_SPACE_FIELD_NUMBER: _builtins.int
     strategy: _types_pb2.PlacementStrategy.ValueType
     """Of services that say nothing."""
     rebalance: _types_pb2.RebalancePolicy.ValueType
@@ -1175,6 +1177,8 @@ class ClusterSpec(_message.Message):
     """Bytes a second of each copy of volumes, and of each move that says nothing else; 0 = no limit."""
     node_tunnels: _types_pb2.NodeTunnels.ValueType
     """Between nodes that are not in one private network."""
+    log_space: _builtins.int
+    """Bytes that such logs may take on each node. Unset = 1 GiB; 0 = none are kept."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -1233,6 +1237,10 @@ class ClusterSpec(_message.Message):
     def reboot_window(self) -> _reboots_pb2.RebootWindow:
         """Unset = nodes are rebooted only on request."""
 
+    @_builtins.property
+    def log_retention(self) -> _duration_pb2.Duration:
+        """How long each node keeps the log of a removed task. Unset = 7 days; 0 = not at all."""
+
     def __init__(
         self,
         *,
@@ -1260,11 +1268,15 @@ class ClusterSpec(_message.Message):
         volume_move_rate: _builtins.int = ...,
         node_tunnels: _types_pb2.NodeTunnels.ValueType = ...,
         reboot_window: _reboots_pb2.RebootWindow | None = ...,
+        log_retention: _duration_pb2.Duration | None = ...,
+        log_space: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "reboot_window", b"reboot_window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "log_retention", b"log_retention", "log_space", b"log_space", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "reboot_window", b"reboot_window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "insecure_registries", b"insecure_registries", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "node_tunnels", b"node_tunnels", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "reboot_window", b"reboot_window", "registry_mirrors", b"registry_mirrors", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_move_rate", b"volume_move_rate", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "insecure_registries", b"insecure_registries", "internal_domains", b"internal_domains", "log_retention", b"log_retention", "log_space", b"log_space", "lost_after", b"lost_after", "node_tunnels", b"node_tunnels", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "reboot_window", b"reboot_window", "registry_mirrors", b"registry_mirrors", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_move_rate", b"volume_move_rate", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__log_space: _TypeAlias = _typing.Literal["log_space"]  # noqa: Y015
+    _WhichOneofArgType__log_space: _TypeAlias = _typing.Literal["_log_space", b"_log_space"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__log_space) -> _WhichOneofReturnType__log_space | None: ...
 
 Global___ClusterSpec: _TypeAlias = ClusterSpec  # noqa: Y015

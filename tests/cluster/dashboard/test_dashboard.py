@@ -75,6 +75,10 @@ def test_logs_of_all_nodes_live_with_search(page: Page) -> None:
     )
     page.get_by_label("Search in the logs").fill("cart 200")
     expect(page.locator("#lines mark").first).to_have_text("cart 200")
+    page.get_by_role("link", name="Stacks and removed services").click()
+    expect(page.get_by_label("Stack or service")).to_have_value("shop")
+    page.get_by_label("Search in the logs").fill("ONERROR")
+    expect(page.locator("#lines mark").first).to_have_text("onerror")
     page.goto("/services/shop_mail/logs")
     expect(lines.first).to_contain_text("<img src=x onerror=alert(1)> sent")
 

@@ -117,3 +117,22 @@ def test_a_volume_that_fills_the_disk_is_named_and_its_stack_can_be_removed(mach
     wait_until(lambda: not machine.refusal("volume", "rm", "shop_data"), "the volume's removal", step=0.3)
     wait_until(lambda: not machine.refusal("config", "create", "after", "-", input="x"), "a change", step=0.3)
     wait_until(lambda: "the disk of node m1" not in status(), "the end of the problem", step=0.5)
+
+
+def test_archived_logs_give_way_and_the_noisy_service_goes_first(machine) -> None:
+    machine.run("quiet", "echo the only line")
+    machine.run("noisy", "yes $(printf %01000d 0) | head -c 20000000; echo; echo last")
+    for name, last in (("quiet", "the only line"), ("noisy", "last")):
+        wait_until(lambda name=name, last=last: last in machine.flota("logs", "-n", "1", name), "the log", step=0.3)
+        task_id = machine.flota("service", "ps", "-q", "--no-trunc", name).strip()
+        machine.flota("service", "rm", name)
+        wait_until(lambda task_id=task_id: not (machine.disk / "tasks" / task_id).exists(), "the task's removal")
+    assert shutil.disk_usage(machine.disk / "log-archive").used > 20_000_000
+    other = machine.disk / "other"
+    other.write_bytes(bytes(shutil.disk_usage(machine.disk).free - (3 << 20)))
+    try:
+        wait_until(lambda: shutil.disk_usage(machine.disk).free > 20 << 20, "the archive gives way")
+        assert machine.flota("logs", "--raw", "quiet") == "the only line\n"
+        assert "no such service" in machine.refusal("logs", "noisy")
+    finally:
+        other.unlink()

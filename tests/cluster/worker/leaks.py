@@ -38,9 +38,11 @@ def left(cluster: Cluster) -> dict[str, object]:
             re.sub("[0-9a-z]{25}", "ID", os.path.join(where, name))
             for top in (place, machine.state)
             for where, directories, files in os.walk(top)
-            if "images" not in Path(where).parts
-            for name in (*directories, *files)
+            if not {"images", "log-archive"} & set(Path(where).parts)
+            for name in {*directories, *files} - {"log-archive"}
         ),
+        # The archive keeps the logs of removed tasks on purpose, but only whole ones.
+        "unfinished archives": [path.name for path in machine.state.glob("log-archive/*.partial")],
         # A connection or a thread more is no leak; one for each task is.
         "descriptors": len(os.listdir(f"/proc/{machine.worker}/fd")) > 100,
         "threads": len(os.listdir(f"/proc/{machine.worker}/task")) > 60,

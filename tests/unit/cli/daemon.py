@@ -129,6 +129,8 @@ class Logs(logs_pb2_grpc.LogsServicer):
             async for message in self.broker.SubscribeLogs(request, context):
                 yield message
             return
+        if not (self.answers or request.selector.service_ids or request.selector.task_ids):
+            raise NotFound("no node has logs of that name")
         for answer in self.answers.pop(0) if self.answers else ():
             if isinstance(answer, FlotaError):
                 raise answer

@@ -283,3 +283,33 @@ def test_bad_flags_are_one_line(swarm: Daemon, tasks: list[Task], flota: Flota, 
     assert done.err.count("\n") == 1
     assert swarm.logs.requests == []
     assert threading.active_count() < 50
+
+
+def test_a_search_selects_the_archive_by_name(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+    for flags in (["--since", "2d", "--grep", "a.*b", "--tail", "5"], [], ["--tail", "5"]):
+        assert flota("logs", *flags, "web").status == 0
+    search, everything, newest = swarm.logs.requests
+    assert (search.options.text, search.options.archived, search.selector.service_name) == ("a.*b", True, "web")
+    assert everything.options.archived
+    assert (newest.options.archived, newest.selector.service_name) == (False, "")
+    assert parse_since("2d", 1_700_000_000.0).seconds == 1_700_000_000 - 2 * 86400
+
+
+def test_lines_of_a_removed_service_have_its_name(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+    line = message(Task(id="t" * 25, node_id=tasks[0].node_id), "cause\n")
+    line.messages[0].context.service_name, line.messages[0].context.slot = "gone", 2
+    swarm.logs.answers = [[line]]
+    assert flota("logs", "gone").out == f"gone.2.{'t' * 12}@m1    | cause\n"
+    assert flota("logs", "never").err == "flota: no such service, stack or task: never\n"
+
+
+def test_a_leader_that_would_ignore_the_text_is_not_asked(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+    swarm.set_level(4)
+    assert "needs feature level 5" in flota("logs", "--grep", "error", "web").err
+    assert swarm.logs.requests == []
+
+
+@pytest.mark.parametrize("flags", [["--grep", ""], ["--grep", "a\nb"], ["--purge", "--since", "1h"], ["--purge", "-f"]])
+def test_bad_searches_and_purges_are_refused(swarm: Daemon, flota: Flota, flags: list[str]) -> None:
+    done = flota("logs", *flags, "web")
+    assert (done.status, done.err.count("\n"), swarm.logs.requests) == (125, 1, [])

@@ -192,6 +192,18 @@ async def test_logs_are_text_and_can_be_searched(site: Site) -> None:
                 told = json.loads(raw[5:])
                 break
     assert [line[4] for line in told["lines"]] == ["<b>red</b>"]
+    asked = site.daemon.logs.requests[0]
+    assert (asked.options.text, asked.options.archived, asked.selector.service_name) == ("RED", True, "web")
+
+
+async def test_logs_of_a_removed_service_are_found_by_name(site: Site) -> None:
+    assert 'value="gone"' in await site.get("/logs?name=gone")
+    line = LogMessage(context=LogContext(task_id="t1", service_name="gone", slot=2), data=b"cause\n")
+    site.daemon.logs.answers = [[SubscribeLogsMessage(messages=[line], warnings=["node w1 is down"])]]
+    async with site.client.get(site.url("/lines?name=gone")) as answer:
+        told = await anext(json.loads(raw[5:]) async for raw in answer.content if raw.startswith(b"data:"))
+    assert (told["lines"][0][1], told["lines"][0][4], told["notes"]) == ("gone.2", "cause", ["node w1 is down"])
+    assert site.daemon.logs.requests[0].selector.stack == "gone"
 
 
 async def test_a_page_is_told_only_what_has_changed(site: Site) -> None:

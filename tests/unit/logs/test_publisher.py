@@ -14,6 +14,7 @@ from flota.v1.logs_pb2_grpc import LogsStub
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import NodeState, TaskState
 from flota.worker.logs import LogPublisher, TaskLog, changes, merging
+from flota.worker.logs.archive import Archive
 from flota.worker.logs.entries import LogEntry
 from flota.worker.logs.files import CHUNK, LogFile
 from tests.unit.dispatcher.swarm import MANAGER, RUNNING, TIMEOUT, Swarm, set_state, task
@@ -67,7 +68,8 @@ class Scene:
         self.swarm = swarm
         self.directory = directory
         self.logs: dict[str, TaskLog] = {}
-        self.publisher = LogPublisher(lambda: list(self.logs.values()))
+        self.archive = Archive(directory / "archive")
+        self.publisher = LogPublisher(lambda: list(self.logs.values()), self.archive)
         self.worker = node_channel(swarm.identity("w1"), swarm.address)
         self.person = node_channel(swarm.identity("m9", MANAGER), swarm.address)
         self.running: asyncio.Task[None] | None = None

@@ -30,6 +30,7 @@ def test_every_call_to_the_machine_itself_has_its_role_or_is_closed_to_people() 
         *("Local/Init", "Local/Join", "Local/Leave", "Local/Unlock", "Local/Restore"),
         *("Agent/WatchSession", "Agent/RemoveAllTasks", "Agent/HandOver", "Agent/GetSignatures"),
         "Agent/KeepImage",
+        "Agent/PurgeLogs",
         "Agent/CheckNode",
         "Agent/SetDaemonConditions",
         "Agent/PrefetchImages",

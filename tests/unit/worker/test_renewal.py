@@ -23,6 +23,7 @@ from flota.worker.agent.membership import Membership, SessionMessages
 from flota.worker.agent.reporter import Reporter
 from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.logs import LogPublisher, TaskLog
+from flota.worker.logs.archive import Archive
 from tests.unit.dispatcher.swarm import MANAGER, READY, RUNNING, TIMEOUT, WORKER, Swarm, task
 from tests.unit.logs.conmon import Conmon
 
@@ -64,7 +65,8 @@ class Node:
     def __init__(self, swarm: Swarm, directory: Path) -> None:
         self.identity = swarm.identity("w1")
         self.conmon = Conmon(directory / "t1" / "log")
-        self.logs = LogPublisher(lambda: [TaskLog("t1", "web", self.conmon.path, ended=False)])
+        archive = Archive(self.conmon.path.parent / "archive")
+        self.logs = LogPublisher(lambda: [TaskLog("t1", "web", self.conmon.path, ended=False)], archive)
         self.answering = ReverseCalls({"flota.v1.Tasks": Echo()})
         self.words = SessionMessages()
         self.membership = Membership(

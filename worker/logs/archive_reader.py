@@ -1,0 +1,77 @@
+"""Reads many archived logs as one stream in order of time.
+
+A log is opened only when the stream reaches its first line, and closed after its last. So thousands of logs take only
+as many descriptors and buffers as there were tasks at the same time.
+"""
+
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from flota.v1.logs_pb2 import LogMessage, LogOptions
+from flota.worker.logs.merging import BATCH, TO_THE_END, Reader, TaskLog, take_until
+from flota.worker.logs.retention import ArchivedLog
+
+# Seconds after which `read_part` returns, also without lines.
+_TIME_SLICE = 0.05
+
+
+class ArchiveReader:
+    """Is merged with the readers of live tasks like one of them (merging.Source)."""
+
+    def __init__(self, logs: Iterable[ArchivedLog], path_of: Callable[[str], Path], options: LogOptions) -> None:
+        since = options.since.ToNanoseconds()
+        until = options.until.ToNanoseconds() if options.HasField("until") else TO_THE_END
+        in_range = (log for log in logs if log.archived_at >= since and log.first_line_at <= until)
+        # The next one is last.
+        self._unopened = sorted(in_range, key=lambda log: log.first_line_at, reverse=True)
+        self._open: dict[str, Reader] = {}
+        self._path_of, self._options = path_of, options
+        self._is_closed = False
+        self.finished = not self._unopened
+        self.waiting: list[tuple[int, LogMessage]] = []
+        # For users: logs that could not be read.
+        self.warnings: list[str] = []
+
+    @property
+    def needs_more(self) -> bool:
+        """Whether it may have unread lines."""
+        return not self.waiting and not self.finished
+
+    def read_part(self) -> None:
+        """Read on. Blocks."""
+        deadline = time.monotonic() + _TIME_SLICE
+        try:
+            while not self.finished and len(self.waiting) < BATCH and time.monotonic() < deadline:
+                self._step()
+        finally:
+            if self._is_closed:
+                self.close()
+
+    def close(self) -> None:
+        """Read no more. Another thread may still be in `read_part`, which then closes what it has opened."""
+        self._is_closed = self.finished = True
+        for reader in list(self._open.values()):
+            reader.close()
+
+    def _step(self) -> None:
+        for task_id, reader in list(self._open.items()):
+            if reader.needs_more:
+                try:
+                    reader.read_part()
+                except OSError as error:
+                    self.warnings.append(f"cannot read the archived log of task {task_id}: {error}")
+                    reader.close()
+                return
+            if not reader.waiting:
+                self._open.pop(task_id).close()
+        horizon = self._unopened[-1].first_line_at if self._unopened else TO_THE_END
+        if lines := take_until(self._open.values(), horizon):
+            self.waiting += lines
+        elif self._unopened:
+            record = self._unopened.pop()
+            log = TaskLog(record.task_id, record.service_id, self._path_of(record.task_id), ended=True, origin=record)
+            self._open[log.task_id] = reader = Reader(log, self._options, with_tail=True)
+            reader.end()
+        else:
+            self.finished = True

@@ -1,0 +1,26 @@
+"""The call of the Agent service that deletes archived logs (proto/flota/v1/local.proto)."""
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from flota.v1.logs_pb2 import PurgeLogsResponse, PurgeNodeLogsRequest
+from flota.worker.logs.archive import Archive
+from flota.worker.logs.merging import TaskLog
+
+
+class LogCalls:
+    """A part of the Agent servicer, which sets the attributes."""
+
+    log_archive: Archive
+    live_logs: Callable[[], Iterable[TaskLog]]
+
+    async def PurgeLogs(self, request: PurgeNodeLogsRequest, context: Any) -> PurgeLogsResponse:
+        """Raises OSError."""
+        # Counted first: a task that is archived meanwhile is then counted, deleted, or both, but never missed.
+        named = (log for log in self.live_logs() if log.origin is not None and log.origin.is_named_by(request.selector))
+        live = sum(log.path.exists() for log in named)
+        stacks = frozenset(request.only_stacks)
+        deleted, refused = await self.log_archive.purge(request.selector, lambda stack: not stacks or stack in stacks)
+        return PurgeLogsResponse(
+            deleted=len(deleted), bytes=sum(log.size for log in deleted), of_other_stacks=refused, not_archived=live
+        )

@@ -1,0 +1,93 @@
+"""What the archive knows of each log, and which logs it deletes first. Pure.
+
+Above a limit, the service that uses the most loses its oldest log, so a noisy service displaces only itself. The first
+runs of its crash loops go last, because they have the cause that later runs often lack.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from heapq import heapify, heappop, heappush
+
+from flota.specs.ownership import STACK
+from flota.v1.logs_pb2 import LogSelector
+from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import slot_name
+from flota.v1.types_pb2 import TaskState, TaskStatus
+
+# Only so many first runs of a service are preferred, the newest, or a job that always fails would keep nothing else.
+MAX_FIRST_RUNS = 10
+# As `flota logs` prints a task's id.
+_SHORT_ID = 12
+
+
+@dataclass(frozen=True)
+class Origin:
+    """The task that wrote a log, with the names that select it after the managers have forgotten it."""
+
+    task_id: str
+    service_id: str = ""
+    service_name: str = ""
+    stack: str = ""
+    slot: int = 0
+
+    @classmethod
+    def of(cls, task: Task) -> "Origin":
+        service = task.service_annotations
+        return cls(task.id, task.service_id, service.name, service.labels.get(STACK, ""), task.slot)
+
+    def is_named_by(self, selector: LogSelector) -> bool:
+        """Whether one of the selector's names matches. Its ids are not compared."""
+        if self.service_name and selector.service_name == self.service_name:
+            return True
+        if self.stack and selector.stack == self.stack:
+            return True
+        if not selector.task_name:
+            return False
+        place, ids = f"{self.service_name}.{slot_name(self.slot)}", (self.task_id, self.task_id[:_SHORT_ID])
+        return selector.task_name in (place, *ids, *(f"{place}.{id}" for id in ids))
+
+
+@dataclass(frozen=True)
+class ArchivedLog(Origin):
+    """The record of one log in the archive."""
+
+    # Nanoseconds since 1970: of its first line, and of its task's removal, which no line is later than.
+    first_line_at: int = 0
+    archived_at: int = 0
+    is_first_run: bool = False
+    # What it takes on the disk, with its directory and this record.
+    size: int = 0
+    files: int = 0
+
+
+def is_first_run(task: Task, status: TaskStatus) -> bool:
+    """Whether the task crashed, and was not started after a short run: if a crash loop follows, it began here."""
+    exited = status.state == TaskState.TASK_STATE_COMPLETE and not task.HasField("job_iteration")
+    crashed = exited or (status.state == TaskState.TASK_STATE_FAILED and not status.lost)
+    return crashed and not task.restarts.short_runs
+
+
+def victims(logs: Iterable[ArchivedLog], cost: Callable[[ArchivedLog], int], excess: int) -> Iterator[ArchivedLog]:
+    """The logs to delete so that the sum of their costs, bytes or files, falls by at least `excess`."""
+    if excess <= 0:
+        return
+    # By name: a service that is created again and again gets no larger share.
+    by_service: dict[str, list[ArchivedLog]] = defaultdict(list)
+    for log in logs:
+        by_service[log.service_name].append(log)
+    queues = {name: _in_order_of_eviction(own) for name, own in by_service.items()}
+    largest = [(-sum(map(cost, own)), name) for name, own in by_service.items()]
+    heapify(largest)
+    while excess > 0 and largest:
+        negative_total, name = heappop(largest)
+        if (victim := next(queues[name], None)) is not None:
+            excess -= cost(victim)
+            heappush(largest, (negative_total + cost(victim), name))
+            yield victim
+
+
+def _in_order_of_eviction(logs: list[ArchivedLog]) -> Iterator[ArchivedLog]:
+    oldest_first = sorted(logs, key=lambda log: log.archived_at)
+    preferred = [log.task_id for log in oldest_first if log.is_first_run][-MAX_FIRST_RUNS:]
+    yield from sorted(oldest_first, key=lambda log: log.task_id in preferred)
