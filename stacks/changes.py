@@ -10,7 +10,7 @@ from typing import Any
 
 from flota.specs.services.convergence import Goal
 from flota.stacks.fingerprint import LABEL, fingerprint
-from flota.stacks.model import Stack, StackState
+from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState
 from flota.stacks.plan import Plan, Step
 from flota.stacks.records import MAX_BYTES, pack, without_credentials
 from flota.stacks.versions import is_generated
@@ -56,6 +56,9 @@ def deploy_changes(
         changes.append(
             _warning(f"stack {plan.stack} is too large for its history: this deploy cannot be rolled back to")
         )
+    elif stack.source is not None and stack.source.ByteSize() <= MAX_SOURCE_BYTES:
+        revision.compose.CopyFrom(stack.source)
+        record.revision = pack(revision)
     changes.append(record)
     if not detach:
         changes.append(StackChange(action=StackChange.ACTION_WAIT_FOR_CONVERGENCE))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from flota.stacks.errors import one_line
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
-from flota.v1.stack_pb2 import StackSpec
+from flota.v1.stack_pb2 import StackSource, StackSpec
 
 if TYPE_CHECKING:
     from flota.stacks.translation.builds import Build
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 # Limits of a stack that the leader deploys: the log of its run must fit in a Raft entry, and the stack in one request.
 MAX_OBJECTS = 2000
 MAX_BYTES = 15 << 20
+# A larger source is not stored.
+MAX_SOURCE_BYTES = 256 << 10
 _MAX_WARNINGS, _MAX_WARNING = 50, 500
 
 
@@ -39,6 +41,8 @@ class Stack:
     warnings: list[str] = field(default_factory=list)
     # Image names that services give to different builds.
     ambiguous_images: set[str] = field(default_factory=set)
+    # The files, for its revision.
+    source: StackSource | None = None
 
     @property
     def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:
@@ -66,6 +70,7 @@ class Stack:
         external = [(each.kind, each.name) for each in spec.external]
         stack = cls(name, list(spec.services), list(spec.networks), list(spec.secrets), list(spec.configs), external)
         stack.warnings += spec.warnings
+        stack.source = spec.compose if spec.HasField("compose") else None
         return stack
 
     def to_message(self) -> StackSpec:
@@ -78,6 +83,7 @@ class Stack:
             configs=self.configs,
             external=external,
             warnings=self.stored_warnings,
+            compose=self.source,
         )
 
 

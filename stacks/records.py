@@ -5,6 +5,7 @@ These configs have the stack's label and the label of flota.v1.stack_records.
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import re
 import zlib
@@ -69,10 +70,8 @@ def without_credentials(specs: Iterable[ServiceSpec]) -> list[ServiceSpec]:
     """Copies of specs without registry credentials, for storing."""
     kept = []
     for spec in specs:
-        copy = ServiceSpec()
-        copy.CopyFrom(spec)
-        copy.task.container.registry_auth = ""
-        kept.append(copy)
+        kept.append(copy.deepcopy(spec))
+        kept[-1].task.container.registry_auth = ""
     return kept
 
 
@@ -129,16 +128,24 @@ def summary_of(counted: Iterable[str]) -> str:
 
 
 def next_revision(draft: bytes, past: Sequence[StoredRevision], summary: str, now: float) -> StoredRevision:
-    """The revision for a deploy, without an id; or the newest of `past` if the deploy changed nothing. Slow."""
+    """The revision for a deploy, without an id; or the newest of `past` with the new source, if no spec has changed.
+
+    Slow.
+    """
     revision = unpack(draft)
     assert revision is not None
+    source = copy.deepcopy(revision.compose) if revision.HasField("compose") else None
+    revision.ClearField("compose")
     newest = unpack(past[0].content) if past else None
     if newest is not None and not summary and _content(newest) == _content(revision):
-        return past[0]
+        same = copy.deepcopy(past[0])
+        if source is not None:
+            same.compose.CopyFrom(source)
+        return same
     revision.revision = past[0].number + 1 if past else 1
     revision.summary = summary or "nothing changed"
     revision.deployed_at.FromNanoseconds(int(now * 1e9))
-    return StoredRevision(stack=revision.stack, number=revision.revision, content=pack(revision))
+    return StoredRevision(stack=revision.stack, number=revision.revision, content=pack(revision), compose=source)
 
 
 def _content(revision: StackRevision) -> list[bytes]:

@@ -33,6 +33,7 @@ from flota.dashboard.access import Visitor
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
 from flota.dashboard.figures import Figures
+from flota.dashboard.storage import web_page_of
 from flota.dashboard.view_models import Views
 
 if TYPE_CHECKING:
@@ -119,6 +120,7 @@ def environment() -> jinja2.Environment:
         "bytes": size,
         "capital": capital,
         "segment": segment,
+        "web_page": web_page_of,
     }
     made.filters |= filters
     return made

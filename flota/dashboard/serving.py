@@ -22,6 +22,7 @@ from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError
 from flota.client.human import capital
 from flota.dashboard import (
+    editor,
     entrance,
     git_hooks,
     newest,
@@ -134,6 +135,7 @@ def make_app(
         newest,
         git_hooks,
         stacks,
+        editor,
         nodes,
         notifications,
         resources,

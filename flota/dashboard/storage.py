@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 _CALL_SECONDS = 10.0
 _TONES = {"synced": "ok", "failed": "bad", "error": "bad"}
+_HTTP = re.compile(r"(https?://)(?:[^/]*@)?([^?#]+)")
+_SSH = re.compile(r"ssh://(?:[^/]*@)?([\w.-]+)(?::\d+)?/(.+)|(?:[^/:]*@)?([\w.-]+):(?!//)/?(.+)")
 
 
 @dataclass(frozen=True)
@@ -48,6 +51,15 @@ def following(stack: FollowedStack) -> Following:
     """The view of it."""
     status, (state, note) = stack.status, state_of(stack.status)
     return Following(short(status.commit), _TONES.get(state, "busy"), state, note, seconds_of(status.looked_at))
+
+
+def web_page_of(url: str) -> str:
+    """A repository's page; empty if it has none. Git hosts serve it over HTTPS under the path that SSH has."""
+    if found := _HTTP.match(url):
+        return (found[1] + found[2]).removesuffix(".git")
+    if found := _SSH.fullmatch(url):
+        return f"https://{'/'.join(filter(None, found.groups()))}".removesuffix(".git")
+    return ""
 
 
 async def read_storage(session: Session) -> Storage:

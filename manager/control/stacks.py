@@ -1,6 +1,7 @@
 """The calls about stacks. The work is in controllers/stacks/."""
 
 import asyncio
+import copy
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from functools import cached_property
@@ -39,13 +40,19 @@ class Stacks(ControlBase):
         return lock.Followers(self._store, self._clock)
 
     async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
-        """The lock, the release and the history of a stack; all are empty for an unknown name."""
+        """The lock, release and history of a stack; all are empty for an unknown name. Raises PermissionDenied."""
         store, name = await self._fresh(), request.name
+        if request.with_source:
+            # Comments and disabled services are in no spec, so viewers have not seen them.
+            check_stack(current_caller(), name)
+        revisions = copy.deepcopy(history.revisions(store, name)) if request.with_revisions else []
+        for revision in revisions[1:] if request.with_source else revisions:
+            revision.ClearField("compose")
         return api.GetStackResponse(
             release=members.as_of_now(store, release.newest(store, name)),
             locked_by=lock.locked_by(store, name, self.followers, self._clock.now()),
             running=any(not run.finished for run in store.stack_runs.by("stack", name)),
-            revisions=history.revisions(store, name) if request.with_revisions else (),
+            revisions=revisions,
         )
 
     async def PlanStack(self, request: api.PlanStackRequest, context: Any) -> api.PlanStackResponse:

@@ -41,10 +41,15 @@ def without_files(why: str) -> Iterator[None]:
         _refused.reset(token)
 
 
+def may_read_files() -> bool:
+    """False within `without_files`."""
+    return not _refused.get()
+
+
 def is_to_be_read(path: str, test: Callable[[str], bool] = os.path.exists) -> bool:
     """For an optional file. One that may not be read counts as present: its author must not learn whether it is."""
     try:
-        return test(_guards.get()[0](path))
+        return not may_read_files() or test(_guards.get()[0](path))
     except (OSError, ValueError):
         return True
 

@@ -20,6 +20,12 @@ _MAX_DEPTH = 40
 _MAX_LENGTH = 1 << 20
 # A password's hash in a default stays whole, as in `docker stack deploy`, which expands nothing there.
 _HASH = re.compile(r"(?<!\$)\$(?:2[aby]|apr1|[156])\$(?!\$)")
+_REFERENCE = re.compile(rf"\$\$|\$\{{?({_NAME.pattern})")
+
+
+def variables_in(text: str) -> set[str]:
+    """The names of the variables that a text refers to."""
+    return set(_REFERENCE.findall(text)) - {""}
 
 
 class BadTemplate(ValueError):

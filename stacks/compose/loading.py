@@ -7,8 +7,8 @@ in the given files start at the project's folder, those in included and extended
 from __future__ import annotations
 
 import os.path
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from flota.specs.syntax.mounts import absolute
@@ -16,7 +16,7 @@ from flota.stacks.compose.canonical.document import make_canonical
 from flota.stacks.compose.canonical.leaves import keeping_variables
 from flota.stacks.compose.confidential import Confidential, derived
 from flota.stacks.compose.dotenv import read_variables
-from flota.stacks.compose.files import is_to_be_read, read_text
+from flota.stacks.compose.files import is_to_be_read, may_read_files, read_text
 from flota.stacks.compose.finishing import finish, name_built_images
 from flota.stacks.compose.interpolation import Variables, interpolate
 from flota.stacks.compose.merging import merge
@@ -28,6 +28,7 @@ from flota.stacks.errors import ComposeError
 
 _SECTIONS = ("services", "networks", "volumes", "secrets", "configs")
 _MAX_FILES = 200
+PROJECT_NAME = "COMPOSE_PROJECT_NAME"
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,8 @@ class Source:
 
     name: str
     text: str
+    # Changes the tree of each of its documents, before variables are substituted.
+    prepare: Callable[[Map], None] | None = None
 
 
 @dataclass
@@ -80,7 +83,7 @@ def documents_of(sources: Iterable[Source]) -> Iterator[Source]:
         # At the beginning of a line it is always a document marker, even within a multi-line string.
         marks = [number for number, line in enumerate(lines) if line == "---" or line.startswith(("--- ", "---\r"))]
         parts = [
-            Source(source.name, derived("\n" * start + "\n".join(lines[start:end]), source.text))
+            replace(source, text=derived("\n" * start + "\n".join(lines[start:end]), source.text))
             for start, end in zip([0, *marks], [*marks, len(lines)], strict=True)
             if any(line.strip(" \r-.") and not line.startswith(("#", "%")) for line in lines[start:end])
         ]
@@ -113,7 +116,7 @@ def load(
     with collecting() as notes:
         values = with_env_files(environment, folder, env_files, unset=loader.unset)
         if name:
-            values["COMPOSE_PROJECT_NAME"] = name
+            values[PROJECT_NAME] = name
         try:
             tree = loader.model(sources, folder, values)
             if with_variables:
@@ -153,7 +156,7 @@ def with_env_files(
     for path in env_files:
         defaults |= read_variables(read_text(path, asked_at), path, environment, defaults, unset)
     dotenv = os.path.join(folder, ".env")
-    if not env_files and is_to_be_read(dotenv, os.path.isfile):
+    if not env_files and may_read_files() and is_to_be_read(dotenv, os.path.isfile):
         defaults |= read_variables(read_text(dotenv), dotenv, environment, unset=unset)
     return {key: value for key, value in defaults.items() if value is not None} | dict(environment)
 
@@ -164,11 +167,13 @@ def read_filled(source: Source, environment: Mapping[str, str] | None) -> tuple[
     Nothing is checked yet. Raises ComposeError.
     """
     tree = read_document(source.text, source.name)
+    if source.prepare is not None:
+        source.prepare(tree)
     unset: dict[str, Place] = {}
     if environment is not None:
         own = tree.get("name")
         if isinstance(own, str) and "$" not in own:
-            environment = {"COMPOSE_PROJECT_NAME": own, **environment}
+            environment = {PROJECT_NAME: own, **environment}
         variables = Variables(environment)
         interpolate(tree, variables)
         unset = variables.unset

@@ -58,11 +58,23 @@ def read_document(text: str, file: str) -> Map:
     return tree
 
 
+def parse_all(text: str) -> list[Node]:
+    """The nodes of all documents, whose marks are positions in `text`. Raises ComposeError."""
+    try:
+        return list(_parser().compose_all(text))
+    except YAMLError as error:
+        raise ComposeError(f"not YAML: {' '.join(str(error).split())}") from None
+
+
+def _parser() -> YAML:
+    yaml = YAML(typ="safe", pure=True)
+    yaml.Scanner = TabScanner
+    return yaml
+
+
 def _parse(text: str, file: str) -> Node | None:
     try:
-        yaml = YAML(typ="safe", pure=True)
-        yaml.Scanner = TabScanner
-        return yaml.compose(_escaped_if_json(text))  # type: ignore[no-any-return]
+        return _parser().compose(_escaped_if_json(text))  # type: ignore[no-any-return]
     except MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         what = _explained(str(error.problem or error.context or "it cannot be read"))

@@ -107,18 +107,25 @@ def load_stack(
 ) -> Stack:
     """The stack that the files describe, with its builds if images are to be built. Raises CommandFailed."""
     from flota.specs.errors import BadValue
+    from flota.stacks.compose.loading import project_folder
     from flota.stacks.errors import ComposeError
+    from flota.stacks.source import source_of
     from flota.stacks.translation.names import check_stack_name
     from flota.stacks.translation.stack import translate
 
     try:
         if name is not None:
             check_stack_name(name)
-        project = load_project(files, env_files, profiles, name or "")
+        paths, sources = read_sources(files)
+        project = project_of(paths, sources, env_files, profiles, name or "")
         own = name or project.name
         if not own:
             raise BadFlag("the stack needs a name: flota stack deploy -c FILE NAME, or name: at the top of the file")
-        return translate(project, check_stack_name(own), building=building, preview=preview)
+        stack = translate(project, check_stack_name(own), building=building, preview=preview)
+        # Text from a pipe may have been decrypted, or have its variables substituted.
+        if not preview and all(path != "-" and os.path.isfile(path) for path in paths):
+            stack.source = source_of(sources, project_folder(paths[0]), profiles, project, stack)
+        return stack
     except ComposeError as error:
         raise CommandFailed(str(error)) from None
     except BadValue as error:

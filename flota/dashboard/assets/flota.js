@@ -187,30 +187,3 @@ document.addEventListener("click", async (event) => {
   event.target.closest(".note button")?.parentElement.remove();
 });
 for (const note of document.querySelectorAll(".note:not(.bad)")) setTimeout(() => note.remove(), 8000);
-
-// --- the editor: numbers beside the lines, Tab, Ctrl+Enter ---
-const text = $("#text");
-if (text) {
-  const numbers = $("#numbers");
-  const count = () => {
-    numbers.textContent = text.value.split("\n").map((_, index) => index + 1).join("\n");
-    numbers.scrollTop = text.scrollTop;
-  };
-  text.addEventListener("input", count);
-  text.addEventListener("scroll", () => { numbers.scrollTop = text.scrollTop; });
-  text.addEventListener("keydown", (event) => {
-    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) text.form.requestSubmit();
-    if (event.key === "Tab" && !event.shiftKey && text.value) {
-      event.preventDefault();
-      text.setRangeText("  ", text.selectionStart, text.selectionEnd, "end");
-    }
-  });
-  count();
-  const line = Number(text.dataset.line);
-  if (line) {
-    const lines = text.value.split("\n");
-    const start = lines.slice(0, line - 1).join("\n").length + (line > 1 ? 1 : 0);
-    text.focus();
-    text.setSelectionRange(start, start + (lines[line - 1] || "").length);
-  }
-}

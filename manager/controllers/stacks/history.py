@@ -69,6 +69,8 @@ def record(tx: Transaction, run: StackRun, revision: StoredRevision, new_id: str
     if stored is not None and (revision.id or run.owns_revision):
         updated = copy.deepcopy(stored)
         updated.number, updated.content = revision.number, revision.content
+        if revision.HasField("compose"):
+            updated.compose.CopyFrom(revision.compose)
         updated.incomplete = stored.incomplete and incomplete
         if updated != stored:
             tx.update(updated)

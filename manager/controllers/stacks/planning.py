@@ -25,6 +25,7 @@ from flota.stacks.model import MAX_OBJECTS, Stack, StackState
 from flota.stacks.plan import Plan, plan
 from flota.stacks.records import stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
+from flota.v1 import features
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import SecretSpec
 from flota.v1.stack_pb2 import DeployInput, StackChange
@@ -103,6 +104,9 @@ async def make_plan(
         stack, warnings = Stack.from_message(name, given.spec), []
     else:
         raise InvalidArgument("the request has neither a stack spec nor a revision")
+    if not features.supports(store.cluster, features.STACK_SOURCES):
+        # An older leader would show it to viewers.
+        stack.source = None
     # Work that grows with the stack runs in a thread: this one carries Raft's heartbeats.
     await asyncio.to_thread(_check, stack)
     state = state_of(store, name)
@@ -152,9 +156,10 @@ async def _from_revision(
 ) -> tuple[Stack, list[str]]:
     stored = next((each for each in revisions(store, name) if each.number == number), None)
     revision = await asyncio.to_thread(unpack, stored.content) if stored is not None else None
-    if revision is None:
+    if stored is None or revision is None:
         raise NotFound(f"stack {name} has no revision {number} (flota stack history {name})")
     stack = stack_of(name, revision)
+    stack.source = stored.compose if stored.HasField("compose") else None
     running = {}
     for spec in stack.services:
         spec.task.container.registry_auth = logins.get(spec.annotations.name, "")

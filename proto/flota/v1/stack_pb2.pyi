@@ -78,6 +78,7 @@ class StackSpec(_message.Message):
     CONFIGS_FIELD_NUMBER: _builtins.int
     EXTERNAL_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    COMPOSE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """In the order of their deployment."""
@@ -96,6 +97,10 @@ class StackSpec(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The warnings from reading the files; they are stored with the revision."""
 
+    @_builtins.property
+    def compose(self) -> Global___StackSource:
+        """The files that it was made from, if they can be stored."""
+
     def __init__(
         self,
         *,
@@ -105,14 +110,51 @@ class StackSpec(_message.Message):
         configs: _abc.Iterable[_specs_pb2.ConfigSpec] | None = ...,
         external: _abc.Iterable[Global___StackSpec.External] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        compose: Global___StackSource | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "external", b"external", "networks", b"networks", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "configs", b"configs", "external", b"external", "networks", b"networks", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StackSpec: _TypeAlias = StackSpec  # noqa: Y015
+
+@_typing.final
+class StackSource(_message.Message):
+    """StackSource is a stack's Compose files as the user wrote them, without the content of secrets (stacks/source.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    FOLDER_FIELD_NUMBER: _builtins.int
+    PROFILES_FIELD_NUMBER: _builtins.int
+    VARIABLES_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """Several files are the documents of one text. Variables are not substituted."""
+    folder: _builtins.str
+    """The folder at which its relative paths start; empty if it was written in the dashboard."""
+    @_builtins.property
+    def profiles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def variables(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the variables in `text` that had a value. The values are not stored."""
+
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        folder: _builtins.str = ...,
+        profiles: _abc.Iterable[_builtins.str] | None = ...,
+        variables: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "profiles", b"profiles", "text", b"text", "variables", b"variables"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackSource: _TypeAlias = StackSource  # noqa: Y015
 
 @_typing.final
 class Stack(_message.Message):
@@ -317,6 +359,7 @@ class StackRevision(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    COMPOSE_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
     revision: _builtins.int
     """1 is the first."""
@@ -342,6 +385,10 @@ class StackRevision(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in StackSpec."""
 
+    @_builtins.property
+    def compose(self) -> Global___StackSource:
+        """Only in a StackChange. It is stored in StoredRevision.compose, because viewers may read the rest."""
+
     def __init__(
         self,
         *,
@@ -355,10 +402,11 @@ class StackRevision(_message.Message):
         networks: _abc.Iterable[_specs_pb2.NetworkSpec] | None = ...,
         objects: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        compose: Global___StackSource | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deployed_at", b"deployed_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "networks", b"networks", "objects", b"objects", "revision", b"revision", "services", b"services", "source", b"source", "stack", b"stack", "summary", b"summary", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "networks", b"networks", "objects", b"objects", "revision", b"revision", "services", b"services", "source", b"source", "stack", b"stack", "summary", b"summary", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -399,6 +447,7 @@ class StoredRevision(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     CONTENT_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
+    COMPOSE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack: _builtins.str
     number: _builtins.int
@@ -410,6 +459,10 @@ class StoredRevision(_message.Message):
     """Its deploy has not reached all services. The next revision replaces it, so that no rollback returns to it."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def compose(self) -> Global___StackSource:
+        """Clients get it only with GetStackRequest.with_source."""
+
     def __init__(
         self,
         *,
@@ -420,10 +473,11 @@ class StoredRevision(_message.Message):
         outcome: _builtins.str = ...,
         content: _builtins.bytes = ...,
         incomplete: _builtins.bool = ...,
+        compose: Global___StackSource | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "id", b"id", "incomplete", b"incomplete", "meta", b"meta", "number", b"number", "outcome", b"outcome", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "content", b"content", "id", b"id", "incomplete", b"incomplete", "meta", b"meta", "number", b"number", "outcome", b"outcome", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1266,17 +1320,21 @@ class GetStackRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     WITH_REVISIONS_FIELD_NUMBER: _builtins.int
+    WITH_SOURCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     with_revisions: _builtins.bool
+    with_source: _builtins.bool
+    """The newest revision keeps its source. Only for callers who may change the stack."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         with_revisions: _builtins.bool = ...,
+        with_source: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "with_revisions", b"with_revisions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "with_revisions", b"with_revisions", "with_source", b"with_source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

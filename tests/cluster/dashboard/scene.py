@@ -17,6 +17,7 @@ from tests.needs import require
 
 SHOP = """name: shop
 services:
+  # Only the front has a port.
   web:
     image: busybox:latest
     stop_grace_period: 1s

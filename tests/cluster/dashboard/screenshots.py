@@ -43,6 +43,7 @@ def screenshots(page: Page, browser: Browser, folder: Path) -> None:
     take(page, browser, folder / "overview.webp")
     page.goto("/services/shop_web")
     page.get_by_role("button", name="Restart").click()
+    page.get_by_role("button", name="Yes").click()
     expect(page.locator("#notes")).to_contain_text("are replaced")
     page.goto("/")
     expect(page.locator(".cell.new").nth(2)).to_be_attached(timeout=60_000)

@@ -113,6 +113,8 @@ def test_a_stack_is_edited_with_the_plan_first(page: Page) -> None:
     page.get_by_role("link", name="Edit").click()
     text = page.get_by_label("Compose file")
     text.fill(re.sub(r"(mail:.*?replicas: )2", r"\g<1>3", text.input_value(), flags=re.DOTALL))
+    assert page.locator("#colours div").all_text_contents() == text.input_value().split("\n")
+    expect(page.locator("#colours .comment")).to_have_text("# Only the front has a port.")
     text.press("Control+Enter")
     step = page.locator(".step.change")
     expect(step).to_have_count(1)
@@ -168,6 +170,7 @@ def test_back_to_a_revision_that_says_what_it_changes(page: Page) -> None:
 def test_the_newest_image_by_a_click_and_an_address_for_ci(page: Page) -> None:
     page.goto("/services/shop_mail")
     page.get_by_role("button", name="Take the newest image").click()
+    page.get_by_role("button", name="Yes").click()
     # Labs have it from a file: no registry knows of a newer one.
     expect(page.locator("#notes")).to_contain_text("has the newest image")
     page.get_by_text("More", exact=True).click()
@@ -208,6 +211,7 @@ def test_scale_stop_start_restart(page: Page) -> None:
     page.get_by_role("button", name="Start", exact=True).click()
     expect(running).to_have_count(3)
     page.get_by_role("button", name="Restart").click()
+    page.get_by_role("button", name="Yes").click()
     expect(page.locator("h1")).to_contain_text("Updating")
     expect(page.locator("h1")).to_contain_text("Running")
 

@@ -161,6 +161,7 @@ def test_an_operator_aborts_one_canary_and_promotes_the_next(lab: Lab, root: str
         expect(page.locator("#canary")).to_contain_text("50 %")
         wait_until(is_compared, "both versions have requests")
         page.get_by_role("button", name=f"{button} the canary").click()
+        page.get_by_role("button", name="Yes").click()
         expect(page.locator("#canary")).to_have_count(0)
         expect(page.locator("#environment")).to_contain_text(shown)
         expect(page.locator("h1")).to_contain_text("Running")

@@ -115,8 +115,7 @@ def test_a_commit_that_fails_is_told_from_the_one_that_runs(
         operator.goto(path)
         expect(operator.locator(".trouble")).to_contain_text(f"Commit {bad} failed")
         check_legible(operator)
-    operator.get_by_role("link", name="Edit").click()
-    expect(operator.locator("#followed")).to_contain_text("commits overwrite the fields")
+    expect(operator.get_by_role("link", name="Edit")).to_have_count(0)
     mended = repository.commit({"compose.yml": wiki.COMPOSE})
     expect(viewer.locator("#git.ok")).to_contain_text(mended)
 

@@ -9,6 +9,7 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 from flota.cli.session import Session
+from flota.dashboard.actions import JOBS
 from flota.dashboard.pages import CLUSTER
 from flota.dashboard.serving import VISITORS, make_app
 from flota.v1.control_pb2 import CreateServiceRequest
@@ -61,6 +62,16 @@ class Site:
         async with self.client.post(self.url(path), data={"csrf": self.csrf, "back": "/", **fields}) as answer:
             assert answer.status == 200, await answer.text()
             return await answer.text()
+
+    async def deploy(self, text: str, **fields: str) -> str:
+        """Show the plan of a file of the stack shop, deploy it, and wait until that is done. Returns the plan."""
+        page = await self.post("/plan", name="shop", text=text, **fields)
+        (plan,) = re.findall(r'name="plan" value="(\w+)"', page) or [page]
+        assert "is being deployed" in await self.post("/deploy", name="shop", text=text, plan=plan, **fields)
+        job = self.server.app[JOBS].of("stack shop")
+        await job.task
+        assert job.lines[-1] == ("ok", "Done")
+        return page
 
     async def create(self, name: str, image: str = "web:1", replicas: int = 2) -> None:
         """A service, once the pages know of it and its tasks run."""

@@ -101,7 +101,8 @@ async def test_a_stack_is_planned_then_deployed_brought_back_and_removed(site: S
     assert "replicas: 2" in await site.get("/stacks/shop/edit")
     page = await site.post("/plan", name="shop", text=SHOP.replace("replicas: 2", "replicas: 1"))
     assert "<del>2</del><ins>1</ins>" in page
-    await site.post("/deploy", name="shop", text=SHOP.replace("replicas: 2", "replicas: 1"))
+    plan = re.findall(r'name="plan" value="(\w+)"', page)[0]
+    await site.post("/deploy", name="shop", text=SHOP.replace("replicas: 2", "replicas: 1"), plan=plan)
     await site.until(lambda: site.running("shop_web") == 1)
     assert "goes back to revision 1" in await site.post("/stacks/shop/rollback", revision="1")
     await site.until(lambda: site.running("shop_web") == 2)

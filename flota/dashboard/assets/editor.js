@@ -1,0 +1,97 @@
+// The editor of a Compose file: syntax colours, line numbers, Tab and Ctrl+Enter.
+// The text area's own letters are transparent, and a coloured copy of its text lies behind it.
+"use strict";
+(() => {
+  const text = document.getElementById("text");
+  if (!text) return;
+  const numbers = document.getElementById("numbers");
+  const colours = document.getElementById("colours");
+  // Longer lines stay plain: the time for a line grows faster than its length.
+  const MAX_LINE = 2000;
+  const QUOTED = String.raw`"(?:[^"\\]|\\.)*"|'(?:[^']|'')*'`;
+  const BEFORE = String.raw`(?<=^\s*|[:-]\s+|[\[{,]\s*)`;
+  const AFTER = String.raw`(?=\s*(?:$|[,\]}]|\s#))`;
+  const VARIABLE = String.raw`\$\$|(?<variable>\$\{[^}]*\}|\$[A-Za-z_]\w*|\{\{.*?\}\})`;
+  const IN_TEXT = new RegExp(VARIABLE, "g");
+  const TOKEN = new RegExp([
+    String.raw`(?<comment>(?<=^|\s)#.*|^---)`,
+    String.raw`(?<=^[\s-]*|[{,]\s*)(?<key>${QUOTED}|[\w<./][^\s:,{}\[\]]*)(?=:(?:\s|$))`,
+    String.raw`${BEFORE}(?<string>${QUOTED})`,
+    String.raw`${BEFORE}(?<anchor>[&*!][\w.-]+)`,
+    String.raw`${BEFORE}(?<number>-?\d+(?:\.\d+)?|true|false|null)${AFTER}`,
+    VARIABLE,
+  ].join("|"), "g");
+  const OPENS_BLOCK = /[:-]\s+(?:[&!]\S+\s+)*[|>][\d+-]*\s*(?:#.*)?$/;
+
+  function paint(parent, line, pattern) {
+    let at = 0;
+    for (const found of line.length > MAX_LINE ? [] : line.matchAll(pattern)) {
+      const kind = Object.keys(found.groups).find((name) => found.groups[name]);
+      if (!kind) continue;
+      const span = document.createElement("span");
+      span.className = kind;
+      if (kind === "string") paint(span, found[0], IN_TEXT);
+      else span.append(found[0]);
+      parent.append(line.slice(at, found.index), span);
+      at = found.index + found[0].length;
+    }
+    parent.append(line.slice(at));
+  }
+
+  // Each line with whether it belongs to a block of text, in which # and : mean nothing.
+  function classify(lines) {
+    let opener = Infinity;
+    return lines.map((line) => {
+      const indent = line.search(/\S/);
+      if (indent < 0 || indent > opener) return `b${line}`;
+      opener = line.length <= MAX_LINE && OPENS_BLOCK.test(line) ? indent : Infinity;
+      return `y${line}`;
+    });
+  }
+
+  let shown = [];
+  function update() {
+    const lines = classify(text.value.split("\n"));
+    if (lines.length !== shown.length) numbers.textContent = lines.map((_, index) => index + 1).join("\n");
+    // Only the lines between the unchanged beginning and the unchanged end are painted again.
+    let start = 0;
+    let end = 0;
+    const common = Math.min(lines.length, shown.length);
+    while (start < common && lines[start] === shown[start]) start++;
+    while (end < common - start && lines.at(-1 - end) === shown.at(-1 - end)) end++;
+    for (const old of [...colours.children].slice(start, shown.length - end)) old.remove();
+    const painted = document.createDocumentFragment();
+    for (const line of lines.slice(start, lines.length - end)) {
+      const row = painted.appendChild(document.createElement("div"));
+      if (line[0] === "b") row.className = "string";
+      paint(row, line.slice(1), line[0] === "b" ? IN_TEXT : TOKEN);
+    }
+    colours.insertBefore(painted, colours.children[start] ?? null);
+    shown = lines;
+    scroll();
+  }
+  function scroll() {
+    numbers.scrollTop = colours.scrollTop = text.scrollTop;
+    colours.scrollLeft = text.scrollLeft;
+  }
+
+  text.addEventListener("input", update);
+  text.addEventListener("scroll", scroll);
+  text.addEventListener("keydown", (event) => {
+    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) document.getElementById("show-plan").click();
+    if (event.key === "Tab" && !event.shiftKey && text.value) {
+      event.preventDefault();
+      text.setRangeText("  ", text.selectionStart, text.selectionEnd, "end");
+      update();
+    }
+  });
+  update();
+  text.classList.add("coloured");
+  const line = Number(text.dataset.line);
+  if (line) {
+    const lines = text.value.split("\n");
+    const start = lines.slice(0, line - 1).join("\n").length + (line > 1 ? 1 : 0);
+    text.focus();
+    text.setSelectionRange(start, start + (lines[line - 1] || "").length);
+  }
+})();

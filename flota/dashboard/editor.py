@@ -1,0 +1,226 @@
+"""The editor of a stack: its Compose file, the plan of a change, and the deploy.
+
+It never reads files of this machine or variables of this process (flota/stacks/editing.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import grpc
+from aiohttp import web
+
+from flota.client.errors import ClientError
+from flota.client.human import capital
+from flota.client.stacks import actions
+from flota.client.stacks.git_sync import followed
+from flota.client.stacks.inventory import inventory
+from flota.client.stacks.reporting import Options
+from flota.dashboard.actions import done, field_of, reason_of
+from flota.dashboard.pages import require, session_of, show, visitor_of
+from flota.dashboard.stacks import require_stack, start_job
+from flota.specs.errors import BadValue
+from flota.stacks.compose.writing import to_yaml
+from flota.stacks.difference import by_names, differing_fields
+from flota.stacks.editing import Deployed, read_edited
+from flota.stacks.errors import ComposeError
+from flota.stacks.model import Stack, StackState
+from flota.stacks.plan import Plan
+from flota.stacks.records import CONVERGED, unpack
+from flota.stacks.translation import exporting
+from flota.stacks.translation.names import IMAGE, check_stack_name
+from flota.v1.control_pb2 import ListNetworksRequest
+from flota.v1.following_pb2 import FollowedStack
+from flota.v1.stack_pb2 import GetStackRequest, StackRevision
+
+routes = web.RouteTableDef()
+
+EXAMPLE = """services:
+  web:
+    image: busybox:latest
+    command: httpd -f -p 80
+    ports: ["8080:80"]
+    deploy:
+      replicas: 3
+"""
+
+
+@dataclass
+class Draft:
+    """A Compose file that is being edited, and its error."""
+
+    name: str
+    text: str
+    prune: bool = False
+    # A new stack, whose name can still be changed.
+    new: bool = False
+    error: str = ""
+    line: int = 0
+    warnings: list[str] = field(default_factory=list)
+    plan: Plan | None = None
+    # Where the text comes from, when the editor opens.
+    origin: str = ""
+    # The stored source, which is empty if there is none.
+    stored: str = ""
+    followed: FollowedStack | None = None
+
+    @property
+    def summary(self) -> str:
+        """2 to create, 1 to change"""
+        counts = Counter(step.action for step in self.plan.changes) if self.plan is not None else Counter[Any]()
+        words = (("create", "to create"), ("change", "to change"), ("remove", "to remove"), ("refuse", "refused"))
+        return ", ".join(f"{counts[action]} {word}" for action, word in words if counts[action])
+
+    @property
+    def removed(self) -> str:
+        """service shop_db, network shop_back"""
+        steps = self.plan.changes if self.plan is not None else ()
+        return ", ".join(f"{step.kind} {step.name}" for step in steps if step.action == "remove")
+
+
+async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
+    async def make() -> Mapping[str, Any]:
+        return {"draft": draft}
+
+    return await show(request, "edit.html", make, live=False)
+
+
+async def _deployed(request: web.Request, name: str) -> tuple[Deployed, str]:
+    """Also the outcome of its newest revision."""
+    session = session_of(request)
+    there = await inventory(session, name)
+    if not there.services:
+        return Deployed(), ""
+    networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
+    there.all_networks = {network.id: network for network in networks}
+    answer = await session.control.GetStack(GetStackRequest(name=name, with_revisions=True, with_source=True))
+    if not answer.revisions:
+        return Deployed(there=there), ""
+    newest = answer.revisions[0]
+    return Deployed(newest.compose, unpack(newest.content) or StackRevision(), there), newest.outcome
+
+
+@routes.get("/new-stack")
+async def new(request: web.Request) -> web.StreamResponse:
+    """Create a stack."""
+    require(request, visitor_of(request).rights.operate, "deploy a stack")
+    return await _page(request, Draft(request.query.get("name", ""), EXAMPLE, new=True))
+
+
+@routes.get("/stacks/{name}/edit")
+async def edit(request: web.Request) -> web.StreamResponse:
+    """Edit the source of a stack's newest revision; or, without one or with `export`, an export of its services."""
+    draft = Draft(request.match_info["name"], "")
+    require_stack(request, draft.name)
+    draft.followed = (await followed(session_of(request))).get(draft.name)
+    if draft.followed is not None:
+        return await _page(request, draft)
+    deployed, outcome = await _deployed(request, draft.name)
+    if not deployed.there.services:
+        raise web.HTTPNotFound(text=f"No stack is called {draft.name}.")
+    revision = deployed.revision
+    if not deployed.source.text or "export" in request.query:
+        draft.text, draft.warnings = await asyncio.to_thread(_export, draft.name, deployed.there)
+        effect = "Deploying it replaces the stored file." if deployed.source.text else "No file is stored for it."
+        draft.origin = f"This is an export of the running stack. {effect}"
+        return await _page(request, draft)
+    draft.text = draft.stored = deployed.source.text
+    draft.origin = f"This is the file of revision {revision.revision}, deployed by {revision.deployed_by}."
+    if outcome not in ("", CONVERGED):
+        draft.warnings.append(f"Revision {revision.revision} did not converge: {outcome}")
+    if changed := await asyncio.to_thread(_changed_since, deployed):
+        draft.warnings.append(f"What runs differs from this file in {', '.join(changed)}. A deploy undoes that.")
+    await _read(draft, deployed)
+    return await _page(request, draft)
+
+
+def _export(name: str, there: StackState) -> tuple[str, list[str]]:
+    """Without the digests that deploys have added, which would override a changed tag."""
+    specs = [copy.deepcopy(service.spec) for service in there.services.values()]
+    for spec in specs:
+        tagged = spec.task.container.image.partition("@")[0]
+        if ":" in tagged.rpartition("/")[2] and "@" not in spec.annotations.labels.get(IMAGE, ""):
+            spec.task.container.image = tagged
+            del spec.task.placement.platforms[:]
+    made = exporting.export(name, specs, there.all_networks, there.configs)
+    return to_yaml(made.tree), made.warnings
+
+
+def _changed_since(deployed: Deployed) -> list[str]:
+    """The services of the revision that were changed or removed afterwards."""
+    names = {id: network.spec.annotations.name for id, network in deployed.there.all_networks.items()}
+    running = {name: by_names(service.spec, names) for name, service in deployed.there.services.items()}
+    return [
+        name
+        for spec in deployed.revision.services
+        if (name := spec.annotations.name) not in running or differing_fields(running[name], spec)
+    ]
+
+
+async def _read(draft: Draft, deployed: Deployed) -> Stack | None:
+    """The draft's stack; or None, and the draft has the error."""
+    try:
+        return await asyncio.to_thread(read_edited, draft.name, draft.text, deployed)
+    except ComposeError as error:
+        draft.error, draft.line = str(error), error.line
+    except BadValue as error:
+        draft.error = error.of("name")
+    return None
+
+
+async def _planned(request: web.Request) -> tuple[Draft, Stack | None]:
+    """The draft in the form, with its plan and stack, or with its error: a redirect would lose the file."""
+    name, text = await field_of(request, "name"), str((await request.post()).get("text", "")).replace("\r\n", "\n")
+    draft = Draft(name, text, bool(await field_of(request, "prune")), bool(await field_of(request, "new")))
+    session, rights, stack = session_of(request), visitor_of(request).rights, None
+    try:
+        if not rights.change(name):
+            raise ClientError(f"you are {rights}, and may not change the stack {name}.")
+        check_stack_name(name)
+        if name in await followed(session):
+            raise ClientError(f"stack {name} follows a repository: change its file there")
+        deployed, _ = await _deployed(request, name)
+        draft.stored = deployed.source.text
+        if (stack := await _read(draft, deployed)) is not None:
+            draft.plan, warnings = await actions.plan(session, stack, Options(prune=draft.prune))
+            draft.warnings = [*stack.warnings, *warnings]
+            if draft.new and deployed.there:
+                draft.warnings.insert(0, f"A stack called {name} exists already: this file replaces its file.")
+    except BadValue as error:
+        draft.error = error.of("name")
+    except (ClientError, grpc.aio.AioRpcError) as error:
+        draft.error = capital(reason_of(request, error))
+    return draft, stack
+
+
+@routes.post("/plan")
+async def plan(request: web.Request) -> web.StreamResponse:
+    """Show what a deploy would change, without changing anything."""
+    draft, _ = await _planned(request)
+    return await _page(request, draft)
+
+
+@routes.post("/deploy")
+async def deploy(request: web.Request) -> web.StreamResponse:
+    """Deploy the plan that the page has shown, or one that only creates; show any other plan instead."""
+    draft, stack = await _planned(request)
+    if stack is None or draft.plan is None:
+        return await _page(request, draft)
+    shown, why = await field_of(request, "plan"), ""
+    if shown and shown != draft.plan.digest:
+        why = "the plan has changed since it was shown"
+    elif not shown and any(step.action != "create" for step in draft.plan.changes):
+        why = "read the plan first"
+    elif await field_of(request, "removes") != draft.removed:
+        why = "confirm what the plan removes"
+    if why:
+        draft.warnings.insert(0, f"Nothing was deployed: {why}.")
+        return await _page(request, draft)
+    session, options = session_of(request), Options(draft.prune, source="dashboard", plan_digest=draft.plan.digest)
+    start_job(request, stack.name, lambda reporter: actions.deploy(session, stack, options, reporter))
+    return await done(request, f"Stack {stack.name} is being deployed", f"/stacks/{stack.name}")

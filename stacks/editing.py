@@ -1,0 +1,229 @@
+"""Reads an edited source without the variables and files of the machine that deployed it. Pure.
+
+What depends on those keeps its deployed value if its text is unchanged: a service's image and variables, and the
+content of a secret or config. Anything else that depends on them is refused, and never gets a default in their place.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from flota.stacks.compose.files import without_files
+from flota.stacks.compose.interpolation import variables_in
+from flota.stacks.compose.loading import PROJECT_NAME, Source, documents_of, load
+from flota.stacks.compose.reading import read_document
+from flota.stacks.compose.tree import Items, Map, Spot
+from flota.stacks.errors import ComposeError
+from flota.stacks.model import Stack, StackState
+from flota.stacks.source import HIDDEN, source_of
+from flota.stacks.translation.names import IMAGE, check_stack_name, scoped
+from flota.stacks.translation.stack import translate
+from flota.stacks.versions import family
+from flota.v1.image_references import ImageReference
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.stack_pb2 import StackRevision, StackSource
+
+FILE = "compose.yml"
+_NO_FILES = "a stack that is edited here has no files beside it (content: holds a text; flota stack deploy reads files)"
+_USE_THE_COMMAND = "or use flota stack deploy"
+
+# The values that a text gives to a path of keys, one for each of its documents that has the path.
+_Written = dict[tuple[str, ...], list[Any]]
+
+
+@dataclass(frozen=True)
+class Deployed:
+    """A stack's newest revision with its source, and its objects. All are empty for a new stack."""
+
+    source: StackSource = field(default_factory=StackSource)
+    revision: StackRevision = field(default_factory=StackRevision)
+    there: StackState = field(default_factory=StackState)
+
+
+def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
+    """The stack that a text describes. Slow. Raises ComposeError, BadValue."""
+    check_stack_name(name)
+    former, files = deployed.source, [Source(FILE, text, _Completer(name, text, deployed).complete)]
+    with without_files(_NO_FILES):
+        project = load(files, former.folder or "/", {}, name=name, profiles=former.profiles)
+        for variable in sorted(project.unset.keys() - variables_in(former.text)):
+            why = f"the variable {variable} has no value here: write the value ($$ is a dollar), {_USE_THE_COMMAND}"
+            raise ComposeError(why, FILE, project.unset[variable].line)
+        stack = translate(project, name)
+    for spec in stack.services:
+        if (running := deployed.there.services.get(spec.annotations.name)) is not None:
+            _keep_digest(spec, running.spec)
+    stack.source = source_of(files, former.folder, former.profiles, project, stack)
+    if stack.source is not None:
+        stack.source.variables.extend(sorted(variables_in(text) & set(former.variables)))
+    return stack
+
+
+def stale_digest(wanted: str, running: str) -> str:
+    """Why an image must not replace the running one: it has another name, and yet the same digest. Else empty."""
+    (name, _, digest), (old_name, _, old_digest) = wanted.partition("@"), running.partition("@")
+    if digest and digest == old_digest and _tag(name) and _tag(old_name) and _tag(name) != _tag(old_name):
+        return f"{name} still has the digest of {old_name}, so the image would not change: remove @{digest[:19]}…"
+    return ""
+
+
+def _tag(image: str) -> str:
+    return image.rpartition("/")[2].partition(":")[2]
+
+
+def _keep_digest(spec: ServiceSpec, running: ServiceSpec) -> None:
+    """Only a changed image name is resolved again. Raises ComposeError."""
+    wanted, image = spec.task.container.image, running.task.container.image
+    if why := stale_digest(wanted, image):
+        raise ComposeError(f"service {spec.annotations.name}: {why}", FILE)
+    if ImageReference.parse(wanted).tagged() == ImageReference.parse(image.partition("@")[0]).tagged():
+        spec.task.container.image = image
+        if not spec.task.placement.platforms:
+            spec.task.placement.platforms.extend(running.task.placement.platforms)
+
+
+def _entries(tree: Map, section: str) -> Iterator[tuple[str, Map, Spot]]:
+    """The tree is not validated yet: what has another form is left to the validation."""
+    if isinstance(entries := tree.get(section), Map):
+        spot = Spot(tree.place, ()).of(tree, section)
+        yield from ((key, entry, spot.of(entries, key)) for key, entry in entries.items() if isinstance(entry, Map))
+
+
+def _environment(service: Map) -> Map | None:
+    """A service's variables as a mapping; None if they are invalid."""
+    written = service.get("environment") or Map(service.place)
+    if isinstance(written, Map):
+        return written
+    if not isinstance(written, Items) or not all(isinstance(each, str) for each in written):
+        return None
+    made = Map(written.place)
+    for index, each in enumerate(written):
+        name, equals, value = each.partition("=")
+        if "$" in name:
+            # Variables are substituted in the items of a list, but not in keys.
+            return None
+        made.put(name, value if equals else None, written.place_of(index))
+    return made
+
+
+def _written(text: str) -> _Written:
+    found: _Written = defaultdict(list)
+    for document in documents_of([Source(FILE, text)]) if text else ():
+        tree = read_document(document.text, FILE)
+        for section in ("secrets", "configs"):
+            for key, entry, _ in _entries(tree, section):
+                found[section, key].append(entry)
+        for key, service, _ in _entries(tree, "services"):
+            for word, value in service.items():
+                found["services", key, word].append(value)
+            for variable, value in (_environment(service) or {}).items():
+                found["services", key, "environment", variable].append(value)
+    return dict(found)
+
+
+def _texts(value: object, spot: Spot) -> Iterator[tuple[str, Spot]]:
+    if isinstance(value, str):
+        yield value, spot
+    elif isinstance(value, Map):
+        for key, each in value.items():
+            yield from _texts(each, spot.of(value, key))
+    elif isinstance(value, Items):
+        for index, each in enumerate(value):
+            yield from _texts(each, spot.of(value, index))
+
+
+def _literal(value: str) -> str:
+    return value.replace("$", "$$")
+
+
+class _Completer:
+    """Puts deployed values into the documents of an edited text, before they are loaded."""
+
+    def __init__(self, name: str, text: str, deployed: Deployed) -> None:
+        self._name, self._deployed = name, deployed
+        self._old, self._new = _written(deployed.source.text), _written(text)
+        self._specs = {spec.annotations.name: spec for spec in deployed.revision.services}
+
+    def complete(self, tree: Map) -> None:
+        """Raises ComposeError."""
+        for key, service, spot in _entries(tree, "services"):
+            self._check_paths(service, spot)
+            if (spec := self._specs.get(scoped(self._name, key))) is not None:
+                self._keep_image(key, service, spot, spec)
+                self._keep_environment(key, service, spec)
+        for section in ("secrets", "configs"):
+            for key, entry, spot in _entries(tree, section):
+                self._keep_content(section, key, entry, spot)
+        for section in (key for key in tree if not key.startswith("x-")):
+            for text, spot in _texts(tree[section], Spot(tree.place, ()).of(tree, section)):
+                if why := self._lack(text):
+                    spot.fail(f"{why}: write the value, {_USE_THE_COMMAND}")
+
+    def _lack(self, value: object) -> str:
+        """Why a value is unknown here; empty if it is known."""
+        text = value if isinstance(value, str) else ""
+        if HIDDEN in text:
+            return "the hidden content of a secret is kept only while its definition is unchanged"
+        lacking = sorted(variables_in(text) & set(self._deployed.source.variables))
+        return f"the stack was deployed with the variable {lacking[0]}, whose value is not stored" if lacking else ""
+
+    def _is_unchanged(self, *path: str) -> bool:
+        return path in self._old and self._old[path] == self._new.get(path)
+
+    def _check_paths(self, service: Map, spot: Spot) -> None:
+        unknown = ("~",) if self._deployed.source.folder else ("~", ".")
+        for text, here in _texts(service.get("volumes"), spot.of(service, "volumes")):
+            if text.startswith(unknown) and (isinstance(here.path[-1], int) or here.path[-1] == "source"):
+                here.fail(f"{text!r} starts at a folder that is unknown here: write an absolute path")
+
+    def _keep_image(self, key: str, service: Map, spot: Spot, spec: ServiceSpec) -> None:
+        image = _literal(spec.annotations.labels.get(IMAGE, ""))
+        if "build" in service and ("services", key, "build") in self._old:
+            if not self._is_unchanged("services", key, "build"):
+                spot.of(service, "build").fail("no image is built here: use flota stack deploy --build")
+            service.drop("build")
+            if not any(("services", key, "image") in written for written in (self._old, self._new)):
+                service.put("image", image)
+        if self._lack(service.get("image")) and self._is_unchanged("services", key, "image"):
+            service["image"] = image
+
+    def _keep_environment(self, key: str, service: Map, spec: ServiceSpec) -> None:
+        if (variables := _environment(service)) is None:
+            return
+        path = "services", key, "environment"
+        values = dict(line.partition("=")[::2] for line in spec.task.container.env)
+        for name, value in variables.items():
+            is_kept = self._is_unchanged(*path, name)
+            if (value is None or self._lack(value)) and is_kept and name in values:
+                variables[name] = _literal(values[name])
+            elif value is None and not is_kept:
+                why = f"the variable {name} has no value here: write the value, {_USE_THE_COMMAND}"
+                raise ComposeError(why, FILE, variables.place_of(name).line)
+        # With `extends`, a deployed variable may also have come from the other service.
+        is_extending = ("services", key, "extends") in self._old
+        if "env_file" in service and self._is_unchanged("services", key, "env_file") and not is_extending:
+            for name, value in values.items():
+                if (*path, name) not in self._old and (*path, name) not in self._new:
+                    variables.put(name, _literal(value), service.place_of("env_file"))
+            service.drop("env_file")
+        if variables:
+            service.put("environment", variables)
+
+    def _keep_content(self, section: str, key: str, entry: Map, spot: Spot) -> None:
+        """Refer to the version that the services use, as to an external object."""
+        is_unknown = "file" in entry or "environment" in entry or self._lack(entry.get("content"))
+        if not is_unknown or entry.get("external") or not self._is_unchanged(section, key):
+            return
+        name = str(entry.get("name") or scoped(self._name, key)).replace(f"${{{PROJECT_NAME}}}", self._name)
+        there, word = self._deployed.there, section.removesuffix("s")
+        versions = [each.spec.annotations.name for each in family(name, getattr(there, section).values())]
+        if not versions:
+            spot.fail(f"its content is not stored, and no {word} is called {name}: use flota stack deploy")
+        references = (one for each in there.services.values() for one in getattr(each.spec.task.container, section))
+        used = {getattr(one, f"{word}_name") for one in references}
+        entry.clear()
+        entry.put("external", True)
+        entry.put("name", next((one for one in versions if one in used), versions[0]))

@@ -1,0 +1,92 @@
+"""The source of a revision: the user's Compose files as written, without the content of secrets. Pure.
+
+Variables are never substituted, and no file that the text refers to is added. When in doubt, no source is kept.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+
+from ruamel.yaml.nodes import MappingNode, Node, SequenceNode
+
+from flota.stacks.compose.interpolation import variables_in
+from flota.stacks.compose.loading import PROJECT_NAME, Project, Source, documents_of
+from flota.stacks.compose.reading import parse_all, read_document
+from flota.stacks.errors import ComposeError, one_line
+from flota.stacks.model import MAX_SOURCE_BYTES, Stack
+from flota.v1.stack_pb2 import StackSource
+
+# Stands for the content of a secret.
+HIDDEN = "(hidden by flota)"
+_ONLY_A_VARIABLE = re.compile(r"\$\{\w+\}")
+_ANCHOR_AND_TAG = re.compile(r"(?:[&!]\S*\s+)*")
+# Shorter values occur in any text by chance.
+_MIN_SEARCHED = 6
+
+
+def source_of(
+    files: Sequence[Source], folder: str, profiles: Sequence[str], project: Project, stack: Stack
+) -> StackSource | None:
+    """The source of `stack`, which was made from these files. None if it is too large or could reveal a secret."""
+    texts = [file.text.replace("\r\n", "\n") for file in files]
+    if len(files) > 1:
+        texts = [f"# {one_line(file.name)}\n{text.rstrip(' ')}" for file, text in zip(files, texts, strict=True)]
+    text = "---\n".join(text if text.endswith("\n") else f"{text}\n" for text in texts)
+    if len(text) > MAX_SOURCE_BYTES:
+        return None
+    try:
+        # Parsing is slow, and only an escape can spell the key in another way.
+        if "secrets" in project.tree and ("content" in text or "\\" in text):
+            text = _with_secrets_hidden(text)
+    except ComposeError:
+        return None
+    if _quotes_a_secret(text, stack):
+        return None
+    enabled = [*profiles, *filter(None, project.environment.get("COMPOSE_PROFILES", "").split(","))]
+    variables = sorted((variables_in(text) & project.environment.keys()) - {PROJECT_NAME})
+    return StackSource(text=text, folder=folder, profiles=enabled, variables=variables)
+
+
+def _with_secrets_hidden(text: str) -> str:
+    """Raises ComposeError."""
+    spans = {
+        (content.start_mark.index, content.end_mark.index)
+        for document in parse_all(text)
+        for secrets in _values(document, "secrets")
+        for entry in _values(secrets)
+        for content in _values(entry, "content")
+        if not _is_harmless(content.value)
+    }
+    for start, end in sorted(spans, reverse=True):
+        before = _ANCHOR_AND_TAG.match(text, start, end)
+        assert before is not None
+        text = f'{text[: before.end()]}"{HIDDEN}"{text[start + len(text[start:end].rstrip()) :]}'
+    # Check the result with the reader that deploys use.
+    for document in documents_of([Source("", text)]):
+        for entry in (read_document(document.text, "").get("secrets") or {}).values():
+            if isinstance(entry, dict) and not _is_harmless(entry.get("content", "")):
+                raise ComposeError("the content of a secret cannot be hidden")
+    return text
+
+
+def _is_harmless(content: object) -> bool:
+    return isinstance(content, str) and (content in ("", HIDDEN) or bool(_ONLY_A_VARIABLE.fullmatch(content)))
+
+
+def _values(node: Node, key: str = "") -> Iterator[Node]:
+    """The values of a mapping's key, or of all its keys, including those of the mappings that it merges."""
+    for name, value in node.value if isinstance(node, MappingNode) else ():
+        if name.value == "<<":
+            for merged in value.value if isinstance(value, SequenceNode) else [value]:
+                yield from _values(merged, key)
+        elif key in ("", name.value):
+            yield value
+
+
+def _quotes_a_secret(text: str, stack: Stack) -> bool:
+    """As in a comment, or a variable's default. A value that is also in a service's spec is no secret."""
+    written = text.encode(errors="replace")
+    values = (secret.data.strip() for secret in stack.secrets)
+    quoted = [value for value in values if len(value) >= _MIN_SEARCHED and value in written]
+    return any(all(value not in spec.SerializeToString() for spec in stack.services) for value in quoted)

@@ -1,0 +1,139 @@
+"""A revision's source has no secret values, and an edit of it deploys what the file's own machine would."""
+
+from pathlib import Path
+
+import pytest
+
+from flota.cli.stack.project import load_stack
+from flota.stacks.editing import Deployed, read_edited
+from flota.stacks.errors import ComposeError
+from flota.stacks.model import Stack, StackState
+from flota.stacks.source import HIDDEN
+from flota.v1.objects_pb2 import Config, Secret, Service
+from flota.v1.stack_pb2 import StackRevision
+
+WEB = "services: {web: {image: 'web:1'}}  # the front\n"
+SHOP = """# The shop.
+services:
+  web:
+    image: web:${TAG:-1}
+    env_file: [web.env]
+    environment:
+      - URL=db://app:${PASSWORD}@db
+      - REGION
+      - LEVEL=${LEVEL:-info}
+    volumes: [./site:/site]
+    secrets: [key, token, inline]
+    configs: [page]
+    deploy: {replicas: 2}
+  debug: {image: "debug:1", profiles: [debug]}
+secrets:
+  key: {file: key}
+  token: {environment: TOKEN}
+  inline: {content: marked-inline}
+configs:
+  page: {content: "version ${TAG}"}
+"""
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("LEVEL", raising=False)
+    for name, value in {"TAG": "7", "TOKEN": "marked-token", "REGION": "marked-region"}.items():
+        monkeypatch.setenv(name, value)
+    for name, text in {".env": "PASSWORD='marked-$dotenv'", "web.env": "KEY=marked-file", "key": "marked-key"}.items():
+        Path(name).write_text(text)
+
+
+def loaded(*texts: str) -> Stack:
+    for index, text in enumerate(texts):
+        Path(f"{index}.yml").write_text(text)
+    return load_stack([f"{index}.yml" for index in range(len(texts))], (), ["debug"], "shop")
+
+
+def deployed(stack: Stack) -> Deployed:
+    services = {spec.annotations.name: Service(spec=spec) for spec in stack.services}
+    secrets = {spec.annotations.name: Secret(spec=spec) for spec in stack.secrets}
+    configs = {spec.annotations.name: Config(spec=spec) for spec in stack.configs}
+    return Deployed(stack.source, StackRevision(services=stack.services), StackState(services, {}, secrets, configs))
+
+
+def test_the_source_is_the_file_without_any_value_from_outside() -> None:
+    source = loaded(SHOP).source
+    assert source.text == SHOP.replace("marked-inline", f'"{HIDDEN}"')
+    assert b"marked" not in source.SerializeToString()
+    assert source.variables == ["PASSWORD", "TAG"]
+
+
+@pytest.mark.parametrize(
+    "secrets",
+    [
+        "secrets:\n  a:\n    content: |\n      mark\n      # mark\n\n  b: {content: 'mark'}\n",
+        'secrets:\n  a:\n    content: "mark\n      mark"\n',
+        "x-key: &key mark\nsecrets: {a: {content: *key}, b: {content: *key}}\n",
+        "x-key: &key {content: mark}\nsecrets: {a: {<<: [*key], content: mark2}}\n",
+        "x-all: &all {secrets: {a: {content: !!str mark}}}\n<<: *all\n",
+        "secrets: {a: {content: '${UNSET:-mark}'}}\n",
+        'secrets: {a: {"\\x63ontent": mark}}\n',
+        "secrets: {a: {content: mark}}\n---\nsecrets: {a: !override {environment: TOKEN}}\n",
+        "# é😀\r\nsecrets:\r\n  a: {content: mark}\r\n",
+    ],
+)
+def test_inline_content_is_hidden_however_it_is_written(secrets: str) -> None:
+    for stack in (loaded(WEB + secrets), loaded(WEB, secrets)):
+        text = stack.source.text
+        assert ("mark" in text, "# the front" in text) == (False, True)
+        assert read_edited("shop", text, deployed(stack)).secrets == []
+
+
+def test_no_source_is_kept_if_it_could_reveal_a_secret() -> None:
+    assert loaded(f"{SHOP}# the key is marked-key\n").source is None
+    assert loaded(SHOP + "#" * (256 << 10)).source is None
+
+
+def test_an_edit_gives_the_services_that_the_edited_file_gives_on_its_own_machine() -> None:
+    def edit(text: str) -> str:
+        return text.replace("replicas: 2", "replicas: 3").replace(":-info", ":-debug").replace("./site", "./new")
+
+    first = loaded(SHOP, "services: {web: {environment: {MORE: '${TAG}'}}}")
+    edited = read_edited("shop", edit(first.source.text), deployed(first))
+    assert edited.services == loaded(edit(SHOP), "services: {web: {environment: {MORE: '${TAG}'}}}").services
+    assert (edited.secrets, edited.configs, edited.warnings) == ([], [], first.warnings)
+    assert (edited.source.text, edited.source.variables) == (edit(first.source.text), first.source.variables)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        ("web:${TAG:-1}", "other:${TAG:-1}", "compose.yml:4: services.web.image: .* the variable TAG"),
+        ("@db", "@other", "compose.yml:7: .* the variable PASSWORD"),
+        ("replicas: 2", "replicas: '${TAG:-1}'", "the variable TAG"),
+        ("- REGION", "- ZONE", "compose.yml:8: the variable ZONE has no value here"),
+        ("- REGION", "- A=$NEW", "compose.yml:8: the variable NEW has no value here"),
+        ("[web.env]", "[{path: absent.env, required: false}]", "cannot read .*absent.env"),
+        ("./site", "~/site", "a folder that is unknown here"),
+        ("{file: key}", "{file: web.env}", "cannot read .*web.env"),
+        ("inline: {", "inline: {name: other, ", "the hidden content of a secret"),
+        ("version ${TAG}", "release ${TAG}", "the variable TAG"),
+    ],
+)
+def test_an_edit_that_needs_a_missing_value_is_refused(old: str, new: str, error: str) -> None:
+    first = loaded(SHOP)
+    with pytest.raises(ComposeError, match=error):
+        read_edited("shop", first.source.text.replace(old, new), deployed(first))
+
+
+def test_a_changed_tag_before_the_same_digest_is_refused() -> None:
+    first = loaded(WEB.replace("web:1", f"web:1@sha256:{'1' * 64}"))
+    with pytest.raises(ComposeError, match="web:2 still has the digest of web:1"):
+        read_edited("shop", first.source.text.replace("web:1", "web:2"), deployed(first))
+
+
+def test_a_built_image_stays_and_a_changed_build_is_refused() -> None:
+    Path("0.yml").write_text(text := "services: {web: {build: {context: ., args: {A: '${TAG}'}}}}\n")
+    first = load_stack(["0.yml"], (), (), "shop", building=True)
+    first.services[0].task.container.image = image = f"shop-web:latest@sha256:{'1' * 64}"
+    assert read_edited("shop", text, deployed(first)).services[0].task.container.image == image
+    with pytest.raises(ComposeError, match="no image is built here"):
+        read_edited("shop", text.replace("A:", "B:"), deployed(first))
