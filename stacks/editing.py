@@ -62,6 +62,13 @@ def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
     return stack
 
 
+def written_image(spec: ServiceSpec) -> str:
+    """A service's image without the digest that flota has added to its tag, which would override a changed tag."""
+    image = spec.task.container.image
+    tagged = image.partition("@")[0]
+    return tagged if _tag(tagged) and "@" not in spec.annotations.labels.get(IMAGE, "") else image
+
+
 def stale_digest(wanted: str, running: str) -> str:
     """Why an image must not replace the running one: it has another name, and yet the same digest. Else empty."""
     (name, _, digest), (old_name, _, old_digest) = wanted.partition("@"), running.partition("@")

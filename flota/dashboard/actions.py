@@ -77,7 +77,11 @@ class Jobs:
         """The newest job for this object."""
         return self._jobs.get(key)
 
-    def start(self, key: str, work: Callable[[Job], Awaitable[None]], touch: Callable[[], None]) -> None:
+    def with_prefix(self, prefix: str) -> list[tuple[str, Job]]:
+        """The jobs whose keys begin with `prefix`, each with the rest of its key; the newest first."""
+        return [(key.removeprefix(prefix), job) for key, job in reversed(self._jobs.items()) if key.startswith(prefix)]
+
+    def start(self, key: str, work: Callable[[Job], Awaitable[None]], touch: Callable[[], None]) -> Job:
         """Start a job and cancel the current one for the same object, which may be waiting for ever.
 
         `touch` is called when there is new output.
@@ -89,6 +93,7 @@ class Jobs:
         task = job.task = asyncio.create_task(_run(job, old, work, touch))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return job
 
     async def close(self) -> None:
         """Cancel running jobs. An interrupted deploy is completed by the next one."""

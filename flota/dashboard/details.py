@@ -16,6 +16,7 @@ from flota.specs.docker_api.values import word
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate, RequestCounts
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.task_states import is_release
 from flota.v1.types_pb2 import Mount, Resources, TaskState
 
 # Values that a glance at the screen should not reveal: by the variable's name, or a URL with a password.
@@ -88,10 +89,14 @@ class Crash(NamedTuple):
 
 
 def last_crash(tasks: Iterable[Task], since: float, should_run: bool = False) -> Crash | None:
-    """Of those that failed after `since`. If their program `should_run` on, an exit with status 0 counts too."""
+    """Of those that failed after `since`. If replicas `should_run` on, their exit with status 0 counts too."""
     states = {TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED}
-    states |= {TaskState.TASK_STATE_COMPLETE} if should_run else set()
-    failed = [task for task in tasks if task.status.state in states and seconds_of(task.status.timestamp) > since]
+
+    def has_failed(task: Task) -> bool:
+        is_complete = task.status.state == TaskState.TASK_STATE_COMPLETE
+        return task.status.state in states or (is_complete and should_run and not is_release(task))
+
+    failed = [task for task in tasks if has_failed(task) and seconds_of(task.status.timestamp) > since]
     if not failed:
         return None
     task = max(failed, key=lambda one: seconds_of(one.status.timestamp))

@@ -27,13 +27,13 @@ from flota.dashboard.stacks import require_stack, start_job
 from flota.specs.errors import BadValue
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.difference import by_names, differing_fields
-from flota.stacks.editing import Deployed, read_edited
+from flota.stacks.editing import Deployed, read_edited, written_image
 from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import Plan
 from flota.stacks.records import CONVERGED, unpack
 from flota.stacks.translation import exporting
-from flota.stacks.translation.names import IMAGE, check_stack_name
+from flota.stacks.translation.names import check_stack_name
 from flota.v1.control_pb2 import ListNetworksRequest
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.stack_pb2 import GetStackRequest, StackRevision
@@ -140,12 +140,10 @@ async def edit(request: web.Request) -> web.StreamResponse:
 
 
 def _export(name: str, there: StackState) -> tuple[str, list[str]]:
-    """Without the digests that deploys have added, which would override a changed tag."""
     specs = [copy.deepcopy(service.spec) for service in there.services.values()]
     for spec in specs:
-        tagged = spec.task.container.image.partition("@")[0]
-        if ":" in tagged.rpartition("/")[2] and "@" not in spec.annotations.labels.get(IMAGE, ""):
-            spec.task.container.image = tagged
+        if (image := written_image(spec)) != spec.task.container.image:
+            spec.task.container.image = image
             del spec.task.placement.platforms[:]
     made = exporting.export(name, specs, there.all_networks, there.configs)
     return to_yaml(made.tree), made.warnings

@@ -9,14 +9,14 @@ from typing import NamedTuple
 
 from flota.dashboard.pages import segment
 from flota.dashboard.view_models import NodeView, ServiceView
-from flota.specs.problems import is_advice, is_alarm, state_word
+from flota.specs.problems import is_advice, is_alarm, severity_word, state_word
 from flota.v1.problems_pb2 import Problem
 
 _MAX_ALERTS = 8
 
 
 class Alert(NamedTuple):
-    """One problem as a line below the headline."""
+    """One problem, as the overview shows it."""
 
     link: str
     name: str
@@ -24,6 +24,10 @@ class Alert(NamedTuple):
     fix: str
     # For a problem that raises no alarm: why not.
     note: str
+    # advice, warning or critical
+    severity: str
+    # 0 if it is unknown.
+    since: float
 
 
 @dataclass(frozen=True)
@@ -42,7 +46,7 @@ def summarize(services: list[ServiceView], nodes: list[NodeView], listed: Sequen
     running = sum(cell.style in ("ok", "new", "old", "unready") for each in services for cell in each.cells)
     text = f"{_count(running, 'task')} of {_count(len(services), 'service')} on {_count(len(nodes), 'node')}"
     problems = [one for one in listed if not is_advice(one)]
-    alerts = list(map(_alert, problems[:_MAX_ALERTS]))
+    alerts = list(map(alert, problems[:_MAX_ALERTS]))
     return Summary(*_headline(services, problems), text, alerts, len(problems) - len(alerts))
 
 
@@ -71,10 +75,13 @@ def _kind(problem: Problem) -> str:
     return "backup" if problem.topic == "backup" else problem.kind or "problem"
 
 
-def _alert(problem: Problem) -> Alert:
+def alert(problem: Problem) -> Alert:
+    """The view of a problem."""
     given = problem.acknowledgement
     note = f"acknowledged by {given.by}: {given.reason}" if state_word(problem) == "acknowledged" else ""
-    return Alert(_link(problem), problem.name, problem.text, problem.fix, note)
+    return Alert(
+        _link(problem), problem.name, problem.text, problem.fix, note, severity_word(problem), problem.since.seconds
+    )
 
 
 def _link(problem: Problem) -> str:

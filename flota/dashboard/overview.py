@@ -14,7 +14,7 @@ from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL
-from flota.dashboard.headline import summarize
+from flota.dashboard.headline import alert, summarize
 from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, segment, show, visitor_of
 from flota.dashboard.view_models import NodeView, ServiceView
 from flota.specs.problems import may_see
@@ -28,6 +28,7 @@ routes = web.RouteTableDef()
 _MAX_CELLS = 1500
 _MAX_TILES = 120
 _MAX_EVENTS = 8
+_MAX_PROBLEMS = 30
 _MAX_FOUND = 30
 # In the order of a bar, from the left.
 STYLES = ("ok", "new", "old", "unready", "starting", "waiting", "bad", "silent", "leaving", "done")
@@ -46,6 +47,8 @@ async def overview(request: web.Request) -> web.StreamResponse:
         problems = [one for one in app[CLUSTER].problems if may_see(one, visitor_of(request).name, rights.admin)]
         return {
             "summary": summarize(services, nodes, problems),
+            "problems": list(map(alert, problems[:_MAX_PROBLEMS])),
+            "more_problems": len(problems[_MAX_PROBLEMS:]),
             "services": rights.own_first(services, lambda each: each.stack),
             "own": [(name, [each for each in services if each.stack == name]) for name in rights.stacks],
             "nodes": nodes,

@@ -31,6 +31,7 @@ from flota.dashboard import (
     overview,
     resources,
     secret_forms,
+    service_form,
     service_page,
     services,
     shell,
@@ -38,6 +39,7 @@ from flota.dashboard import (
     tailing,
     usage_file,
     users,
+    volume_recovery,
     volumes,
 )
 from flota.dashboard.access import Visitors, is_right
@@ -59,6 +61,7 @@ from flota.dashboard.pages import (
 from flota.dashboard.people import PEOPLE, SESSION_COOKIE, People
 from flota.dashboard.rights import Rights
 from flota.dashboard.view_models import Views
+from flota.dashboard.volume_sizes import SIZES, VolumeSizes
 from flota.specs.dashboard import host_of
 from flota.v1.enums import settle_enums
 from flota.v1.users_pb2 import GetCallerRequest
@@ -120,6 +123,7 @@ def make_app(
     app[FIGURES] = Figures(session)
     app[VIEWS] = Views()
     app[JOBS] = Jobs()
+    app[SIZES] = VolumeSizes(app[CLUSTER], app[JOBS])
     app.on_response_prepare.append(_add_headers)
     app.cleanup_ctx.append(_work)
     app.router.add_get("/assets/{mark}/{name}", _asset, name="open.asset")
@@ -130,6 +134,7 @@ def make_app(
         overview,
         services,
         service_page,
+        service_form,
         secret_forms,
         users,
         newest,
@@ -140,6 +145,7 @@ def make_app(
         notifications,
         resources,
         volumes,
+        volume_recovery,
         tailing,
         shell,
     ):

@@ -9,9 +9,10 @@ from aiohttp import web
 
 from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError
-from flota.client.human import change_text, seconds_of
+from flota.client.human import seconds_of
 from flota.client.invitations import Invitation
 from flota.dashboard.actions import done, field_of
+from flota.dashboard.audit_sentences import change_sentence, sentence
 from flota.dashboard.pages import CLUSTER, session_of, show
 from flota.dashboard.rights import Rights
 from flota.rpc.auth.rights import role_word
@@ -118,15 +119,16 @@ async def audit(request: web.Request) -> web.StreamResponse:
     user, words, refused = (request.query.get(name, "").strip() for name in ("user", "q", "refused"))
 
     def matches(record: AuditRecord) -> bool:
-        changes = map(change_text, record.changes)
-        text = " ".join((record.who, record.address, record.call, record.subject, record.error, *changes)).lower()
+        changes = map(change_sentence, record.changes)
+        text = " ".join((record.who, record.address, record.call, sentence(record), record.error, *changes)).lower()
         return all(word in text for word in words.lower().split()) and bool(record.error or not refused)
 
     async def make() -> Mapping[str, Any]:
         found = list(filter(matches, (await session_of(request).audit.ListAudit(ListAuditRequest(user=user))).records))
         newest = found[::-1][:_SHOWN_RECORDS]
         return {
-            "change_text": change_text,
+            "sentence": sentence,
+            "change_sentence": change_sentence,
             "records": newest,
             "count": len(found),
             "user": user,

@@ -15,6 +15,7 @@ from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
 from flota.dashboard.pages import CLUSTER, session_of, show, visitor_of
 from flota.dashboard.resources import tabs, used_by
+from flota.dashboard.volume_sizes import SIZES
 from flota.specs.volumes.backup_status import remark, state, subject, time_taken
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupStatus
@@ -27,6 +28,9 @@ _BACKUP_TONES = {"failed": "bad", "overdue": "bad", "running": "busy", "ok": "ok
 _MOVING = (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING)
 _SHOWN_SNAPSHOTS = 200
 _REFUSAL_SECONDS = 1.0
+# The keys of restores and promotions begin with this, and end with the volume's name.
+RECOVERY_JOB = "volume recovery "
+_SHOWN_JOBS = 3
 
 
 class BackupRow(NamedTuple):
@@ -59,15 +63,27 @@ class VolumeRow(NamedTuple):
     copies: list[tuple[str, float]]
     backups: list[BackupRow]
     users: list[str]
+    node_id: str
+    # Its node is lost, and it has a copy.
+    can_promote: bool
 
 
 @routes.get("/resources/volumes")
 async def volumes(request: web.Request) -> web.StreamResponse:
     """All volumes of all nodes."""
-    cluster = request.app[CLUSTER]
+    cluster, sizes, rights = request.app[CLUSTER], request.app[SIZES], visitor_of(request).rights
 
     async def make() -> Mapping[str, Any]:
-        return {"kind": "volumes", "kinds": tabs(cluster), "volumes": volume_rows(cluster)}
+        # As with `flota system df`, viewers get no sizes.
+        if rights.operate:
+            sizes.refresh()
+        return {
+            "kind": "volumes",
+            "kinds": tabs(cluster),
+            "volumes": volume_rows(cluster),
+            "size_of": sizes.of if rights.operate else None,
+            "jobs": request.app[JOBS].with_prefix(RECOVERY_JOB)[:_SHOWN_JOBS] if rights.admin else [],
+        }
 
     return await show(request, "volumes.html", make)
 
@@ -91,10 +107,10 @@ async def backups(request: web.Request) -> web.StreamResponse:
 @routes.get("/resources/backups/{id}")
 async def snapshots(request: web.Request) -> web.StreamResponse:
     """The backups of one volume at the target, newest first. Not live, because each call opens the repository."""
-    status = _find(request)
+    status = find_backups(request)
 
     async def make() -> Mapping[str, Any]:
-        found = (await session_of(request).backups.ListBackups(_location(status))).snapshots
+        found = (await session_of(request).backups.ListBackups(location_of(status))).snapshots
         return {"status": status, "snapshots": found[::-1][:_SHOWN_SNAPSHOTS], "count": len(found)}
 
     return await show(request, "snapshots.html", make, live=False)
@@ -103,13 +119,13 @@ async def snapshots(request: web.Request) -> web.StreamResponse:
 @routes.post("/resources/backups/{id}")
 async def back_up(request: web.Request) -> web.StreamResponse:
     """Begin a backup; its row shows the outcome."""
-    status, session, jobs = _find(request), session_of(request), request.app[JOBS]
+    status, session, jobs = find_backups(request), session_of(request), request.app[JOBS]
     key = f"backup {status.id}"
     if status.running or ((job := jobs.of(key)) is not None and job.running):
         return await done(request, f"A backup of {subject(status)} is running already")
 
     async def work(job: Job) -> None:
-        await session.backups.BackUp(BackUpRequest(location=_location(status)))
+        await session.backups.BackUp(BackUpRequest(location=location_of(status)))
 
     jobs.start(key, work, request.app[CLUSTER].touch)
     # A refusal, such as that of a viewer, comes at once and leaves nothing in the status.
@@ -120,14 +136,15 @@ async def back_up(request: web.Request) -> web.StreamResponse:
     return await done(request, f"The backup of {subject(status)} has begun")
 
 
-def _find(request: web.Request) -> BackupStatus:
+def find_backups(request: web.Request) -> BackupStatus:
+    """Those in the URL. Raises HTTPNotFound."""
     for status in request.app[CLUSTER].storage.backups:
         if status.id == request.match_info["id"]:
             return status
     raise web.HTTPNotFound(text="There is no such backup.")
 
 
-def _location(status: BackupStatus) -> BackupLocation:
+def location_of(status: BackupStatus) -> BackupLocation:
     return BackupLocation(target=status.target, volume=status.volume, node_id=status.only_node_id)
 
 
@@ -167,6 +184,8 @@ def volume_rows(cluster: Watched) -> list[VolumeRow]:
                 [(copy.hostname, seconds_of(copy.taken_at)) for copy in home.copies] if home is not None else [],
                 [_backup_row(status, cluster) for status in own],
                 [] if is_stray else sorted({*users[name], *_writers(home, cluster)}),
+                node_id,
+                home is not None and bool(home.copies) and _is_lost(node_id, cluster),
             )
         )
     return sorted(rows, key=lambda row: (natural(row.name), not row.is_home, natural(row.node)))
@@ -192,10 +211,15 @@ def _placed(cluster: Watched) -> dict[tuple[str, str], Volume]:
     return placed
 
 
+def _is_lost(node_id: str, cluster: Watched) -> bool:
+    node = cluster.tables.nodes.get(node_id)
+    return node is None or node.status.state == NodeState.NODE_STATE_DOWN
+
+
 def _condition(node_id: str, home: VolumeHome | None, volume: Volume, cluster: Watched) -> tuple[str, str, str]:
     """Tone, a few words, and a longer note."""
     node = cluster.tables.nodes.get(node_id)
-    if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
+    if _is_lost(node_id, cluster):
         advice = f"To go on from a copy: flota volume promote {home.name}" if home is not None and home.copies else ""
         return "bad", "node removed" if node is None else "node down", advice
     if volume.trouble:

@@ -103,7 +103,8 @@ class Audit(audit_pb2_grpc.AuditServicer):
         """Record the start of a call; call the returned function with its error, or without one."""
         if caller.user and not caller.user_role and not self._admits(caller.user, _MAX_OF_REMOVED_USER):
             return lambda _: None
-        call = _OpenCall(method.path.rpartition("/")[2])
+        # A dry run changes nothing, so it is recorded only if it is refused.
+        call = _OpenCall(method.path.rpartition("/")[2], recorded=getattr(request, "dry_run", False))
         _open_call.set(call)
         record = self._record(caller, Action(call.call, self._subject(request)))
 

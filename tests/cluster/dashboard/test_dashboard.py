@@ -291,6 +291,7 @@ def test_all_pages_can_be_read(lab: Lab, browser: Browser, theme: str, width: in
         page = visit(browser, link, theme=theme, width=width)
         for path in ("/", "/services", "/services/shop_web", "/services/shop_web/logs", "/services/shop_web/placement",
                      "/services/shop_mail/revisions", "/stacks", "/stacks/shop", "/stacks/shop/edit", "/nodes",
+                     "/services/shop_web/change",
                      "/nodes/w1", "/resources/networks", "/resources/secrets", "/users", "/audit"):  # fmt: skip
             page.goto(path)
             check_legible(page)

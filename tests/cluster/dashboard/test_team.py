@@ -200,7 +200,7 @@ def test_an_admin_invites_and_reads_the_audit_log(lab: Lab, browser: Browser) ->
     page.get_by_role("button", name="Yes").click()
     expect(guest.locator("h1")).to_have_text("Log in to flota")
     wait_until(lambda: "RemoveUser" in page.goto("/audit?user=ada").text(), "the removal is in the audit log")
-    address = page.locator("tr", has_text="RemoveUser").locator("[data-label=From]").inner_text()
+    address = page.locator("tr", has_text="ada removed user nina.").locator("[data-label=From]").inner_text()
     assert address not in ("", *(node.address for node in lab.nodes.values())), "the browser's own address"
     assert page.errors == []
 

@@ -65,6 +65,7 @@ def test_a_volume_has_its_home_copy_and_backups(operator: Page, viewer: Page, fo
     operator.goto("/resources/volumes")
     expect(operator.locator("[data-label=Node]")).to_contain_text("home")
     expect(operator.locator("[data-label=Copies]")).to_contain_text(re.compile("w[12]"))
+    expect(operator.locator("[data-label=Size]")).to_have_text("3 MB")
     check_legible(operator)
     tab = operator.get_by_role("navigation", name="Kinds").get_by_role("link", name="Backups")
     expect(tab).to_be_in_viewport(ratio=0.9)
@@ -87,6 +88,26 @@ def test_a_volume_has_its_home_copy_and_backups(operator: Page, viewer: Page, fo
     (folder / "away").rename(folder / "nas")
     operator.get_by_role("button", name="Back up now").click()
     expect(viewer.locator(".facts")).to_contain_text("backup to nas ok")
+
+
+def test_an_admin_restores_a_volume_in_place(lab: Lab, browser: Browser) -> None:
+    m1, admin = lab.nodes["m1"], team.enter(browser, team.invite(lab, "abe", "--role=admin"))
+    m1.flota("volume", "backup", "create", "wiki_data")
+    m1.flota("exec", "wiki_db", "touch", "/data/later")
+    admin.goto("/resources/volumes")
+    for _ in ("volume", "newest backup"):
+        admin.get_by_role("link", name="Restore").first.click()
+        admin.wait_for_load_state()
+    form = admin.get_by_role("form", name="In place")
+    expect(form).to_contain_text("replaces the data of wiki_data and restarts wiki_db")
+    check_legible(admin)
+    for name, answer in (("wiki", "Nothing was restored"), ("wiki_data", "The former data of wiki_data is in volume")):
+        form.get_by_role("textbox").fill(name)
+        form.get_by_role("button").click()
+        expect(admin.locator("body")).to_contain_text(answer)
+    wait_until(lambda: m1.flota("exec", "wiki_db", "ls", "/data", check=False).split() == ["pages"], "the task is back")
+    kept = re.findall(r"is in volume (\S+)", admin.locator(".job").inner_text())[0]
+    m1.flota("volume", "rm", kept)
 
 
 def test_runs_have_their_results_and_logs(operator: Page) -> None:
@@ -170,7 +191,13 @@ def test_an_unreachable_node_with_a_volume(lab: Lab, browser: Browser, operator:
     admin.get_by_role("button", name="Yes").click()
     expect(admin.locator("#notes")).to_contain_text(f"{home} is removed")
     expect(viewer.locator(".facts")).to_contain_text("node removed")
-    lab.nodes["m1"].flota("volume", "promote", "wiki_data")
+    admin.goto("/resources/volumes")
+    admin.get_by_role("link", name="Promote a copy").click()
+    expect(admin.locator(".panel")).to_contain_text(f"replaces wiki_data on {home}")
+    admin.get_by_role("button", name="Promote the copy").click()
+    expect(admin.locator(".job")).to_contain_text("is now the home of wiki_data")
+    wait_until(lambda: "promoted a copy" in admin.goto("/audit").text(), "the promotion is in the audit log")
+    expect(admin.get_by_text("ada promoted a copy of volume wiki_data.")).to_have_count(1)
     expect(viewer.locator("h1")).to_contain_text("Running")
     expect(viewer.locator(".facts")).to_contain_text(f"has its home on {'w2' if home == 'w1' else 'w1'}")
     assert operator.errors == []

@@ -11,6 +11,7 @@ from flota.dashboard import serving
 from flota.dashboard.cluster import Tables
 from flota.v1.control_pb2 import UpdateNodeRequest
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream, SubscribeLogsMessage
+from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
 from tests.unit.dashboard.conftest import Site
 
@@ -37,6 +38,16 @@ async def test_all_pages_show_what_there_is(site: Site) -> None:
         assert "<!--" not in text
     assert "No service is called nope" in await site.get("/services/nope", 404)
     assert "No service is called &lt;b&gt;" in await site.get("/services/%3Cb%3E", 404)
+
+
+async def test_the_overview_lists_advice_with_its_remedy(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def listed(_: object) -> list[Problem]:
+        return [Problem(kind="swarm", severity=Problem.SEVERITY_ADVICE, text="there is no backup", fix="make one")]
+
+    monkeypatch.setattr("flota.dashboard.cluster.list_problems", listed)
+    site.cluster.problems = await listed(None)
+    headline, _, problems = (await site.get("/")).partition('id="problems"')
+    assert ("no backup" in headline, "no backup" in problems, "<code>make one" in problems) == (False, True, True)
 
 
 async def test_scale_restart_stop_start(site: Site) -> None:

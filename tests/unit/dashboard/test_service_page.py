@@ -19,6 +19,7 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.task_states import RELEASE_SLOT
 from flota.v1.tasks_pb2 import RouteStats, StatsResponse, TaskStats
 from flota.v1.types_pb2 import TaskState
 from tests.unit.dashboard.conftest import Site
@@ -78,6 +79,10 @@ def test_the_newest_crash_with_its_signal() -> None:
     ended = Task(status={"state": TaskState.TASK_STATE_COMPLETE, "timestamp": {"seconds": 10}})
     assert details.last_crash([ended], 0) is None
     assert details.last_crash([ended], 0, should_run=True).status == "exit status 0"
+    ended.slot = RELEASE_SLOT
+    assert details.last_crash([ended], 0, should_run=True) is None
+    ended.status.state = TaskState.TASK_STATE_FAILED
+    assert details.last_crash([ended], 0, should_run=True) is not None
 
 
 async def test_the_page_has_the_spec_and_a_canary(site: Site) -> None:

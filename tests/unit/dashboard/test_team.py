@@ -127,6 +127,8 @@ async def test_the_job_of_a_stack_is_not_for_others_to_replace(routed: Site) -> 
             async with routed.client.post(routed.url(path), data=form) as answer:
                 assert "may not change the stack blog" in await answer.text()
         await routed.get("/stacks/blog/edit", 403)
+        for path in ("/services/blog_web/change", "/resources/volumes/a/promote", "/resources/backups/a/restore/b"):
+            await routed.get(path, 403)
         await routed.get("/tasks/any/shell", 403)
     assert (jobs.of("stack blog"), running.running) == (running, True)
 
@@ -174,7 +176,8 @@ async def test_an_admin_invites_changes_and_removes(routed: Site) -> None:
     records = [AuditRecord(who="user ben", call="RemoveNode", error="no"), AuditRecord(who="root", call="UpdateNode")]
     routed.daemon.run(routed.daemon.cluster.store.update(lambda tx: audit.write(tx, records)))
     for query, calls in (("q=node", "UpdateNode RemoveNode"), ("user=ben", "RemoveNode"), ("refused=1", "RemoveNode")):
-        assert re.findall(r'"Call">(\w+)', await routed.get(f"/audit?{query}")) == calls.split()
+        assert re.findall(r'<p title="(\w+)', await routed.get(f"/audit?{query}")) == calls.split()
+    assert "ben tried to remove node." in await routed.get("/audit?q=tried+remove")
 
 
 async def test_routes_are_listed_found_and_kept_apart_from_the_dashboard(routed: Site) -> None:

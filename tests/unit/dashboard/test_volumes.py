@@ -34,4 +34,5 @@ def test_a_volume_has_one_row_with_its_copies_move_and_backups() -> None:
         ("files", "w1", "moving to w2", [], []),
         ("lost", "w9", "node removed", [("w2", 100)], []),
     ]
+    assert [row.name for row in rows if row.can_promote] == ["lost"]
     assert "flota volume promote lost" in rows[-1].note

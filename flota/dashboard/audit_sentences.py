@@ -1,0 +1,87 @@
+"""Records of the audit log as sentences: "ann updated service shop_web." Pure."""
+
+import re
+
+from flota.v1.audit_pb2 import AuditChange, AuditRecord
+
+# The calls whose names are not a verb and its object. {} is the record's subject.
+_PHRASES = {
+    "AcceptInvitation": "accept an invitation",
+    "ApplyStack": "deploy stack {}",
+    "Attach": "attach to task {}",
+    "AttachTo": "attach to container {}",
+    "BackUp": "back up {}",
+    "CertifyUser": "create a certificate for user {}",
+    "ContainerChanges": "read the changes of container {}",
+    "CreateDebugTask": "start a debug container beside task {}",
+    "CreateRunTask": "run a one-off task of service {}",
+    "DecideRelease": "promote or abort the release of stack {}",
+    "Exec": "run a command in task {}",
+    "ExecIn": "run a command in container {}",
+    "Forward": "forward a port to {}",
+    "GetJoinTokens": "read the join tokens",
+    "GetUnlockKey": "read the unlock key",
+    "OpenSession": "log in by {}",
+    "PauseUpdate": "pause the update of service {}",
+    "PromoteUpdate": "promote the update of service {}",
+    "PromoteVolume": "promote a copy of volume {}",
+    "RemoveBackups": "remove backups of {}",
+    "RenewCertificate": "renew a certificate",
+    "ResumeUpdate": "resume the update of service {}",
+    "RollbackService": "roll back service {}",
+    "RollbackStack": "roll back stack {}",
+    "SuspendStack": "suspend or resume stack {}",
+    "TransferOwnership": "transfer the schedules and followed stacks of user {}",
+    "UpdateCluster": "update the swarm's settings",
+    "VerifyBackup": "test a backup of {}",
+    "VerifyCopy": "test a copy of volume {}",
+}
+_REGULAR = """
+abort acknowledge accept attach back connect create deploy export follow import invite load move pause promote prune
+pull push rebalance reboot recover remove rename renew restore resume roll save signal start suspend sync test unfollow
+update forward
+"""
+_PAST = {verb: f"{verb.removesuffix('e')}ed" for verb in _REGULAR.split()} | {
+    "begin": "began",
+    "build": "built",
+    "cancel": "cancelled",
+    "commit": "committed",
+    "copy": "copied",
+    "get": "fetched",
+    "log": "logged",
+    "plan": "planned",
+    "put": "uploaded",
+    "read": "read",
+    "run": "ran",
+    "set": "set",
+    "stop": "stopped",
+    "tag": "tagged",
+    "transfer": "transferred",
+    "write": "wrote",
+}
+_VERBS = re.compile(r"^\w+|(?<= or )\w+")
+
+
+def sentence(record: AuditRecord) -> str:
+    """Who did what, or tried to."""
+    who = "The leader" if record.who == "leader" else record.who.removeprefix("user ")
+    words = re.sub(r"(?<=.)(?=[A-Z])", " ", record.call).lower()
+    phrase = _PHRASES.get(record.call, f"{words} {{}}")
+    if phrase.partition(" ")[0] not in _PAST:
+        # A call of a newer release.
+        phrase = f"{'call' if record.error else 'called'} {record.call}{' on {}' if record.subject else ''}"
+    elif not record.error:
+        phrase = _VERBS.sub(lambda verb: _PAST[verb[0]], phrase)
+    return f"{who} {'tried to ' if record.error else ''}{phrase.replace('{}', record.subject).rstrip()}."
+
+
+def change_sentence(change: AuditChange) -> str:
+    """One changed field."""
+    if change.old and change.new:
+        values = f" from {change.old} to {change.new}" if change.old != change.new else ""
+        return f"Changed {change.field}{values}."
+    if change.new or change.old:
+        return (
+            f"Set {change.field} to {change.new}." if change.new else f"Removed {change.field}, which was {change.old}."
+        )
+    return "Changed more fields." if change.field == "…" else f"Changed {change.field}."
