@@ -280,9 +280,14 @@ class Manager:
         backups_pb2_grpc.add_BackupsServicer_to_server(backups, server)
         recoveries = RecoveryCalls(self._operations, backups, self._node_calls)
         backups_pb2_grpc.add_RecoveriesServicer_to_server(recoveries, server)
-        users = Users(self.store, note=self._audit.note, managers=lambda: (one.address for one in self._members()))
+
+        def addresses() -> list[str]:
+            return [one.address for one in self._members()]
+
+        users = Users(self.store, note=self._audit.note, managers=addresses)
         users_pb2_grpc.add_UsersServicer_to_server(users, server)
-        sessions_pb2_grpc.add_SessionsServicer_to_server(Sessions(self.store, note=self._audit.note), server)
+        sessions = Sessions(self.store, note=self._audit.note, managers=addresses)
+        sessions_pb2_grpc.add_SessionsServicer_to_server(sessions, server)
         disks_pb2_grpc.add_NodeDisksServicer_to_server(DiskCalls(self.store, self._node_calls), server)
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
         add_VolumeMovesServicer_to_server(VolumeMoves(self._operations, self._moves), server)

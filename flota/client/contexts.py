@@ -28,13 +28,15 @@ class Context(NamedTuple):
     """`hosts` are managers of one swarm: all ssh://[USER@]HOST[:PORT], or all tcp://HOST:PORT.
 
     `learned` are the managers that the swarm itself has named; they are tried after `hosts`. `swarm` is the id that
-    machines over SSH must have; over TLS the root certificate tells swarms apart.
+    machines over SSH must have; over TLS the root certificate tells swarms apart. `sso` is the URL at which the user
+    gets the next certificate by single sign-on.
     """
 
     name: str
     hosts: tuple[str, ...]
     learned: tuple[str, ...] = ()
     swarm: str = ""
+    sso: str = ""
 
     @property
     def address(self) -> str:
@@ -85,7 +87,7 @@ def load(name: str) -> Context:
         raise _missing(name) from None
     except (ValueError, KeyError, TypeError, RecursionError, InvalidInput) as error:
         raise ClientError(f"{path} is damaged ({error}): flota context rm --force {name}, and add it again") from None
-    return Context(name, tuple(hosts), tuple(learned), str(stored.get("swarm", "")))
+    return Context(name, tuple(hosts), tuple(learned), str(stored.get("swarm", "")), str(stored.get("sso", "")))
 
 
 def _missing(name: str) -> Missing:
@@ -101,7 +103,8 @@ def save(context: Context, files: Mapping[str, bytes] | None = None) -> None:
     address_of(",".join((*context.hosts, *context.learned)))
     for name, data in (files or {}).items():
         replace_file(context.directory / name, data)
-    text = json.dumps({"hosts": context.hosts, "learned": context.learned, "swarm": context.swarm}, indent=2)
+    stored = {"hosts": context.hosts, "learned": context.learned, "swarm": context.swarm}
+    text = json.dumps(stored | ({"sso": context.sso} if context.sso else {}), indent=2)
     replace_file(context.directory / _FILE, f"{text}\n".encode())
 
 

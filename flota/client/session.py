@@ -165,6 +165,8 @@ class Session:
             from flota.client.renewal import expiry_of
 
             if why := expiry_of(self.credentials.certificate):
+                if (context := self.target.context) is not None and context.sso:
+                    return Forbidden(f"{why}: log in again (flota context add {context.name} --sso {context.sso})")
                 return Forbidden(f"{why}: ask an admin for an invitation (flota user invite), or for new credentials")
         return failure
 

@@ -25,6 +25,7 @@ _PHRASES = {
     "PauseUpdate": "pause the update of service {}",
     "PromoteUpdate": "promote the update of service {}",
     "PromoteVolume": "promote a copy of volume {}",
+    "RedeemCode": "get a certificate by {}",
     "RemoveBackups": "remove backups of {}",
     "RenewCertificate": "renew a certificate",
     "ResumeUpdate": "resume the update of service {}",

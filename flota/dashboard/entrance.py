@@ -67,14 +67,15 @@ def closed(request: web.Request, why: str = "", status: int = 401, **more: objec
 
 async def _used(request: web.Request) -> web.Response:
     """People come back by the link in their chat, and by the back button."""
-    visitor = await _people(request).of(request)
+    visitor = await people_at_route(request).of(request)
     if visitor is None:
         return closed(request, _USED)
     visitor.tell(f"{_USED} You are logged in as {visitor.name}.")
     return web.Response(status=303, headers={"Location": "/"})
 
 
-def _people(request: web.Request) -> People:
+def people_at_route(request: web.Request) -> People:
+    """Raises HTTPNotFound unless the request came through the reverse proxy."""
     people = request.app[PEOPLE]
     if people is None or not people.is_relayed(request):
         raise web.HTTPNotFound(text="This page exists only at the dashboard's route.")
@@ -84,7 +85,7 @@ def _people(request: web.Request) -> People:
 @routes.get("/invite/{token}", name="open.invitation")
 async def invitation(request: web.Request) -> web.StreamResponse:
     """Only a click uses the link up: chat and mail programs fetch links for their previews."""
-    link = await _people(request).look_up(request.match_info["token"])
+    link = await people_at_route(request).look_up(request.match_info["token"])
     if link is None or not link.is_link:
         return await _used(request)
     return closed(request, status=200, invited={"name": link.user, "rights": Rights(link.role, tuple(link.stacks))})
@@ -94,7 +95,7 @@ async def invitation(request: web.Request) -> web.StreamResponse:
 async def accept(request: web.Request) -> web.StreamResponse:
     """Use the link up, and open a session."""
     token = request.match_info["token"]
-    if await _people(request).look_up(token) is None:
+    if await people_at_route(request).look_up(token) is None:
         return await _used(request)
     return await _open(request, OpenSessionRequest(link=token), "/")
 
@@ -124,7 +125,7 @@ async def finish_sign_on(request: web.Request) -> web.StreamResponse:
     state = request.query.get("state", "")
     seed, _, wanted = request.cookies.get(_seed_cookie(state), "").partition(".")
     if not (seed + state).isascii() or not seed or not hmac.compare_digest(sign_on.derived(seed, "state"), state):
-        if await _people(request).of(request) is not None:
+        if await people_at_route(request).of(request) is not None:
             # The back button leads here after a sign-in.
             return web.Response(status=303, headers={"Location": "/"})
         return closed(request, "This sign-in was begun in another browser, or too long ago.")
@@ -158,7 +159,7 @@ async def _redeem(request: web.Request, seed: str, then: str) -> web.Response:
 
 async def _provider(request: web.Request) -> tuple[SignOnConfig, str]:
     """Its settings, and the URL to which it sends browsers back. Raises HTTPNotFound."""
-    _people(request)
+    people_at_route(request)
     watched = request.app[CLUSTER]
     config = (await watched.session.sessions.GetSignOn(GetSignOnRequest(), timeout=10)).config
     if not config.issuer:
@@ -167,7 +168,7 @@ async def _provider(request: web.Request) -> tuple[SignOnConfig, str]:
 
 
 async def _open(request: web.Request, proof: OpenSessionRequest, then: str) -> web.Response:
-    proof.address = _people(request).address_of(request)
+    proof.address = people_at_route(request).address_of(request)
     try:
         answer = await request.app[CLUSTER].session.sessions.OpenSession(proof, timeout=30)
     except grpc.aio.AioRpcError as error:

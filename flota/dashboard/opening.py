@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-import webbrowser
 from collections.abc import Awaitable, Callable
 
 import click
 
+from flota.client.browser import open_in_browser
 from flota.dashboard.access import Visitors
 
 
@@ -26,8 +26,8 @@ def links(no_browser: bool) -> Callable[[str, Visitors], Awaitable[None]]:
         if terminal:
             click.echo("Enter: a link for another browser. Ctrl-C: the end.")
         sys.stdout.flush()
-        if not no_browser and _has_browser():
-            await asyncio.to_thread(webbrowser.open, link)
+        if not no_browser:
+            open_in_browser(link)
         while True:
             await asked.wait()
             asked.clear()
@@ -42,8 +42,3 @@ def _read_line(asked: asyncio.Event) -> None:
     else:
         # The terminal is closed: no more links are needed.
         asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
-
-
-def _has_browser() -> bool:
-    """Text browsers do not count: they would take over the terminal."""
-    return sys.platform == "darwin" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))

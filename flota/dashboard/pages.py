@@ -45,6 +45,8 @@ CLUSTER = web.AppKey("cluster", Watched)
 FIGURES = web.AppKey("figures", Figures)
 VIEWS = web.AppKey("views", Views)
 VISITOR = web.RequestKey("visitor", Visitor)
+# An origin beside this server to which the page's form may lead.
+FORM_TARGET = web.RequestKey("form target", str)
 THEMES = ("light", "dark")
 # Minimum seconds between two updates of a page: faster ones could not be seen, and an update of a hundred tasks does
 # not render a hundred times.

@@ -22,6 +22,7 @@ from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError
 from flota.client.human import capital
 from flota.dashboard import (
+    command_line,
     editor,
     entrance,
     git_hooks,
@@ -51,6 +52,7 @@ from flota.dashboard.figures import STEP, Figures
 from flota.dashboard.pages import (
     CLUSTER,
     FIGURES,
+    FORM_TARGET,
     TEMPLATES,
     VIEWS,
     VISITOR,
@@ -137,6 +139,7 @@ def make_app(
         service_form,
         secret_forms,
         users,
+        command_line,
         newest,
         git_hooks,
         stacks,
@@ -291,6 +294,9 @@ def _nothing_known(request: web.Request) -> web.Response:
 async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
     for name, value in (HEADERS | _SECURE_HEADERS if request.secure else HEADERS).items():
         response.headers.setdefault(name, value)
+    if FORM_TARGET in request:
+        policy = HEADERS["Content-Security-Policy"].replace("form-action", f"form-action {request[FORM_TARGET]}")
+        response.headers["Content-Security-Policy"] = policy
     response.headers.setdefault("Cache-Control", "no-store")
 
 

@@ -1,5 +1,7 @@
 """The dashboard's part of the cluster's spec: its route in the front door, and the roles of a provider's groups."""
 
+import base64
+import hashlib
 import re
 from collections.abc import Iterable
 
@@ -13,6 +15,9 @@ from flota.v1.users_pb2 import UserRole
 USUAL_PORT = 8443
 # The path to which an OpenID provider sends browsers back.
 CALLBACK = "/sign-on/callback"
+# For `flota context add --sso`: the page that asks the user, and where the command gets its certificate.
+CONSENT_PATH, CERTIFICATE_PATH = "/command-line", "/command-line/certificate"
+CHALLENGE = re.compile(r"[A-Za-z0-9_-]{43}")
 USER_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,62}")
 ROLES = {
     "viewer": UserRole.USER_ROLE_VIEWER,
@@ -31,6 +36,17 @@ def host_of(cluster: Cluster) -> str:
 def invitation_url(cluster: Cluster, secret: str) -> str:
     """The link that opens a session with the secret of an invitation; empty without a route."""
     return f"https://{host_of(cluster)}/invite/{secret}" if host_of(cluster) else ""
+
+
+def challenge_of(verifier: str) -> str:
+    """The code challenge of RFC 7636, by the method S256."""
+    return base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest()).decode().rstrip("=")
+
+
+def check_code_of(challenge: str) -> str:
+    """Terminal and browser both show it, so that the user knows which request the page is about."""
+    digits = hashlib.sha256(challenge.encode()).hexdigest().upper()
+    return f"{digits[:4]}-{digits[4:8]}"
 
 
 def as_service(cluster: Cluster | None) -> Service:

@@ -4,20 +4,23 @@ A session names a user and nothing else: the dashboard calls in that user's name
 """
 
 import hashlib
+import hmac
 import secrets
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.manager.access import user_certificates
 from flota.manager.access.owners import current_rights
+from flota.manager.ca.service import roots_of
 from flota.manager.clock import SystemClock, WallClock, seconds, timestamp
 from flota.manager.store import Store, Transaction
 from flota.rpc.answering import Audit
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.contract import methods
-from flota.rpc.errors import FailedPrecondition, NotFound, PermissionDenied
-from flota.specs.dashboard import USER_NAME, host_of, invitation_url, rights_of
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from flota.specs.dashboard import CHALLENGE, USER_NAME, challenge_of, host_of, invitation_url, rights_of
 from flota.v1 import features, sessions_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster
@@ -25,6 +28,8 @@ from flota.v1.sessions_pb2 import (
     BrowserSession,
     CloseSessionRequest,
     CloseSessionResponse,
+    CreateCodeRequest,
+    CreateCodeResponse,
     CreateLinkRequest,
     CreateLinkResponse,
     GetSessionRequest,
@@ -33,11 +38,12 @@ from flota.v1.sessions_pb2 import (
     GetSignOnResponse,
     OpenSessionRequest,
     OpenSessionResponse,
+    RedeemCodeRequest,
 )
-from flota.v1.users_pb2 import User, UserRole
+from flota.v1.users_pb2 import CreateUserResponse, User, UserRole
 
 _HOUR, _DAY = 3600.0, 86400.0
-_LINK = 600.0
+_LINK, _CODE = 600.0, 60.0
 # The provider is asked about a user's groups only at a sign-in, so those sessions are short.
 _AFTER_LINK, _AFTER_SIGN_ON = 30 * _DAY, 12 * _HOUR
 # Of sessions, and of links, of one user: a further one ends the oldest. They are all in the cluster object.
@@ -49,8 +55,15 @@ _ENDED = "the link or session has ended"
 class Sessions(sessions_pb2_grpc.SessionsServicer):
     """On the leader."""
 
-    def __init__(self, store: Store, clock: WallClock | None = None, note: Audit | None = None) -> None:
-        """`note` writes to the audit log."""
+    def __init__(
+        self,
+        store: Store,
+        clock: WallClock | None = None,
+        note: Audit | None = None,
+        managers: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
+        """`note` writes to the audit log. `managers` gives their addresses."""
+        self._managers = managers
         self._store, self._clock, self._note = store, clock or SystemClock(), note
 
     async def CreateLink(self, request: CreateLinkRequest, context: Any) -> CreateLinkResponse:
@@ -115,13 +128,55 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         await self._store.update(close)
         return CloseSessionResponse()
 
+    async def CreateCode(self, request: CreateCodeRequest, context: Any) -> CreateCodeResponse:
+        """Raises InvalidArgument, NotFound (the session), FailedPrecondition."""
+        if not CHALLENGE.fullmatch(request.code_challenge):
+            raise InvalidArgument("invalid code challenge: a SHA-256 digest in base64url is needed")
+        code = secrets.token_urlsafe(32)
+
+        def create(tx: Transaction) -> None:
+            tx.check_feature(features.SIGN_ON_CERTIFICATES)
+            cluster = _with_route(tx)
+            session = self._find(cluster, request.token)
+            if session.is_link or not cluster.users[session.user].subject:
+                raise FailedPrecondition(f"user {session.user} does not log in by single sign-on")
+            self._add(cluster, code, cluster.users[session.user], _CODE, is_link=True)
+            stored = cluster.sessions[_digest(code)]
+            stored.allowed_by, stored.code_challenge = _digest(request.token), request.code_challenge
+            tx.update(cluster)
+
+        await self._store.update(create)
+        return CreateCodeResponse(code=code)
+
+    async def RedeemCode(self, request: RedeemCodeRequest, context: Any) -> CreateUserResponse:
+        """Raises PermissionDenied; InvalidArgument (the certificate request)."""
+
+        def redeem(tx: Transaction) -> CreateUserResponse:
+            cluster = _copy(tx)
+            code = cluster.sessions.get(_digest(request.code), BrowserSession())
+            session = cluster.sessions.get(code.allowed_by, BrowserSession())
+            is_proven = hmac.compare_digest(code.code_challenge, challenge_of(request.code_verifier))
+            if not (is_proven and self._holds(cluster, code) and self._holds(cluster, session)):
+                raise PermissionDenied("the browser's code is invalid, was used, or has expired: try again")
+            user, end = cluster.users[session.user], seconds(session.expires_at)
+            del cluster.sessions[_digest(request.code)]
+            chain = user_certificates.issue_after_sign_on(cluster, user, request.csr, self._clock.now(), end)
+            tx.update(cluster)
+            managers = sorted(filter(None, self._managers()))
+            return CreateUserResponse(user=user, certificate=chain, root=roots_of(cluster), managers=managers)
+
+        answer = await self._store.update(redeem)
+        caller = Caller(Kind.CALLER_USER, address=request.address, user=answer.user.name, user_role=answer.user.role)
+        self._record(caller, "single sign-on", call="RedeemCode")
+        return answer
+
     async def GetSignOn(self, request: GetSignOnRequest, context: Any) -> GetSignOnResponse:
         """Empty without a provider."""
         return GetSignOnResponse(config=(self._store.cluster or Cluster()).spec.dashboard.sign_on)
 
     def _find(self, cluster: Cluster, token: str) -> BrowserSession:
         session = cluster.sessions.get(_digest(token)) or _invitation(cluster, token)
-        if session is None or not self._holds(cluster, session):
+        if session is None or session.allowed_by or not self._holds(cluster, session):
             raise NotFound(_ENDED)
         return session
 
@@ -168,9 +223,9 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         _follow_groups(cluster, user)
         return user
 
-    def _record(self, caller: Caller, subject: str, error: str = "") -> None:
+    def _record(self, caller: Caller, subject: str, error: str = "", call: str = "OpenSession") -> None:
         if self._note is not None:
-            self._note(methods()["/flota.v1.Sessions/OpenSession"], caller, User(name=subject))(error)
+            self._note(methods()[f"/flota.v1.Sessions/{call}"], caller, User(name=subject))(error)
 
 
 def end_sessions(cluster: Cluster, users: Iterable[str]) -> None:
@@ -195,6 +250,8 @@ def _follow_groups(cluster: Cluster, user: User) -> None:
     if (role, stacks) != (user.role, list(user.stacks)):
         end_sessions(cluster, [user.name])
     user.role, user.stacks[:] = role or UserRole.USER_ROLE_VIEWER, stacks
+    # An older leader would not take it back.
+    user.locked_out = not role and features.supports(cluster, features.SIGN_ON_CERTIFICATES)
 
 
 def _session_of(user: User, end: Timestamp, is_link: bool) -> BrowserSession:

@@ -25,18 +25,26 @@ MAX_KEYS = 10
 def issue(cluster: Cluster, user: User, csr: bytes, now: float, life: datetime.timedelta | None = None) -> bytes:
     """PEM of a certificate and its chain; records it in `user`. Raises InvalidArgument, FailedPrecondition."""
     if user.subject:
-        raise FailedPrecondition(f"user {user.name} logs in by single sign-on, and gets no certificate")
+        raise FailedPrecondition(f"user {user.name} logs in by single sign-on, and gets a certificate only that way")
+    chain, end = _sign(cluster, user, csr, now, life or certificate_life(cluster))
+    user.expires_at.CopyFrom(timestamp(max(end, seconds(user.expires_at))))
+    return chain
+
+
+def issue_after_sign_on(cluster: Cluster, user: User, csr: bytes, now: float, end: float) -> bytes:
+    """One that lasts until `end`, or else an hour. Its expiry is routine, so `user` does not record it."""
+    return _sign(cluster, user, csr, now, datetime.timedelta(seconds=end - now))[0]
+
+
+def _sign(cluster: Cluster, user: User, csr: bytes, now: float, life: datetime.timedelta) -> tuple[bytes, float]:
     at = datetime.datetime.fromtimestamp(now, datetime.UTC)
     signer = Signer.of(cluster.root_ca)
-    chain, serial, end = signer.sign_user(
-        csr, user.name, cluster.id, life or certificate_life(cluster), at, user.serial
-    )
+    chain, serial, end = signer.sign_user(csr, user.name, cluster.id, life, at, user.serial)
     user.serial = user.serial or serial
     key = key_digest(x509.load_pem_x509_certificate(chain))
     user.keys[:] = [*(other for other in user.keys if other != key), key][-MAX_KEYS:]
-    user.expires_at.CopyFrom(timestamp(max(end.timestamp(), seconds(user.expires_at))))
     user.renewed_at.CopyFrom(timestamp(now))
-    return chain
+    return chain, end.timestamp()
 
 
 def parse(pem: bytes) -> x509.Certificate:

@@ -203,7 +203,8 @@ class Users(users_pb2_grpc.UsersServicer):
                 answer.expires_at.FromDatetime(certificate.not_valid_after_utc)
                 answer.former_root = not user_certificates.is_of_newest_root(cluster, certificate)
                 is_due = user_certificates.is_due(cluster, user, certificate, self._clock.now())
-                answer.renew = is_due and not user.fixed_end and features.supports(cluster, features.USER_CERTIFICATES)
+                is_renewable = not (user.fixed_end or user.subject)
+                answer.renew = is_due and is_renewable and features.supports(cluster, features.USER_CERTIFICATES)
         return answer
 
     async def RenewCertificate(self, request: RenewCertificateRequest, context: Any) -> RenewCertificateResponse:

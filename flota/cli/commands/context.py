@@ -31,12 +31,13 @@ def context() -> None:
 
 @context.command(
     cls=Command,
-    short_help="Add a swarm, by SSH, an invitation or a certificate",
+    short_help="Add a swarm, by SSH, an invitation, a certificate or single sign-on",
     examples=[
         "flota context add prod ssh://root@m1 ssh://root@m2 ssh://root@m3",
         "flota context add prod FLTINV-1-...",
         "flota context add prod - < invitation.txt",
         "flota context add prod --cert-path ann tcp://m1",
+        "flota context add prod --sso https://admin.example.com",
     ],
 )
 @click.option(
@@ -45,16 +46,18 @@ def context() -> None:
     metavar="DIR",
     help="With tcp://: the directory that `flota user create` made (FLOTA_CERT_PATH).",
 )
+@click.option("--sso", metavar="URL", help="Log in by single sign-on at this dashboard, for a short-lived certificate.")
 @click.option(
     "--use/--no-use", default=None, help="Use it at once (default: if it is the first, and no daemon is here)."
 )
-@click.argument("words", nargs=-1, required=True, metavar="NAME MANAGER...|INVITATION")
-def add(words: tuple[str, ...], cert_path: Path | None, use: bool | None) -> None:
+@click.argument("words", nargs=-1, metavar="NAME MANAGER...|INVITATION")
+def add(words: tuple[str, ...], cert_path: Path | None, sso: str | None, use: bool | None) -> None:
     """Add a context, after checking that its swarm answers.
 
     MANAGER is ssh://[USER@]HOST[:PORT], for root or a user with sudo, or tcp://HOST[:PORT], for a user's certificate.
     With an INVITATION (- reads it from standard input) the key is made here. Commands go to the first manager that
-    answers; with a certificate, the swarm's other managers are learned.
+    answers; with a certificate, the swarm's other managers are learned. With --sso the managers are optional, and
+    the same command replaces a certificate that has expired.
     """
     import asyncio
 
@@ -65,8 +68,16 @@ def add(words: tuple[str, ...], cert_path: Path | None, use: bool | None) -> Non
     invitation = Invitation.parse(lines[0]) if lines else None
     others = [word for word in words if word not in lines]
     name = others.pop(0) if others and "://" not in others[0] else ""
-    if invitation is not None and not name:
+    if (invitation is not None or sso is not None) and not name:
         name = "swarm"
+    if use is None:
+        use = not contexts.names() and not os.path.exists(socket_path(DEFAULT_HOST))
+    if sso is not None:
+        if invitation is not None or cert_path is not None or not all(word.startswith(TCP) for word in others):
+            raise BadFlag("--sso goes only with a name and tcp:// managers")
+        _add_by_sign_on(name, sso, others)
+        _announce(name, use)
+        return
     if not name or not (others or invitation) or not all(word.startswith((SSH, TCP)) for word in others):
         raise BadFlag("a name is needed, and then ssh://[USER@]HOST, tcp://HOST or an invitation")
     address = address_of(",".join([*others, *(TCP + one for one in (invitation.managers if invitation else ()))]))
@@ -75,8 +86,6 @@ def add(words: tuple[str, ...], cert_path: Path | None, use: bool | None) -> Non
         raise BadFlag("--cert-path is for tcp:// managers without an invitation")
     contexts.check_free(name)
     new = Context(name, tuple(scheme + one for one in dict.fromkeys(machines_of(address))))
-    if use is None:
-        use = not contexts.names() and not os.path.exists(socket_path(DEFAULT_HOST))
     if scheme == SSH:
         contexts.save(new._replace(swarm=asyncio.run(_swarm_of(new))))
     elif invitation is not None:
@@ -94,10 +103,46 @@ def add(words: tuple[str, ...], cert_path: Path | None, use: bool | None) -> Non
         given = credentials.read(cert_path or Target(address).certificates, address)
         asyncio.run(_check_user(Target(address, credentials=credentials.pack(address, given))))
         contexts.save(new, given.files)
+    _announce(name, use)
+
+
+def _add_by_sign_on(name: str, url: str, managers: list[str]) -> None:
+    import asyncio
+
+    from flota.client.browser import open_in_browser
+    from flota.client.sign_on import origin_of, sign_on
+    from flota.rpc.auth.rights import role_word
+    from flota.rpc.auth.x509_facts import validity
+
+    origin, hosts = (
+        origin_of(url),
+        [TCP + one for one in machines_of(address_of(",".join(managers)))] if managers else [],
+    )
+    former = contexts.load(name) if name in contexts.names() else None
+    if former is None or former.sso != origin:
+        contexts.check_free(name)
+    else:
+        hosts = hosts or list(former.hosts)
+
+    def show(link: str, check_code: str) -> None:
+        click.echo(f"Open this link in a browser on this computer:\n{link}", err=True)
+        click.echo(f"Allow the request only if the page shows the code {check_code}.", err=True)
+        open_in_browser(link)
+
+    user, given, learned = asyncio.run(sign_on(origin, show))
+    named = tuple(TCP + one for one in learned)
+    new = Context(name, tuple(hosts) or named, named, sso=origin)
+    asyncio.run(_check_user(Target(new.address, credentials=credentials.pack(new.address, given))))
+    contexts.save(new, given.files)
+    end = validity(given.certificate)[1]
+    click.echo(f"Logged in as {user.name} ({role_word(user.role)}) until {end:%Y-%m-%d %H:%M} UTC", err=True)
+
+
+def _announce(name: str, use: bool) -> None:
     click.echo(name)
     if use:
         _use(name)
-    else:
+    elif contexts.current() != name:
         click.echo(f"To send commands there: flota context use {name}", err=True)
 
 

@@ -195,6 +195,8 @@ async def _check_supported(session: Session) -> None:
 def _end(user: User) -> str:
     if user.HasField("expires_at"):
         return f"{user.expires_at.ToDatetime():%Y-%m-%d}"
+    if user.subject:
+        return "single sign-on"
     return "invited" if user.invitation.expires_at.seconds > wall_time() else "no certificate"
 
 

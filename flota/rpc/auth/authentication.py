@@ -123,6 +123,8 @@ def _with_current_role(caller: Caller, trust: Trust) -> tuple[Caller, bool]:
         user = trust.users.get(caller.user)
         if user is None or user.serial != caller.serial:
             raise UserRemoved(caller)
+        if user.locked_out:
+            raise PermissionDenied(f"no group of user {caller.user} has a role in this swarm")
         return replace(caller, user_role=user.role, stacks=frozenset(user.stacks)), False
     if caller.node_id in trust.removed_nodes:
         raise PermissionDenied(f"node {caller.node_id} was removed from this cluster")

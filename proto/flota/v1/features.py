@@ -83,6 +83,7 @@ SECRET_VARIABLES = Feature(5, "a secret in a variable")
 NETWORK_HEALTH_CHECKS = Feature(5, "an HTTP or TCP health check")
 HOOKS = Feature(5, "pre_start, post_start and pre_stop")
 LOG_ARCHIVE = Feature(5, "searching or purging logs")
+SIGN_ON_CERTIFICATES = Feature(5, "a certificate for a user of single sign-on")
 STACK_SOURCES = Feature(5, "the source of a stack's revision")
 PROBLEM_LIST = Feature(5, "the list of problems")
 

@@ -28,7 +28,7 @@ from flota.v1 import specs_pb2 as flota_dot_v1_dot_specs__pb2
 from flota.v1 import users_pb2 as flota_dot_v1_dot_users__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/sessions.proto\x12\x08\x66lota.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/specs.proto\x1a\x14\x66lota/v1/users.proto\"\xa1\x01\n\x0e\x42rowserSession\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\t\x12 \n\x04role\x18\x03 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0e\n\x06stacks\x18\x04 \x03(\t\x12.\n\nexpires_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07is_link\x18\x06 \x01(\x08\"\x13\n\x11\x43reateLinkRequest\"Q\n\x12\x43reateLinkResponse\x12\x0b\n\x03url\x18\x01 \x01(\t\x12.\n\nexpires_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\xbe\x01\n\x12OpenSessionRequest\x12\x0e\n\x04link\x18\x01 \x01(\tH\x00\x12\x35\n\x06\x63laims\x18\x02 \x01(\x0b\x32#.flota.v1.OpenSessionRequest.ClaimsH\x00\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x1aG\n\x06\x43laims\x12\x0e\n\x06issuer\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0e\n\x06groups\x18\x04 \x03(\tB\x07\n\x05proof\"O\n\x13OpenSessionResponse\x12\r\n\x05token\x18\x01 \x01(\t\x12)\n\x07session\x18\x02 \x01(\x0b\x32\x18.flota.v1.BrowserSession\"\"\n\x11GetSessionRequest\x12\r\n\x05token\x18\x01 \x01(\t\"?\n\x12GetSessionResponse\x12)\n\x07session\x18\x01 \x01(\x0b\x32\x18.flota.v1.BrowserSession\"$\n\x13\x43loseSessionRequest\x12\r\n\x05token\x18\x01 \x01(\t\"\x16\n\x14\x43loseSessionResponse\"\x12\n\x10GetSignOnRequest\";\n\x11GetSignOnResponse\x12&\n\x06\x63onfig\x18\x01 \x01(\x0b\x32\x16.flota.v1.SignOnConfig2\xb9\x03\n\x08Sessions\x12S\n\nCreateLink\x12\x1b.flota.v1.CreateLinkRequest\x1a\x1c.flota.v1.CreateLinkResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12V\n\x0bOpenSession\x12\x1c.flota.v1.OpenSessionRequest\x1a\x1d.flota.v1.OpenSessionResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nGetSession\x12\x1b.flota.v1.GetSessionRequest\x1a\x1c.flota.v1.GetSessionResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12Y\n\x0c\x43loseSession\x12\x1d.flota.v1.CloseSessionRequest\x1a\x1e.flota.v1.CloseSessionResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tGetSignOn\x12\x1a.flota.v1.GetSignOnRequest\x1a\x1b.flota.v1.GetSignOnResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/sessions.proto\x12\x08\x66lota.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/specs.proto\x1a\x14\x66lota/v1/users.proto\"\xcd\x01\n\x0e\x42rowserSession\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\t\x12 \n\x04role\x18\x03 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0e\n\x06stacks\x18\x04 \x03(\t\x12.\n\nexpires_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07is_link\x18\x06 \x01(\x08\x12\x12\n\nallowed_by\x18\x07 \x01(\t\x12\x16\n\x0e\x63ode_challenge\x18\x08 \x01(\t\"\x13\n\x11\x43reateLinkRequest\"Q\n\x12\x43reateLinkResponse\x12\x0b\n\x03url\x18\x01 \x01(\t\x12.\n\nexpires_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\xbe\x01\n\x12OpenSessionRequest\x12\x0e\n\x04link\x18\x01 \x01(\tH\x00\x12\x35\n\x06\x63laims\x18\x02 \x01(\x0b\x32#.flota.v1.OpenSessionRequest.ClaimsH\x00\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x1aG\n\x06\x43laims\x12\x0e\n\x06issuer\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0e\n\x06groups\x18\x04 \x03(\tB\x07\n\x05proof\"O\n\x13OpenSessionResponse\x12\r\n\x05token\x18\x01 \x01(\t\x12)\n\x07session\x18\x02 \x01(\x0b\x32\x18.flota.v1.BrowserSession\"\"\n\x11GetSessionRequest\x12\r\n\x05token\x18\x01 \x01(\t\"?\n\x12GetSessionResponse\x12)\n\x07session\x18\x01 \x01(\x0b\x32\x18.flota.v1.BrowserSession\"$\n\x13\x43loseSessionRequest\x12\r\n\x05token\x18\x01 \x01(\t\"\x16\n\x14\x43loseSessionResponse\":\n\x11\x43reateCodeRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12\x16\n\x0e\x63ode_challenge\x18\x02 \x01(\t\"\"\n\x12\x43reateCodeResponse\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\"V\n\x11RedeemCodeRequest\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x15\n\rcode_verifier\x18\x02 \x01(\t\x12\x0b\n\x03\x63sr\x18\x03 \x01(\x0c\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\"\x12\n\x10GetSignOnRequest\";\n\x11GetSignOnResponse\x12&\n\x06\x63onfig\x18\x01 \x01(\x0b\x32\x16.flota.v1.SignOnConfig2\xe3\x04\n\x08Sessions\x12S\n\nCreateLink\x12\x1b.flota.v1.CreateLinkRequest\x1a\x1c.flota.v1.CreateLinkResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12V\n\x0bOpenSession\x12\x1c.flota.v1.OpenSessionRequest\x1a\x1d.flota.v1.OpenSessionResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nGetSession\x12\x1b.flota.v1.GetSessionRequest\x1a\x1c.flota.v1.GetSessionResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12Y\n\x0c\x43loseSession\x12\x1d.flota.v1.CloseSessionRequest\x1a\x1e.flota.v1.CloseSessionResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nCreateCode\x12\x1b.flota.v1.CreateCodeRequest\x1a\x1c.flota.v1.CreateCodeResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nRedeemCode\x12\x1b.flota.v1.RedeemCodeRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tGetSignOn\x12\x1a.flota.v1.GetSignOnRequest\x1a\x1b.flota.v1.GetSignOnResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,32 +43,42 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SESSIONS'].methods_by_name['GetSession']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_SESSIONS'].methods_by_name['CloseSession']._loaded_options = None
   _globals['_SESSIONS'].methods_by_name['CloseSession']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
+  _globals['_SESSIONS'].methods_by_name['CreateCode']._loaded_options = None
+  _globals['_SESSIONS'].methods_by_name['CreateCode']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
+  _globals['_SESSIONS'].methods_by_name['RedeemCode']._loaded_options = None
+  _globals['_SESSIONS'].methods_by_name['RedeemCode']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_SESSIONS'].methods_by_name['GetSignOn']._loaded_options = None
   _globals['_SESSIONS'].methods_by_name['GetSignOn']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_BROWSERSESSION']._serialized_start=136
-  _globals['_BROWSERSESSION']._serialized_end=297
-  _globals['_CREATELINKREQUEST']._serialized_start=299
-  _globals['_CREATELINKREQUEST']._serialized_end=318
-  _globals['_CREATELINKRESPONSE']._serialized_start=320
-  _globals['_CREATELINKRESPONSE']._serialized_end=401
-  _globals['_OPENSESSIONREQUEST']._serialized_start=404
-  _globals['_OPENSESSIONREQUEST']._serialized_end=594
-  _globals['_OPENSESSIONREQUEST_CLAIMS']._serialized_start=514
-  _globals['_OPENSESSIONREQUEST_CLAIMS']._serialized_end=585
-  _globals['_OPENSESSIONRESPONSE']._serialized_start=596
-  _globals['_OPENSESSIONRESPONSE']._serialized_end=675
-  _globals['_GETSESSIONREQUEST']._serialized_start=677
-  _globals['_GETSESSIONREQUEST']._serialized_end=711
-  _globals['_GETSESSIONRESPONSE']._serialized_start=713
-  _globals['_GETSESSIONRESPONSE']._serialized_end=776
-  _globals['_CLOSESESSIONREQUEST']._serialized_start=778
-  _globals['_CLOSESESSIONREQUEST']._serialized_end=814
-  _globals['_CLOSESESSIONRESPONSE']._serialized_start=816
-  _globals['_CLOSESESSIONRESPONSE']._serialized_end=838
-  _globals['_GETSIGNONREQUEST']._serialized_start=840
-  _globals['_GETSIGNONREQUEST']._serialized_end=858
-  _globals['_GETSIGNONRESPONSE']._serialized_start=860
-  _globals['_GETSIGNONRESPONSE']._serialized_end=919
-  _globals['_SESSIONS']._serialized_start=922
-  _globals['_SESSIONS']._serialized_end=1363
+  _globals['_BROWSERSESSION']._serialized_end=341
+  _globals['_CREATELINKREQUEST']._serialized_start=343
+  _globals['_CREATELINKREQUEST']._serialized_end=362
+  _globals['_CREATELINKRESPONSE']._serialized_start=364
+  _globals['_CREATELINKRESPONSE']._serialized_end=445
+  _globals['_OPENSESSIONREQUEST']._serialized_start=448
+  _globals['_OPENSESSIONREQUEST']._serialized_end=638
+  _globals['_OPENSESSIONREQUEST_CLAIMS']._serialized_start=558
+  _globals['_OPENSESSIONREQUEST_CLAIMS']._serialized_end=629
+  _globals['_OPENSESSIONRESPONSE']._serialized_start=640
+  _globals['_OPENSESSIONRESPONSE']._serialized_end=719
+  _globals['_GETSESSIONREQUEST']._serialized_start=721
+  _globals['_GETSESSIONREQUEST']._serialized_end=755
+  _globals['_GETSESSIONRESPONSE']._serialized_start=757
+  _globals['_GETSESSIONRESPONSE']._serialized_end=820
+  _globals['_CLOSESESSIONREQUEST']._serialized_start=822
+  _globals['_CLOSESESSIONREQUEST']._serialized_end=858
+  _globals['_CLOSESESSIONRESPONSE']._serialized_start=860
+  _globals['_CLOSESESSIONRESPONSE']._serialized_end=882
+  _globals['_CREATECODEREQUEST']._serialized_start=884
+  _globals['_CREATECODEREQUEST']._serialized_end=942
+  _globals['_CREATECODERESPONSE']._serialized_start=944
+  _globals['_CREATECODERESPONSE']._serialized_end=978
+  _globals['_REDEEMCODEREQUEST']._serialized_start=980
+  _globals['_REDEEMCODEREQUEST']._serialized_end=1066
+  _globals['_GETSIGNONREQUEST']._serialized_start=1068
+  _globals['_GETSIGNONREQUEST']._serialized_end=1086
+  _globals['_GETSIGNONRESPONSE']._serialized_start=1088
+  _globals['_GETSIGNONRESPONSE']._serialized_end=1147
+  _globals['_SESSIONS']._serialized_start=1150
+  _globals['_SESSIONS']._serialized_end=1761
 # @@protoc_insertion_point(module_scope)

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from flota.v1 import sessions_pb2 as flota_dot_v1_dot_sessions__pb2
+from flota.v1 import users_pb2 as flota_dot_v1_dot_users__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -55,6 +56,16 @@ class SessionsStub:
                 request_serializer=flota_dot_v1_dot_sessions__pb2.CloseSessionRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_sessions__pb2.CloseSessionResponse.FromString,
                 _registered_method=True)
+        self.CreateCode = channel.unary_unary(
+                '/flota.v1.Sessions/CreateCode',
+                request_serializer=flota_dot_v1_dot_sessions__pb2.CreateCodeRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_sessions__pb2.CreateCodeResponse.FromString,
+                _registered_method=True)
+        self.RedeemCode = channel.unary_unary(
+                '/flota.v1.Sessions/RedeemCode',
+                request_serializer=flota_dot_v1_dot_sessions__pb2.RedeemCodeRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_users__pb2.CreateUserResponse.FromString,
+                _registered_method=True)
         self.GetSignOn = channel.unary_unary(
                 '/flota.v1.Sessions/GetSignOn',
                 request_serializer=flota_dot_v1_dot_sessions__pb2.GetSignOnRequest.SerializeToString,
@@ -91,6 +102,19 @@ class SessionsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreateCode(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RedeemCode(self, request, context):
+        """The certificate expires with the session, but not within an hour, and is never renewed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetSignOn(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -119,6 +143,16 @@ def add_SessionsServicer_to_server(servicer, server):
                     servicer.CloseSession,
                     request_deserializer=flota_dot_v1_dot_sessions__pb2.CloseSessionRequest.FromString,
                     response_serializer=flota_dot_v1_dot_sessions__pb2.CloseSessionResponse.SerializeToString,
+            ),
+            'CreateCode': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateCode,
+                    request_deserializer=flota_dot_v1_dot_sessions__pb2.CreateCodeRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_sessions__pb2.CreateCodeResponse.SerializeToString,
+            ),
+            'RedeemCode': grpc.unary_unary_rpc_method_handler(
+                    servicer.RedeemCode,
+                    request_deserializer=flota_dot_v1_dot_sessions__pb2.RedeemCodeRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_users__pb2.CreateUserResponse.SerializeToString,
             ),
             'GetSignOn': grpc.unary_unary_rpc_method_handler(
                     servicer.GetSignOn,
@@ -235,6 +269,60 @@ class Sessions:
             '/flota.v1.Sessions/CloseSession',
             flota_dot_v1_dot_sessions__pb2.CloseSessionRequest.SerializeToString,
             flota_dot_v1_dot_sessions__pb2.CloseSessionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateCode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Sessions/CreateCode',
+            flota_dot_v1_dot_sessions__pb2.CreateCodeRequest.SerializeToString,
+            flota_dot_v1_dot_sessions__pb2.CreateCodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RedeemCode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Sessions/RedeemCode',
+            flota_dot_v1_dot_sessions__pb2.RedeemCodeRequest.SerializeToString,
+            flota_dot_v1_dot_users__pb2.CreateUserResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -5,6 +5,7 @@ Sessions of browsers at the dashboard's route (docs/reference/dashboard.md). The
 
 from collections import abc as _abc
 from flota.v1 import sessions_pb2 as _sessions_pb2
+from flota.v1 import users_pb2 as _users_pb2
 from grpc import aio as _aio
 import abc as _abc_1
 import grpc as _grpc
@@ -38,6 +39,9 @@ class SessionsStub:
     GetSession: _grpc.UnaryUnaryMultiCallable[_sessions_pb2.GetSessionRequest, _sessions_pb2.GetSessionResponse]
     """NOT_FOUND for one that has ended."""
     CloseSession: _grpc.UnaryUnaryMultiCallable[_sessions_pb2.CloseSessionRequest, _sessions_pb2.CloseSessionResponse]
+    CreateCode: _grpc.UnaryUnaryMultiCallable[_sessions_pb2.CreateCodeRequest, _sessions_pb2.CreateCodeResponse]
+    RedeemCode: _grpc.UnaryUnaryMultiCallable[_sessions_pb2.RedeemCodeRequest, _users_pb2.CreateUserResponse]
+    """The certificate expires with the session, but not within an hour, and is never renewed."""
     GetSignOn: _grpc.UnaryUnaryMultiCallable[_sessions_pb2.GetSignOnRequest, _sessions_pb2.GetSignOnResponse]
 
 @_typing.type_check_only
@@ -50,6 +54,9 @@ class SessionsAsyncStub(SessionsStub):
     GetSession: _aio.UnaryUnaryMultiCallable[_sessions_pb2.GetSessionRequest, _sessions_pb2.GetSessionResponse]  # type: ignore[assignment]
     """NOT_FOUND for one that has ended."""
     CloseSession: _aio.UnaryUnaryMultiCallable[_sessions_pb2.CloseSessionRequest, _sessions_pb2.CloseSessionResponse]  # type: ignore[assignment]
+    CreateCode: _aio.UnaryUnaryMultiCallable[_sessions_pb2.CreateCodeRequest, _sessions_pb2.CreateCodeResponse]  # type: ignore[assignment]
+    RedeemCode: _aio.UnaryUnaryMultiCallable[_sessions_pb2.RedeemCodeRequest, _users_pb2.CreateUserResponse]  # type: ignore[assignment]
+    """The certificate expires with the session, but not within an hour, and is never renewed."""
     GetSignOn: _aio.UnaryUnaryMultiCallable[_sessions_pb2.GetSignOnRequest, _sessions_pb2.GetSignOnResponse]  # type: ignore[assignment]
 
 class SessionsServicer(metaclass=_abc_1.ABCMeta):
@@ -83,6 +90,21 @@ class SessionsServicer(metaclass=_abc_1.ABCMeta):
         request: _sessions_pb2.CloseSessionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_sessions_pb2.CloseSessionResponse, _abc.Awaitable[_sessions_pb2.CloseSessionResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def CreateCode(
+        self,
+        request: _sessions_pb2.CreateCodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_sessions_pb2.CreateCodeResponse, _abc.Awaitable[_sessions_pb2.CreateCodeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RedeemCode(
+        self,
+        request: _sessions_pb2.RedeemCodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_users_pb2.CreateUserResponse, _abc.Awaitable[_users_pb2.CreateUserResponse]]:
+        """The certificate expires with the session, but not within an hour, and is never renewed."""
 
     @_abc_1.abstractmethod
     def GetSignOn(

@@ -65,6 +65,7 @@ class User(_message.Message):
     FIXED_END_FIELD_NUMBER: _builtins.int
     SUBJECT_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
+    LOCKED_OUT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: Global___UserRole.ValueType
     serial: _builtins.str
@@ -74,7 +75,9 @@ class User(_message.Message):
     fixed_end: _builtins.bool
     """The user was created with a life of the certificate, which renewal must not prolong. An invitation lifts this."""
     subject: _builtins.str
-    """Of a user of single sign-on, who has no certificate: the issuer, a space, and the provider's id of the user."""
+    """Of a user of single sign-on: the issuer, a space, and the provider's id of the user."""
+    locked_out: _builtins.bool
+    """None of those groups has a role now, so the user's certificates are refused."""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -116,10 +119,11 @@ class User(_message.Message):
         fixed_end: _builtins.bool = ...,
         subject: _builtins.str = ...,
         groups: _abc.Iterable[_builtins.str] | None = ...,
+        locked_out: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "invitation", b"invitation", "renewed_at", b"renewed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "fixed_end", b"fixed_end", "groups", b"groups", "invitation", b"invitation", "keys", b"keys", "name", b"name", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "fixed_end", b"fixed_end", "groups", b"groups", "invitation", b"invitation", "keys", b"keys", "locked_out", b"locked_out", "name", b"name", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

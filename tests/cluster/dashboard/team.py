@@ -6,6 +6,7 @@ import signal
 import socket
 import ssl
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPException
@@ -121,6 +122,31 @@ def sign_on(browser: Browser, name: str, path: str = "/") -> Page:
     log_in_at_provider(page, name)
     page.wait_for_url(f"https://{HOST}/**")
     return page
+
+
+def laptop(folder: Path) -> dict[str, str]:
+    """The variables of a user's command line that has its contexts in `folder`, no display and no proxy."""
+    return {"PATH": os.environ["PATH"], "XDG_CONFIG_HOME": str(folder), "SSL_CERT_FILE": str(folder / "root.pem")}
+
+
+@contextmanager
+def adding_context(lab: Lab, root: str, folder: Path) -> Iterator[tuple[subprocess.Popen[str], str, str]]:
+    """`flota context add prod --sso`, with the link and the check code that it has printed."""
+    (folder / "root.pem").write_text(root)
+    # No name server knows the lab's domain.
+    script = f"""import runpy, socket
+look_up = socket.getaddrinfo
+socket.getaddrinfo = lambda host, *a, **k: look_up({lab.nodes["w1"].address!r} if host == {HOST!r} else host, *a, **k)
+runpy.run_module("flota.cli", run_name="__main__")"""
+    command = [sys.executable, "-c", script, "context", "add", "prod", "--sso", f"https://{HOST}"]
+    with subprocess.Popen(command, env=laptop(folder), stderr=subprocess.PIPE, text=True) as process:
+        try:
+            said = "".join(process.stderr.readline() for _ in range(3))
+            found = re.search(r"(https://\S+)\n.* the code (\S+)\.", said)
+            assert found is not None, said
+            yield process, found[1], found[2]
+        finally:
+            process.kill()
 
 
 def log_in_at_provider(page: Page, name: str) -> None:

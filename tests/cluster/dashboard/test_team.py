@@ -1,6 +1,8 @@
 """A viewer, a stack's operator and an admin at the dashboard's route, by invitation and by a provider."""
 
 import re
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -217,7 +219,7 @@ def test_logging_out_ends_an_open_shell(lab: Lab, browser: Browser) -> None:
     expect(page.locator("#ended")).not_to_be_empty()
 
 
-def test_groups_of_a_provider_become_roles(lab: Lab, browser: Browser) -> None:
+def test_groups_of_a_provider_become_roles(lab: Lab, root: str, browser: Browser, tmp_path: Path) -> None:
     w1, users = lab.nodes["w1"], ("sam=staff", "sue=shop-team", "sol=ops", "gus=guests")
     address = f"{w1.address}:9443"
     with (
@@ -229,11 +231,28 @@ def test_groups_of_a_provider_become_roles(lab: Lab, browser: Browser) -> None:
         flota_at(lab.nodes["m1"].host)("dashboard", f"--oidc-issuer=https://{address}", "--oidc-client=flota", *groups,
                                        f"--oidc-secret-file={secret}", f"--oidc-root={scratch}/cert.pem")  # fmt: skip
         check_viewer(sign_on(browser, "sam"))
-        check_operator(sign_on(browser, "sue"))
+        with team.adding_context(lab, root, tmp_path) as (command, link, check_code):
+            operator = sign_on(browser, "sue", link)
+            expect(operator.locator("#check-code")).to_have_text(check_code)
+            operator.get_by_role("button", name="Allow").click()
+            expect(operator.locator("body")).to_contain_text("You can close this tab")
+            said = command.communicate(timeout=60)[1]
+            assert (command.returncode, "Logged in as sue" in said) == (0, True), said
+        check_operator(operator)
         admin = sign_on(browser, "sol", "/nodes")
         expect(admin).to_have_url(f"https://{HOST}/nodes")
         check_admin(admin)
         expect(sign_on(browser, "gus").get_by_role("alert")).to_contain_text("No group of gus@corp.test has a role")
+
+    def as_sue(*arguments: str) -> str:
+        command, variables = [sys.executable, "-m", "flota.cli", "-c", "prod", *arguments], team.laptop(tmp_path)
+        done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60, check=False)
+        return done.stdout + done.stderr
+
+    assert "shop_web" in as_sue("service", "ls")
+    assert "may change only the stack shop" in as_sue("service", "rm", "watcher")
+    flota_at(lab.nodes["m1"].host)("dashboard", "--oidc-group=ops=admin")
+    assert "no group of user sue has a role" in as_sue("service", "ls")
     admin.get_by_role("button", name="Log out").click()
     expect(admin.locator("h1")).to_have_text("Log in to flota")
 

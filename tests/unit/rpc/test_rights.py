@@ -20,7 +20,8 @@ def test_every_call_that_people_make_here_is_in_the_table() -> None:
     """Or it is of one machine only: a new call needs a decision."""
     leaders = {path for path, method in methods().items() if Kind.CALLER_LOCAL in method.callers and method.to_leader}
     of_the_dashboard = {
-        f"/flota.v1.Sessions/{name}" for name in ("OpenSession", "GetSession", "CloseSession", "GetSignOn")
+        f"/flota.v1.Sessions/{name}"
+        for name in ("OpenSession", "GetSession", "CloseSession", "GetSignOn", "CreateCode", "RedeemCode")
     }
     assert set(NEEDED) == leaders - of_the_dashboard
 
