@@ -398,15 +398,18 @@ class RaftNode:
         Raises NoQuorum.
         """
         limit = time.monotonic() + self.config.patience
-        while True:
-            # A round can be lost with a message or a leader: then ask again.
-            pause = min(self.quorum.next_check_in(limit), self.config.heartbeat * 2)
-            future = self._reads.ask()
-            self._wake.set()
-            done, _ = await asyncio.wait({future}, timeout=pause)
-            if done:
-                return future.result()
-            future.cancel()
+        rounds: list[asyncio.Future[None]] = []
+        try:
+            while not any(one.done() for one in rounds):
+                # A round can be lost with a message or a leader, so ask again. An earlier round that was only slow
+                # still counts: otherwise no read would succeed while every round takes longer than this pause.
+                pause = min(self.quorum.next_check_in(limit), self.config.heartbeat * 2)
+                rounds.append(self._reads.ask())
+                self._wake.set()
+                await asyncio.wait(rounds, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for one in rounds:
+                one.cancel()
 
     async def transfer_leadership(self, node_id: str | None = None) -> None:
         """Hand leadership to `node_id`, or to the voter that is furthest along. Returns when we no longer lead.

@@ -96,6 +96,22 @@ def test_the_loss_of_a_quorum_is_told_within_a_second_and_an_election_is_waited_
     live(world, story, monkeypatch)
 
 
+def test_a_read_succeeds_when_every_round_is_slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = DrivenWorld(0, tmp_path)
+
+    async def story() -> None:
+        await world.found()
+        # Gradually, so that no member takes the longer delay for silence.
+        for delay in (0.05, 0.1, 0.15, 0.2):
+            world.delay = (delay, delay)
+            await asyncio.sleep(1)
+        await asyncio.gather(*(node.read_barrier() for node in world.nodes.values()))
+        for node in list(world.nodes.values()):
+            await node.crash()
+
+    live(world, story, monkeypatch)
+
+
 def test_what_is_decided_is_told_with_the_next_entries_and_soon_when_there_are_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
