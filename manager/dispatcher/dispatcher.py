@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from contextlib import nullcontext
 from functools import partial
 from random import Random
 from typing import Any
@@ -139,8 +140,10 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     async def Session(self, request: SessionRequest, context: Any) -> AsyncIterator[SessionMessage]:
         """Raises Unavailable, NotFound (the node was removed), ResourceExhausted, FailedPrecondition (it is over),
         AlreadyExists (the caller is a clone)."""
-        term = await self._fresh()
-        session = term.open_session(current_caller(), request)
+        caller = current_caller()
+        with self._term.keeps_waiting(caller.node_id) if self._term is not None else nullcontext():
+            term = await self._fresh()
+        session = term.open_session(caller, request)
         try:
             async for message in term.session_messages(session):
                 yield message

@@ -7,7 +7,8 @@ they need no locks; what has to be durable goes through the two writers.
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from random import Random
 
 import structlog
@@ -142,6 +143,16 @@ class Term:
 
     # Calls.
 
+    @contextmanager
+    def keeps_waiting(self, node_id: str) -> Iterator[None]:
+        """The node's call to open a session waits for consensus. That time does not count against the node."""
+        began = self._time()
+        self._presence.begin_wait(node_id)
+        try:
+            yield
+        finally:
+            self._presence.end_wait(node_id, began, self._time())
+
     def open_session(self, caller: Caller, request: SessionRequest) -> Session:
         """Register the caller. Raises NotFound, ResourceExhausted, and what `Clones.check` does."""
         node = self._store.nodes.get(caller.node_id)
@@ -185,8 +196,9 @@ class Term:
 
     async def session_messages(self, session: Session) -> AsyncIterator[SessionMessage]:
         """The session's stream. Raises what the session is ended with."""
-        await self._nodes.written(session.node_id)
-        namesakes = await self._namesakes.welcome(session.node_id)
+        with self.keeps_waiting(session.node_id):
+            await self._nodes.written(session.node_id)
+            namesakes = await self._namesakes.welcome(session.node_id)
         warnings = self._warnings_at_join(session.node_id)
         sent: SessionMessage | None = None
         while session.is_open():

@@ -15,6 +15,7 @@ loop, no node is DOWN because a manager is slow:
 
 * When the heartbeats that arrive are late, all nodes get more time (as failure detectors do that estimate the next
   arrival: Chen, Toueg, Aguilera, "On the quality of service of failure detectors", 2002).
+* A node whose call to open a session waits for consensus cannot send heartbeats yet. It is not DOWN meanwhile.
 * When many nodes are missing and some of them are just coming back (another leader, a manager that failed), the others
   may be waiting in the same queue, and get more time. Few missing nodes get the time in which we could accept them all.
 * Of many nodes that are lost at once, some are DOWN at once and the others in the seconds that follow.
@@ -22,7 +23,7 @@ loop, no node is DOWN because a manager is slow:
 
 import heapq
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from random import Random
@@ -118,6 +119,8 @@ class Presence:
         self._changed = changed
         self._nodes: dict[str, _Node] = {}
         self._alarms: list[tuple[float, str]] = []
+        # By node: its calls to open a session that wait for consensus.
+        self._waiting: Counter[str] = Counter()
         # Seconds in which we accept a call now.
         self.accepting = 0.0
         # Nodes that are UNKNOWN or DISCONNECTED, when one of them came last, and whether they were many.
@@ -247,6 +250,20 @@ class Presence:
         self._move(node_id, node, NodeState.NODE_STATE_READY, "")
         return node.session, replaced
 
+    def begin_wait(self, node_id: str) -> None:
+        """The node's call to open a session waits for consensus, until `end_wait`."""
+        self._waiting[node_id] += 1
+
+    def end_wait(self, node_id: str, began: float, now: float) -> None:
+        """After a long wait the node has the time of three heartbeats again, to send one or to repeat its call."""
+        self._waiting[node_id] -= 1
+        if not self._waiting[node_id]:
+            del self._waiting[node_id]
+        node = self._nodes.get(node_id)
+        if node is not None and node.state != NodeState.NODE_STATE_DOWN and now - began > _ON_ITS_WAY:
+            node.heard = max(node.heard, began)
+            self._put(node_id, node, max(node.deadline, now + GRACE * self.asked_period))
+
     def heartbeat(self, node_id: str, session_id: str, now: float) -> float:
         """Seconds until its next one is due. Raises FailedPrecondition for a session that is over or has no stream."""
         session = self.session(node_id, session_id)
@@ -297,7 +314,8 @@ class Presence:
             node = self._nodes.get(node_id)
             if node is None or node.alarm != at or node.state == NodeState.NODE_STATE_DOWN:
                 continue
-            if (until := self._until(node, now)) > now:
+            until = now + _ON_ITS_WAY if node_id in self._waiting else self._until(node, now)
+            if until > now:
                 self._set_alarm(node_id, node, until)
                 continue
             self._lost.append(now)
