@@ -2,8 +2,8 @@
 
 A node needs its own tasks; the secrets, configs and networks that those of them need which have not ended; and, for
 each such network, every peer and service on it, wherever they are. While any service publishes a port in ingress mode,
-every node that is not DOWN needs the ingress network too, and is a peer on it itself: published ports are answered
-everywhere. front_doors.py says what their front doors need besides. Each of these things has a key:
+every node that is not DOWN needs the ingress network too, and is a peer on it itself (entry_nodes.py): published ports
+are answered everywhere. front_doors.py says what their front doors need besides. Each of these things has a key:
 
     ("task", id)  ("secret", id)  ("config", id)  ("network", id)  ("service", network, id)  ("peer", network, task)
 
@@ -20,6 +20,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from flota.manager.confirmations import is_asked
+from flota.manager.dispatcher.networks.entry_nodes import EntryNodes
 from flota.manager.dispatcher.networks.front_doors import FrontDoors
 from flota.manager.dispatcher.networks.front_doors import Key as Key
 from flota.manager.dispatcher.networks.nodes_apart import NodesApart
@@ -105,6 +106,7 @@ class Assignments:
         self._ingress = ""
         self._publishing: set[str] = set()
         self._able: set[str] = set()
+        self._entries = EntryNodes()
         self._doors = FrontDoors(self._hold, self._release)
         self._wan = WanNodes(lambda nodes, keys: touch(nodes, keys, Urgency.SPREAD))
         self._apart = NodesApart()
@@ -378,16 +380,13 @@ class Assignments:
             for task in self._tables.tasks.by("node", node.id):
                 if task.id in self._placements:
                     self._set_peers(task)
-        if able and node.id not in self._able:
-            self._able.add(node.id)
+        for node_id in self._entries.set_node(node, endpoint.vtep if endpoint is not None else ""):
             if self._publishing:
-                self._join_mesh(node.id)
-        elif not able and node.id in self._able:
+                self._set_node_peer(node_id)
+        if able != (node.id in self._able):
+            self._able ^= {node.id}
             if self._publishing:
-                self._leave_mesh(node.id)
-            self._able.remove(node.id)
-        elif able and moved and self._publishing:
-            self._set_node_peer(node.id)
+                (self._hold if able else self._release)(node.id, ("network", self._ingress))
         self._set_door(node)
 
     def _set_policy_support(self, node_id: str, has_it: bool) -> None:
@@ -423,31 +422,35 @@ class Assignments:
         if is_so and service.id not in self._publishing:
             self._publishing.add(service.id)
             if len(self._publishing) == 1:
-                for node_id in sorted(self._able):
-                    self._join_mesh(node_id)
+                self._form_mesh()
         elif not is_so and service.id in self._publishing:
             if len(self._publishing) == 1:
                 self._dissolve_mesh()
             self._publishing.discard(service.id)
 
+    def _form_mesh(self) -> None:
+        for node_id in self._entries:
+            self._set_node_peer(node_id)
+        for node_id in sorted(self._able):
+            self._hold(node_id, ("network", self._ingress))
+
     def _dissolve_mesh(self) -> None:
         if self._publishing:
+            for node_id in self._entries:
+                self._drop_peer(self._ingress, node_id)
             for node_id in sorted(self._able):
-                self._leave_mesh(node_id)
+                self._release(node_id, ("network", self._ingress))
             self._publishing.clear()
 
-    def _join_mesh(self, node_id: str) -> None:
-        self._set_node_peer(node_id)
-        self._hold(node_id, ("network", self._ingress))
-
-    def _leave_mesh(self, node_id: str) -> None:
-        self._drop_peer(self._ingress, node_id)
-        self._release(node_id, ("network", self._ingress))
-
     def _set_node_peer(self, node_id: str) -> None:
+        if node_id not in self._entries:
+            self._drop_peer(self._ingress, node_id)
+            return
         peer = node_peer(self._ingress, node_id, self._endpoints[node_id], self._is_encrypted)
-        self._peers.setdefault(self._ingress, {})[node_id] = AssignmentChange(action=_UPDATE, peer=peer)
-        self._touch_peer(self._ingress, node_id, Urgency.SPREAD)
+        peers = self._peers.setdefault(self._ingress, {})
+        if node_id not in peers or peers[node_id].peer != peer:
+            peers[node_id] = AssignmentChange(action=_UPDATE, peer=peer)
+            self._touch_peer(self._ingress, node_id, Urgency.SPREAD)
 
     def _set_cluster(self, cluster: Cluster) -> bool:
         """Whether routes are to be resolved again."""

@@ -182,6 +182,8 @@ async def step(world: World, rng: Random) -> None:
         node = Node(id=rng.choice(NODES))
         node.description.data_path_address = rng.choice(["", "10.1.0.1", "10.1.0.2"])
         node.status.state = rng.choice([READY_NODE, READY_NODE, DOWN])
+        if node.status.state == DOWN and rng.random() < 0.5:
+            node.status.silent_since.seconds = 1
         await world.put(node)
     elif dice < 0.97:
         mesh = store.networks.get("n0")
@@ -429,7 +431,7 @@ async def test_nodes_on_an_encrypted_mesh_know_each_others_keys() -> None:
     assert [key.public_key for key in world.tell("w1")["peer", "n0", "w2"].tunnel_keys] == [b"key"]
 
 
-async def test_a_node_that_goes_down_leaves_the_mesh_and_comes_back() -> None:
+async def test_a_node_that_ends_its_session_leaves_the_mesh_and_comes_back() -> None:
     world = await mesh_world()
     await world.put(publishing("web", INGRESS))
     await world.put(task("t1", "w2", "n0", state=RUNNING))
@@ -454,6 +456,21 @@ async def test_a_node_that_goes_down_leaves_the_mesh_and_comes_back() -> None:
     assert held.ids("peer") == {"w1", "w2", "t1"}
     assert held["peer", "n0", "w2"].vtep == held["peer", "n0", "t1"].vtep == "10.1.0.9"
     assert comparable(world.tell("w2")) == comparable(world.anew("w2"))
+
+
+async def test_a_silent_node_still_gets_replies_until_another_node_has_its_address() -> None:
+    world = await mesh_world()
+    await world.put(publishing("web", INGRESS))
+    world.tell("w1")
+    there = {"data_path_address": "10.1.0.2"}
+    await world.put(Node(id="w2", description=there, status={"state": DOWN, "silent_since": {"seconds": 1}}))
+    assert world.tell("w1").ids("peer") == world.anew("w1").ids("peer") == {"w1", "w2"}
+    await world.put(Node(id="w4", description=there, status={"state": READY_NODE}))
+    assert world.tell("w1").ids("peer") == world.anew("w1").ids("peer") == {"w1", "w4"}
+    await world.remove(world.store.nodes.get("w4"))
+    assert world.tell("w1").ids("peer") == {"w1", "w2"}
+    await world.remove(world.store.nodes.get("w2"))
+    assert world.tell("w1").ids("peer") == {"w1"}
 
 
 async def test_the_route_of_the_dashboard_alone_opens_the_front_doors() -> None:

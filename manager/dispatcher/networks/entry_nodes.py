@@ -1,0 +1,42 @@
+"""The nodes through which connections may enter the ingress network. Pure.
+
+Other nodes keep a route to each of them for replies. A node that is DOWN because it is silent stays one: its kernel and
+its reverse proxy may still take connections, while only its daemon stalls or its link to the managers is broken.
+"""
+
+from collections.abc import Iterator
+
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeState
+
+
+class EntryNodes:
+    """A part of the assignments (assignments.py)."""
+
+    def __init__(self) -> None:
+        self._vteps: dict[str, str] = {}
+        # VXLAN endpoint → its nodes, and whether each is up.
+        self._nodes_at: dict[str, dict[str, bool]] = {}
+
+    def __contains__(self, node_id: str) -> bool:
+        nodes = self._nodes_at.get(self._vteps.get(node_id, ""), {})
+        # A silent node whose address another node has is gone, and its tunnel keys would displace that node's.
+        return node_id in nodes and (nodes[node_id] or len(nodes) == 1)
+
+    def __iter__(self) -> Iterator[str]:
+        return (node_id for node_id in sorted(self._vteps) if node_id in self)
+
+    def set_node(self, node: Node, vtep: str) -> list[str]:
+        """`vtep` is empty if the node has none, or was removed. Returns the nodes that may have come or gone."""
+        affected = {node.id}
+        if former := self._vteps.pop(node.id, ""):
+            del self._nodes_at[former][node.id]
+            affected.update(self._nodes_at[former])
+            if not self._nodes_at[former]:
+                del self._nodes_at[former]
+        is_up = node.status.state != NodeState.NODE_STATE_DOWN
+        if vtep and (is_up or node.status.HasField("silent_since")):
+            self._vteps[node.id] = vtep
+            self._nodes_at.setdefault(vtep, {})[node.id] = is_up
+            affected.update(self._nodes_at[vtep])
+        return sorted(affected)
