@@ -15,7 +15,9 @@ async def after_refusal(node: Node, managers: Sequence[str]) -> bool:
     identity = node.identity
     if identity is None or is_good(identity.certificate, certificate.now()):
         return False
-    node.other_clock = await _ask(managers)
+    # This node's own manager has the same clock, so it is no witness.
+    own = node.record.advertise_address if node.record is not None else ""
+    node.other_clock = await _ask([address for address in managers if address != own])
     clock_is_wrong = node.other_clock is not None and is_good(identity.certificate, node.other_clock.now())
     if clock_is_wrong or not node.is_manager or node.signing_error:
         return False

@@ -191,6 +191,21 @@ async def test_a_certificate_that_ran_out_is_told_from_a_wrong_clock(
     assert state_of(node, AgentStatusResponse()) == (InfoResponse.STATE_ACTIVE, "")
 
 
+async def test_a_running_manager_whose_certificate_ran_out_signs_another(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address = free_address()
+    await join.init(node, InitRequest(listen_address=address))
+    later = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=366)
+    # The lock keeps the node's own renewal away.
+    async with node.lock:
+        with monkeypatch.context() as patched:
+            patched.setattr(certificate, "now", lambda: later)
+            assert node.expired
+            assert await after_refusal(node, [address])
+            assert not node.expired
+
+
 async def test_a_machine_whose_worker_does_not_run_becomes_no_node(tmp_path: Path) -> None:
     node = make_node(tmp_path, [str(tmp_path / "nothing")])
     await node.start()
