@@ -20,6 +20,7 @@ PERIOD = 10
 _REPORT_LAG, _RECOVERY = 7.0, 15.0
 _TICK = 'read -r time _ </proc/uptime; echo "$time $FLOTA_RUN" >>/storm/ticks'
 _PORT = 8099
+_PASSED_OVER = ("missed", "skipped")
 _HOOK = """#!/bin/sh
 read -r time _ </proc/uptime
 printf '%s %s\\n' "$time" "$(head -c "$CONTENT_LENGTH")" >>/storm/messages
@@ -99,11 +100,25 @@ def scheduled_times_lost_or_doubled(record):
             yield moment, f"the run of this instant was made {counts[scheduled_time]} times"
         elif state == "succeeded" and not counts[scheduled_time]:
             yield moment, "the run of this instant is said to have succeeded, and was not made"
-        elif state is None and before not in ("missed", "skipped"):
+        elif state is None and before not in _PASSED_OVER and not _is_listed_earlier(record, moment):
             yield moment, "this instant is not in the history"
         elif not counts[scheduled_time] and state != "running" and not _could_not_run(record, scheduled_time):
             yield moment, f"this instant got no run ({state or before}), and no fault or late run explains that"
         before = state or before
+
+
+def _is_listed_earlier(record, moment):
+    """Whether the instant passed while a leader's clock was behind, and the history has an entry from that clock.
+
+    One entry stands for all instants that the correction jumps over, and has the time of the first of them.
+    """
+    observed = record.scheduled
+    passed_over = [at - observed.offset for at, state in observed.states.items() if state in _PASSED_OVER]
+    return any(
+        event.clock_ahead < 0 and event.covers(moment) and event.covers(at - event.clock_ahead, PERIOD)
+        for event in record.events
+        for at in passed_over
+    )
 
 
 def _could_not_run(record, scheduled_time):

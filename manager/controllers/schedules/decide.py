@@ -15,7 +15,7 @@ from flota.manager.operations import runs
 from flota.manager.store import ReadTables
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.rules.schedules import check_schedule
-from flota.specs.schedules import CATCH_UP_SECONDS, asks_for_runs, run_name, schedule_of
+from flota.specs.schedules import CATCH_UP_SECONDS, all_runs, asks_for_runs, run_name, schedule_of
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.objects_pb2 import ScheduleStatus, Service
@@ -51,7 +51,7 @@ def decide(stored: Service, tables: ReadTables, now: float, found_by: float = 0.
     try:
         _follow_zone_and_clock(service, tables, now)
         if _due_at(status, found_by) <= now:
-            _take_scheduled_time(service, now, refusal)
+            _take_scheduled_time(service, now, refusal, tables.waits_restart_at)
     except BadValue as error:
         runs.pass_over(status, JobRun.STATE_REFUSED, int(now), error.of("schedule"))
         status.next_at.seconds = int(now) + CATCH_UP_SECONDS
@@ -108,8 +108,8 @@ def _follow_zone_and_clock(service: Service, tables: ReadTables, now: float) -> 
         runs.plan_from(service, now)
 
 
-def _take_scheduled_time(service: Service, now: float, refusal: str) -> None:
-    """Only the newest instant that is due gets a run."""
+def _take_scheduled_time(service: Service, now: float, refusal: str, stepped_to: float) -> None:
+    """Only the newest instant that is due gets a run. `stepped_to`: the clock's reading after its last step."""
     status, cron, schedule = service.schedule_status, runs.cron_of(service), schedule_of(service)
     first, after = status.next_at.seconds, seconds(status.planned_until)
     planned = cron.newest_between(after, now) if cron is not None else None
@@ -123,6 +123,9 @@ def _take_scheduled_time(service: Service, now: float, refusal: str) -> None:
         runs.pass_over(
             status, JobRun.STATE_MISSED, first, "no leader was there; of several runs only the newest is due"
         )
+    if planned < stepped_to and any(run.planned_at.seconds == planned and run.iteration for run in all_runs(status)):
+        # The clock was far behind for a moment, and its correction has passed this instant a second time.
+        return
     catch_up = nanoseconds_of(schedule.catch_up) or CATCH_UP_SECONDS * NANO
     if now - planned > catch_up / NANO:
         runs.pass_over(status, JobRun.STATE_MISSED, planned, f"no leader was there within {format_duration(catch_up)}")

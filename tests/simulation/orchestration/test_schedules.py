@@ -374,6 +374,19 @@ async def test_a_clock_that_is_set_back_a_little_repeats_no_run():
 
 
 @on_virtual_time
+async def test_a_clock_that_was_far_behind_for_a_moment_repeats_no_run():
+    async with jobs() as world:
+        clock = LeadersClock(world)
+        await world.add()
+        await world.until_time("01:05:00")
+        for step in (-86400, 86400):
+            await clock.step(step)
+            await asyncio.sleep(60)
+        await world.until_time("02:30:00")
+        assert world.started() == ["2026-01-01T01:00:00Z", "2026-01-01T02:00:00Z"]
+
+
+@on_virtual_time
 async def test_a_clock_that_was_far_ahead_does_not_end_the_schedule():
     async with jobs() as world:
         clock = LeadersClock(world)

@@ -5,7 +5,7 @@ import pytest
 from flota.manager.operations.runs import pass_over
 from flota.v1.objects_pb2 import ScheduleStatus
 from flota.v1.schedules_pb2 import JobRun
-from tests.storm.record import Record
+from tests.storm.record import Event, Record
 from tests.storm.schedules import Observed, note_history, notices_repeated, scheduled_times_lost_or_doubled
 
 
@@ -30,6 +30,13 @@ def test_scheduled_times_that_share_an_entry_are_in_the_history(skipped, lost):
         pass_over(status, JobRun.STATE_SKIPPED, scheduled_time, "the run before was still going")
     note_history(states, status)
     assert len(list(scheduled_times_lost_or_doubled(Record(scheduled=Observed(states))))) == lost
+
+
+@pytest.mark.parametrize(("listed", "lost"), [({-80: "missed"}, 0), ({-200: "missed"}, 1)])
+def test_the_entry_for_a_corrected_clock_has_that_clock_s_time(listed, lost):
+    observed = Observed({10: "succeeded", 30: "succeeded"} | listed, [10, 30])
+    record = Record(scheduled=observed, events=[Event("the clock is behind", 12, 34, clock_ahead=-100)], began=5)
+    assert len(list(scheduled_times_lost_or_doubled(record))) == lost
 
 
 @pytest.mark.parametrize(("lines", "count"), [(["a", "Resolved: a", "a"], 0), (["a", "a"], 1), (["Resolved: a"], 1)])
