@@ -1,11 +1,14 @@
 """Tasks on unreachable nodes, with real daemons and containers (docs/reference/failures.md)."""
 
+import socket
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from flota.v1.types_pb2 import NODE_STATE_DOWN
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
+from tests.storm.faults import suspended
 
 
 def test_tasks_outlast_a_cut_and_a_restart_of_their_daemon(make_lab) -> None:
@@ -41,3 +44,18 @@ def test_tasks_outlast_a_cut_and_a_restart_of_their_daemon(make_lab) -> None:
         assert "its daemon stopped in order" in m1.flota("events", "--since", "10m", "--until", "0s")
         assert running() == before
         assert swarm.containers("w1") == 2
+
+        def w1_answers() -> bool:
+            with suppress(OSError), socket.create_connection((lab.nodes["w1"].address, 8080), timeout=2):
+                return True
+            return False
+
+        web = ("--name", "web", "--init", "--publish", "8080:80", "--constraint", "node.role==manager")
+        m1.flota("service", "create", "--detach", *web, "busybox", "busybox", "httpd", "-f")
+        wait_until(w1_answers, "w1 answers the published port", 60)
+        with suspended(swarm, "w1"):
+            wait_until(lambda: swarm.nodes()["w1"].status.state == NODE_STATE_DOWN, "w1 is down", 60)
+            # Once m1 has started a later task, it has also applied what it was told about w1.
+            create("later", "--publish", "8081:80", "--constraint", "node.role==manager")
+            wait_until(lambda: swarm.running("later").total() == 1, "a later task runs", 60)
+            assert w1_answers()

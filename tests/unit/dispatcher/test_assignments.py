@@ -458,7 +458,7 @@ async def test_a_node_that_ends_its_session_leaves_the_mesh_and_comes_back() -> 
     assert comparable(world.tell("w2")) == comparable(world.anew("w2"))
 
 
-async def test_a_silent_node_still_gets_replies_until_another_node_has_its_address() -> None:
+async def test_an_unreachable_node_still_gets_replies_until_another_node_has_its_address() -> None:
     world = await mesh_world()
     await world.put(publishing("web", INGRESS))
     world.tell("w1")

@@ -35,7 +35,9 @@ class SlowProposer(LocalProposer):
 
 
 @pytest.mark.parametrize(("read", "failing_reads", "commit"), [(2.9, 0, 0), (3, 4, 0), (0, 0, 4)])
-def test_a_node_that_waits_for_its_session_stays_up_until_it_falls_silent(monkeypatch, read, failing_reads, commit):
+def test_a_node_that_waits_for_its_session_is_down_only_when_its_heartbeats_end(
+    monkeypatch, read, failing_reads, commit
+):
     monkeypatch.setattr("flota.manager.dispatcher.dispatcher.current_caller", lambda: Caller(Kind.CALLER_WORKER, "w1"))
 
     async def story():
