@@ -27,6 +27,8 @@ _HOST, _PORT = "vault.lan", 8081
 _PAGE = "kept-in-the-vault"
 _SERVER = f"mkdir -p /www; echo {_PAGE} >/www/index.html; exec httpd -f -p {_PORT} -h /www"
 _NETWORK = "encrypted"
+_FORWARD = f"""flota forward vault $1:{_PORT} >&2 & trap "kill $!" EXIT
+for _ in $(seq 15); do sleep 1; timeout 10 busybox wget -Y off -qO- http://127.0.0.1:$1 && exit; done; exit 1"""
 # ETH_P_ALL of linux/if_ether.h.
 _ALL_PROTOCOLS = 3
 # X509_V_FLAG_NO_CHECK_TIME of openssl/x509_vfy.h.
@@ -227,7 +229,42 @@ class Features:
         if line not in self._flota("service", "logs", "--raw", "--tail", "5", "archive"):
             raise Failed(f"the log lacks {line}")
 
-    USES = (
+    def one_off_task(self, number):
+        """A command with a secret in a variable runs at most once, and its status is returned."""
+        name, runs = f"tool{number}", self._folder / f"runs{number}"
+        runs.touch()
+        with self._removing("service", "rm", name):
+            self._flota(
+                *("service", "create", "--quiet", "--name", name, "--replicas", "0"),
+                *("--mount", f"type=bind,source={runs},target=/runs", "--secret", "source=backup-password,env=KEY"),
+                "busybox:latest",
+            )
+            try:
+                output = self._flota("run", name, "sh", "-c", "echo $KEY | tee -a /runs")
+            finally:
+                if len(runs.read_text().split()) > 1:
+                    raise Wrong("a one-off command ran twice")
+        expect((output, runs.read_text()), ("secret0", "secret0\n"), "what a one-off command printed and wrote")
+
+    def forwarded_port(self, number):
+        expect(self._run("sh", "-c", _FORWARD, "sh", str(20000 + number)), _PAGE, "the page through a forwarded port")
+
+    def archived_log(self, number):
+        """A task that has passed an HTTP health check is removed, and a search still finds its line."""
+        name, line = f"brief{number}", f"line-{number}-of-a-removed-task"
+        with self._removing("service", "rm", name):
+            self._flota(
+                *("service", "create", "--quiet", "--name", name, "--init", "--update-monitor", "1s"),
+                *("--health-http", str(_PORT), "--health-interval", "1s", "--health-start-period", "1m"),
+                *("busybox:latest", "sh", "-c", f"echo {line} $HOSTNAME; {_SERVER}"),
+            )
+        lines = self._flota("logs", "--raw", "--grep", line, name).splitlines()
+        if not lines:
+            raise Failed(f"the search does not find {line}")
+        expect(sorted(lines), sorted(set(lines)), "the list of lines found")
+
+    # These work on the previous release too.
+    RELEASED_USES = (
         https,
         encrypted_network,
         built_image,
@@ -237,6 +274,7 @@ class Features:
         docker_api,
         exec_and_logs,
     )
+    USES = (*RELEASED_USES, one_off_task, forwarded_port, archived_log)
 
 
 @contextmanager

@@ -4,13 +4,22 @@ import sys
 from pathlib import Path
 
 from tests.storm import faults
+from tests.storm.features import Features
 from tests.storm.storm import Storm
 
 # The previous release is not expected to survive the newer faults.
 FAULTS = (faults.cut, faults.cut_leader, faults.stall, faults.crash, faults.drain, faults.reboot)
 
 
+class ReleasedFeatures(Features):
+    """The feature level rises only ten minutes after the upgrade, which a short storm does not reach."""
+
+    USES = Features.RELEASED_USES
+
+
 class UpgradeStorm(Storm):
+    features_kind = ReleasedFeatures
+
     def _series(self, chosen, end):
         """One node is upgraded before each of the first faults, however long that takes."""
         for node, fault in zip(self.lab.nodes, self._shuffled(chosen), strict=False):
