@@ -10,7 +10,7 @@ from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task
 from flota.v1.objects_pb2 import Cluster
 from tests.unit.cli.service_flags import created, updated
-from tests.unit.specs.test_settings import check_api, check_compose_file
+from tests.unit.specs.round_trips import check_api, check_compose_file
 from tests.unit.stacks.help import refusal, spec
 
 VOLUMES = "volumes: {local: , share: {driver_opts: {type: nfs, device: ':/x', o: addr=nas}}}"

@@ -15,8 +15,8 @@ from flota.client.sign_on import SignedOn, origin_of, sign_on
 from flota.dashboard.people import SESSION_COOKIE
 from flota.v1.sessions_pb2 import OpenSessionRequest
 from tests.unit.dashboard.conftest import Site
+from tests.unit.dashboard.logins import log_in
 from tests.unit.dashboard.routed import ISSUER, routed
-from tests.unit.dashboard.test_team import log_in
 
 __all__ = ["routed"]
 

@@ -31,6 +31,7 @@ from flota.v1.sessions_pb2 import GetSessionRequest, GetSignOnRequest, OpenSessi
 from flota.v1.specs_pb2 import ServiceSpec, SignOnConfig
 from flota.v1.users_pb2 import InviteUserRequest, RemoveUserRequest, UpdateUserRequest
 from tests.unit.dashboard.conftest import Site
+from tests.unit.dashboard.logins import log_in
 from tests.unit.dashboard.routed import GROUPS, HOST, ISSUER, configure, create, routed
 
 __all__ = ["routed"]
@@ -38,19 +39,6 @@ __all__ = ["routed"]
 
 def publish(spec: ServiceSpec) -> None:
     spec.endpoint.ports.add(target_port=1, published_port=8443)
-
-
-async def log_in(site: Site, name: str, role: str, *stacks: str) -> str:
-    """Returns the path of the link."""
-    invited = await site.cluster.session.users.InviteUser(InviteUserRequest(name=name, role=ROLES[role], stacks=stacks))
-    path = f"/invite/{invited.secret}"
-    assert f"Welcome, {name}" in await site.get(path)
-    async with site.client.post(site.url(path), allow_redirects=False) as answer:
-        cookie = answer.cookies[SESSION_COOKIE]
-    assert (cookie["secure"], cookie["httponly"]) == (True, True)
-    site.client.headers["Cookie"] = f"{SESSION_COOKIE}={cookie.value}"
-    site.csrf = re.findall(r'name="csrf" value="([^"]+)"', await site.get("/"))[0]
-    return path
 
 
 async def offered(site: Site, path: str) -> set[str]:

@@ -24,7 +24,7 @@ from flota.worker.logs.archive_reader import ArchiveReader
 from flota.worker.logs.files import LogFile
 from tests.unit.dispatcher.swarm import Swarm
 from tests.unit.logs.conmon import Conmon
-from tests.unit.logs.test_publisher import Scene, Subscriber
+from tests.unit.logs.scene import Scene, Subscriber
 
 STOPPED, FAILED = TaskStatus(state=TaskState.TASK_STATE_SHUTDOWN), TaskStatus(state=TaskState.TASK_STATE_FAILED)
 

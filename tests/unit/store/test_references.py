@@ -17,17 +17,18 @@ NOT_INDEXED = {
         Task.spec Task.networks Service.endpoint Task.endpoint Service.slot_addresses HttpRoute.resolution
         Service.image_limits Task.image_limits
     """,
+    "hooks that cannot have an image": "ContainerSpec.post_start ContainerSpec.pre_stop",
     "repeats an id that is indexed": "SecretReference.secret_name ConfigReference.config_name",
     "a record of the past": """
         Decision.by TaskStatus.applied_by StackRun.started_by Acknowledgement.by Renumbering.network_ids
     """,
     "ends by itself when its user is removed": "StackRun.owner Cluster.sessions",
-    "a path, node or backup target": """
+    "a path, node, task or backup target": """
         Mount.target Mount.image_subpath Device.target HiddenVolume.target HiddenVolume.image_path VolumeMove.target_id
-        BackupSearch.target BackupStatus.target Recovery.target LostVolume.target LostVolume.targets
+        BackupSearch.target BackupStatus.target Recovery.target LostVolume.target LostVolume.targets OneOff.target_id
     """,
     "a value, not a reference": """
-        ContainerSpec.user HttpRoute.users SignOnConfig.client_secret NodeDescription.network_devices
+        ContainerSpec.user Hook.user HttpRoute.users SignOnConfig.client_secret NodeDescription.network_devices
     """,
 }
 EXEMPT = {f"flota.v1.{name}" for names in NOT_INDEXED.values() for name in names.split()}

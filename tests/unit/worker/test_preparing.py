@@ -10,16 +10,14 @@ from flota.templates import Strings
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Config, Secret, Task
-from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount, Platform
+from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import BadContainer, ContainerError, PlacedFile
 from flota.worker.tasks.health import Check
 from flota.worker.tasks.preparing import decide, prepare
-from flota.worker.tasks.secret_files import SecretFiles
-from flota.worker.tasks.template import NodeFacts, as_it_runs, expanded, render_payload
+from flota.worker.tasks.template import as_it_runs, expanded, render_payload
 from tests.unit.worker.node import FakeImage, Node, task
-
-NODE = NodeFacts("n1", "host-one", Platform(os="linux", architecture="x86_64"), {"zone": "east"})
+from tests.unit.worker.payloads import NODE, payloads
 
 
 def service() -> Task:
@@ -89,18 +87,6 @@ def test_templates_in_mounts() -> None:
     (made,) = expanded(one, NODE).spec.container.mounts
     assert (made.source, made.target, dict(made.volume_labels)) == ("data-3", "/n1", {"of": "web"})
     assert dict(made.volume_driver.options) == {"o": "uid=3"}
-
-
-def payloads(**contents: bytes) -> SecretFiles:
-    known = SecretFiles()
-    changes = []
-    for name, data in contents.items():
-        kind = Secret if name.startswith("secret") else Config
-        one = kind(id=name)
-        one.spec.annotations.name, one.spec.data = name, data
-        changes.append(AssignmentChange(secret=one) if isinstance(one, Secret) else AssignmentChange(config=one))
-    known.apply(changes, complete=True)
-    return known
 
 
 def fail(what: str, text: str) -> str:

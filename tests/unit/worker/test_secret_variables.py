@@ -10,7 +10,7 @@ from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.tasks.preparing import prepare
 from flota.worker.tasks.template import as_it_runs, expanded, render_payload, with_secrets
 from tests.unit.worker.node import Node, task, virtual
-from tests.unit.worker.test_preparing import NODE, payloads
+from tests.unit.worker.payloads import NODE, payloads
 
 
 def service(*variables: str) -> Task:
