@@ -252,7 +252,7 @@ def test_groups_of_a_provider_become_roles(lab: Lab, root: str, browser: Browser
     assert "shop_web" in as_sue("service", "ls")
     assert "may change only the stack shop" in as_sue("service", "rm", "watcher")
     flota_at(lab.nodes["m1"].host)("dashboard", "--oidc-group=ops=admin")
-    assert "no group of user sue has a role" in as_sue("service", "ls")
+    assert "no group of user sue@corp.test has a role" in as_sue("service", "ls")
     admin.get_by_role("button", name="Log out").click()
     expect(admin.locator("h1")).to_have_text("Log in to flota")
 
