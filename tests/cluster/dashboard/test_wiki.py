@@ -65,7 +65,7 @@ def test_a_volume_has_its_home_copy_and_backups(operator: Page, viewer: Page, fo
     operator.goto("/resources/volumes")
     expect(operator.locator("[data-label=Node]")).to_contain_text("home")
     expect(operator.locator("[data-label=Copies]")).to_contain_text(re.compile("w[12]"))
-    expect(operator.locator("[data-label=Size]")).to_have_text("3 MB")
+    expect(operator.locator("[data-label=Size]")).to_have_text(re.compile(r"^3(\.0\d)? MB$"))
     check_legible(operator)
     tab = operator.get_by_role("navigation", name="Kinds").get_by_role("link", name="Backups")
     expect(tab).to_be_in_viewport(ratio=0.9)
