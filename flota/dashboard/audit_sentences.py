@@ -11,8 +11,11 @@ _PHRASES = {
     "Attach": "attach to task {}",
     "AttachTo": "attach to container {}",
     "BackUp": "back up {}",
+    "BeginUpgrade": "begin the upgrade of node {}",
+    "CancelVolumeMove": "cancel the move of volume {}",
     "CertifyUser": "create a certificate for user {}",
     "ContainerChanges": "read the changes of container {}",
+    "CopyPackage": "copy a package to node {}",
     "CreateDebugTask": "start a debug container beside task {}",
     "CreateRunTask": "run a one-off task of service {}",
     "DecideRelease": "promote or abort the release of stack {}",
@@ -20,17 +23,22 @@ _PHRASES = {
     "ExecIn": "run a command in container {}",
     "Forward": "forward a port to {}",
     "GetJoinTokens": "read the join tokens",
+    "GetPackage": "get a package from node {}",
     "GetUnlockKey": "read the unlock key",
     "OpenSession": "log in by {}",
     "PauseUpdate": "pause the update of service {}",
     "PromoteUpdate": "promote the update of service {}",
     "PromoteVolume": "promote a copy of volume {}",
+    "PurgeLogs": "purge the logs of {}",
+    "PutPackage": "upload a package to node {}",
     "RedeemCode": "get a certificate by {}",
     "RemoveBackups": "remove backups of {}",
     "RenewCertificate": "renew a certificate",
+    "RestoreVolume": "restore a backup of {}",
     "ResumeUpdate": "resume the update of service {}",
     "RollbackService": "roll back service {}",
     "RollbackStack": "roll back stack {}",
+    "RunService": "start a run of service {}",
     "SuspendStack": "suspend or resume stack {}",
     "TransferOwnership": "transfer the schedules and followed stacks of user {}",
     "UpdateCluster": "update the swarm's settings",
@@ -40,7 +48,7 @@ _PHRASES = {
 _REGULAR = """
 abort acknowledge accept attach back connect create deploy export follow import invite load move pause promote prune
 pull push rebalance reboot recover remove rename renew restore resume roll save signal start suspend sync test unfollow
-update forward
+update forward purge upload
 """
 _PAST = {verb: f"{verb.removesuffix('e')}ed" for verb in _REGULAR.split()} | {
     "begin": "began",

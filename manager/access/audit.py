@@ -212,7 +212,8 @@ class Audit(audit_pb2_grpc.AuditServicer):
         if ids := getattr(request, "node_ids", None):
             nodes = ((id, self._store.nodes.get(id)) for id in ids[:PAGE])
             return ", ".join(one.description.hostname if one is not None else id for id, one in nodes)
-        if id := getattr(request, "node_id", ""):
+        # Beside a name, a node only says where.
+        if (id := getattr(request, "node_id", "")) and not getattr(request, "name", ""):
             node = self._store.nodes.get(id)
             return str(node.description.hostname if node is not None else id)
         named = getattr(getattr(request, "spec", None), "annotations", request)

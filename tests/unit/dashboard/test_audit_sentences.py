@@ -3,6 +3,7 @@
 import pytest
 
 from flota.dashboard.audit_sentences import change_sentence, sentence
+from flota.rpc.answering import RECORDED
 from flota.v1.audit_pb2 import AuditChange, AuditRecord
 
 
@@ -29,3 +30,8 @@ def test_a_record(call: str, subject: str, error: str, text: str) -> None:
 )  # fmt: skip
 def test_a_change(old: str, new: str, text: str) -> None:
     assert change_sentence(AuditChange(field="a", old=old, new=new)) == text
+
+
+def test_every_recorded_call_has_a_phrase() -> None:
+    sentences = (sentence(AuditRecord(who="root", call=path.rpartition("/")[2])) for path in RECORDED)
+    assert [text for text in sentences if text.startswith("root called")] == []

@@ -11,6 +11,7 @@ from flota.rpc.contract import methods
 from flota.v1.audit_pb2 import AuditRecord, ListAuditRequest
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import RemoveNodeRequest, UpdateNodeRequest
+from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.unit.control.cluster import Cluster
 
 
@@ -32,6 +33,15 @@ async def test_calls_are_written_with_names_and_ends() -> None:
     assert (one.who, one.address, one.call, one.subject, one.error) == ("root", "", "UpdateNode", "m1", "")
     assert (two.who, two.address, two.subject, len(two.error)) == ("user ann", "10.0.0.9", "gone", 300)
     assert list((await log.ListAudit(ListAuditRequest(user="ann"), None)).records) == [two]
+
+
+async def test_a_promotion_names_its_volume_and_its_dry_run_is_not_recorded() -> None:
+    cluster = Cluster()
+    node_id, log = await cluster.begin("m1"), Audit(cluster.store, cluster.clock)
+    for dry_run in (True, False):
+        request = PromoteVolumeRequest(name="data", node_id=node_id, dry_run=dry_run)
+        log.note(methods()["/flota.v1.VolumeCopies/PromoteVolume"], LOCAL, request)("")
+    assert [one.subject for one in log._waiting] == ["data"]
 
 
 async def test_the_oldest_go(monkeypatch: pytest.MonkeyPatch) -> None:
