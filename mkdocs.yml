@@ -42,6 +42,7 @@ nav:
   - Guides:
       - Deploy:
           - guides/deploy-a-stack.md
+          - guides/develop.md
           - guides/rollback.md
           - guides/canaries.md
           - guides/git.md

@@ -1,4 +1,4 @@
-"""The storm's images, storm/postgres and storm/nginx, built from Debian's packages and cached in .cache.
+"""Images of real programs, built from Debian's packages and cached in .cache: the storm's, and those of a guide.
 
 Each has busybox, a few programs and the libraries that they link to: every node of the lab has to unpack them.
 """
@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from flota.lab import busybox
@@ -20,31 +20,45 @@ from flota.lab import busybox
 CACHE = Path(__file__).resolve().parents[2] / ".cache" / "storm"
 _POSTGRES = "usr/lib/postgresql/15"
 _PATH = f"PATH=/{_POSTGRES}/bin:/usr/sbin:/usr/bin:/bin"
-_PACKAGES = "postgresql-15,nginx,libc-bin"
+_PACKAGES = "postgresql-15,nginx,libc-bin,python3-flask,python3-psycopg2"
+_PYTHON = "usr/lib/python3.11"
 _DATABASE_USER = 999
 
 
 @dataclass(frozen=True)
 class Image:
-    """`programs` and `data` are paths in Debian's packages; `owned` are empty directories of the image's user."""
+    """`programs` (patterns) and `data` are paths in Debian's packages; `owned` are empty directories of its user."""
 
     programs: tuple[str, ...]
     data: tuple[str, ...] = ()
     files: dict[str, str] = field(default_factory=dict)
     owned: tuple[str, ...] = ()
     user: int = 0
+    # Further keys of its configuration.
+    config: dict[str, object] = field(default_factory=dict)
+    # A command that is run in its files when they are complete.
+    finish: tuple[str, ...] = ()
 
+
+_DATABASE = Image(
+    programs=(
+        *(f"{_POSTGRES}/bin/{name}" for name in ("postgres", "initdb", "psql", "pg_amcheck")),
+        *(f"{_POSTGRES}/lib/{name}.so" for name in ("plpgsql", "dict_snowball", "amcheck")),
+    ),
+    data=("usr/share/postgresql/15",),
+    owned=("data", "var/run/postgresql", "usr/share/zoneinfo"),
+    user=_DATABASE_USER,
+)
+# What the manual needs of the official image's entrypoint.
+_ENTRYPOINT = """
+export PGDATA=/var/lib/postgresql/data
+[ -e $PGDATA/PG_VERSION ] || { echo "$POSTGRES_PASSWORD" | initdb --no-locale --no-sync --pwfile=/dev/stdin || exit
+  echo 'host all all all scram-sha-256' >$PGDATA/pg_hba.conf; echo 'local all all trust' >>$PGDATA/pg_hba.conf; }
+exec postgres -c 'listen_addresses=*' -c jit=off
+"""
 
 IMAGES = {
-    "storm/postgres:latest": Image(
-        programs=(
-            *(f"{_POSTGRES}/bin/{name}" for name in ("postgres", "initdb", "psql", "pg_amcheck")),
-            *(f"{_POSTGRES}/lib/{name}.so" for name in ("plpgsql", "dict_snowball", "amcheck")),
-        ),
-        data=("usr/share/postgresql/15",),
-        owned=("data", "var/run/postgresql", "usr/share/zoneinfo"),
-        user=_DATABASE_USER,
-    ),
+    "storm/postgres:latest": _DATABASE,
     "storm/nginx:latest": Image(
         programs=("usr/sbin/nginx",),
         files={
@@ -54,35 +68,61 @@ IMAGES = {
         owned=("var/lib/nginx", "var/log/nginx"),
     ),
 }
+# For docs/guides/develop.md.
+GUIDE_IMAGES = {
+    "postgres:17": replace(
+        _DATABASE,
+        files={"entrypoint": _ENTRYPOINT},
+        owned=(*_DATABASE.owned, "var/lib/postgresql/data"),
+        config={"Entrypoint": ["sh", "/entrypoint"], "StopSignal": "SIGINT"},
+    ),
+    "flask:latest": Image(
+        programs=(
+            "usr/bin/python3",
+            "usr/lib/python3/dist-packages/*/*.so",
+            *(f"{_PYTHON}/lib-dynload/_{name}.*.so" for name in ("ssl", "hashlib", "uuid")),
+        ),
+        data=(_PYTHON, "usr/lib/python3/dist-packages"),
+        files={"usr/bin/flask": "#!/usr/bin/python3\nfrom flask.cli import main\nmain()\n"},
+        # The imports leave bytecode, without which each start takes seconds.
+        finish=("sh", "-c", "chmod +x /usr/bin/flask && python3 -c 'import flask.cli, psycopg2, werkzeug.serving'"),
+    ),
+}
+_ARCHIVES = {"images": IMAGES, "guide": GUIDE_IMAGES}
 
 
-def archive() -> Path:
-    """The file with all images, for `flota image load`. It is built again when this module has changed."""
-    target = CACHE / f"images-{hashlib.sha256(Path(__file__).read_bytes()).hexdigest()[:12]}.tar"
-    if not target.exists():
+def archive(name: str = "images") -> Path:
+    """The file with the storm's images, or the guide's, for `flota image load`.
+
+    All files are built again when this module has changed.
+    """
+    suffix = f"-{hashlib.sha256(Path(__file__).read_bytes()).hexdigest()[:12]}.tar"
+    if not (CACHE / f"{name}{suffix}").exists():
         print("building the images from Debian's packages", file=sys.stderr)
         CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE) as folder:
-            _build(Path(folder)).rename(target)
-    return target
+            debian = Path(folder, "debian")
+            subprocess.run(
+                ["mmdebstrap", "--quiet", "--variant=extract", f"--include={_PACKAGES}", "bookworm", debian], check=True
+            )
+            for each, images in _ARCHIVES.items():
+                _build(debian, images, Path(folder, each)).rename(CACHE / f"{each}{suffix}")
+    return CACHE / f"{name}{suffix}"
 
 
-def _build(work: Path) -> Path:
-    debian = work / "debian"
-    subprocess.run(
-        ["mmdebstrap", "--quiet", "--variant=extract", f"--include={_PACKAGES}", "bookworm", debian], check=True
-    )
+def _build(debian: Path, wanted: dict[str, Image], work: Path) -> Path:
+    work.mkdir()
     architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
     manifest = []
     with tarfile.open(work / "images.tar", "w") as images:
-        for number, (name, image) in enumerate(IMAGES.items()):
+        for number, (name, image) in enumerate(wanted.items()):
             layer = _layer(debian, image, work / str(number))
             with layer.open("rb") as file:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()
             config = {
                 "architecture": architecture,
                 "os": "linux",
-                "config": {"Env": [_PATH], "User": str(image.user)},
+                "config": {"Env": [_PATH], "User": str(image.user), **image.config},
                 "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
             }
             images.add(layer, layer.name)
@@ -93,11 +133,12 @@ def _build(work: Path) -> Path:
 
 
 def _layer(debian: Path, image: Image, root: Path) -> Path:
-    for path in {*image.programs, *(one for program in image.programs for one in _libraries(debian, program))}:
+    programs = [str(path.relative_to(debian)) for pattern in image.programs for path in debian.glob(pattern)]
+    for path in {*programs, *(one for program in programs for one in _libraries(debian, program))}:
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(_resolved(debian, path), root / path)
     for path in image.data:
-        shutil.copytree(debian / path, root / path, ignore=shutil.ignore_patterns("man"))
+        shutil.copytree(debian / path, root / path, True, shutil.ignore_patterns("man"), dirs_exist_ok=True)
     users = f"root:x:0:0::/:\nnobody:x:65534:65534::/:\npostgres:x:{_DATABASE_USER}:{_DATABASE_USER}::/data:\n"
     for path, text in {"etc/passwd": users, "etc/group": "root:x:0:\nnogroup:x:65534:\n", **image.files}.items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)
@@ -110,6 +151,8 @@ def _layer(debian: Path, image: Image, root: Path) -> Path:
     (root / "bin").mkdir()
     shutil.copy(busybox.executable(), root / "bin/busybox")
     subprocess.run(["chroot", root, "/bin/busybox", "--install", "-s", "/bin"], check=True)
+    if image.finish:
+        subprocess.run([shutil.which("chroot"), root, *image.finish], check=True, env={"PATH": "/usr/bin:/bin"})
     layer = root.with_suffix(".tar")
     subprocess.run(["tar", "--numeric-owner", "-C", root, "-cf", layer, "."], check=True)
     return layer

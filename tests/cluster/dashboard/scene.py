@@ -79,11 +79,11 @@ def deploy(lab: Lab, folder: Path, *, small: bool = False) -> None:
 
 
 @contextmanager
-def dashboard(host: str) -> Iterator[str]:
+def dashboard(host: str, **environment: str) -> Iterator[str]:
     """`flota dashboard`; gives its one-time link."""
     command = [sys.executable, "-m", "flota.cli", "-H", host, "dashboard", "--no-browser"]
     cache = tempfile.TemporaryDirectory()
-    variables = {**os.environ, "XDG_CACHE_HOME": cache.name}
+    variables = {**os.environ, "XDG_CACHE_HOME": cache.name, **environment}
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True, env=variables)
     assert process.stdout is not None
     try:
