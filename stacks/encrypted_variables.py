@@ -6,9 +6,11 @@ import hashlib
 import re
 from collections import defaultdict
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from flota.specs.errors import SpecError
 from flota.specs.rules.templates import check_template
+from flota.specs.services.hooks import HOOKS
 from flota.specs.services.secret_variables import reference
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.tree import Items, Map, Place, Spot
@@ -19,30 +21,46 @@ from flota.stacks.versions import FROM_VARIABLE
 _MAX_NAME = 58
 # Versions end with a dot and a number.
 _VALID_KEY = re.compile(r"(?!.*\.\d+$)[\w.-]*[a-zA-Z0-9]", re.ASCII)
+_IN_A_COMMAND = "viewers can read this value of an encrypted file: give it to the service, whose variables the hook has"
 
 
-def encrypted_variables(tree: Map) -> Iterator[tuple[str, str, str]]:
-    """The service, name and value of each such variable in a finished tree."""
+class Variable(NamedTuple):
+    """An entry of the `environment` of a service, or of one of its hooks."""
+
+    service: Map
+    # The service's key, and the hook's kind and index.
+    owner: tuple[str | int, ...]
+    environment: Map
+    name: str
+
+
+def encrypted_variables(tree: Map) -> Iterator[Variable]:
+    """Each such variable in a finished tree."""
     for key, service in tree["services"].items():
-        for name, value in service.get("environment", {}).items():
-            if isinstance(value, Confidential):
-                yield key, name, value
+        owners: dict[tuple[str | int, ...], Map] = {(key,): service}
+        owners |= {(key, kind, index): hook for kind in HOOKS for index, hook in enumerate(service.get(kind, ()))}
+        for owner, entry in owners.items():
+            for name, value in entry.get("environment", {}).items():
+                if isinstance(value, Confidential):
+                    yield Variable(service, owner, entry["environment"], name)
 
 
-def hide_variables(tree: Map, stack: str) -> None:
+def hide_variables(tree: Map, stack: str) -> list[str]:
     """Replace each such value by a reference to a new secret, which services share if they agree on the value.
 
-    Raises ComposeError.
+    Returns a warning for each variable that cannot take a secret. Raises ComposeError.
     """
-    written = set(tree.get("secrets", ()))
+    written, warnings = set(tree.get("secrets", ())), []
     found = list(encrypted_variables(tree))
     values = defaultdict(set)
-    for _, name, value in found:
-        values[name].add(value)
-    for service_key, name, value in found:
-        service: Map = tree["services"][service_key]
-        place = service["environment"].place_of(name)
-        key = _key(stack, f"env.{name}" if len(values[name]) == 1 else f"env.{service_key}.{name}")
+    for one in found:
+        values[one.name].add(one.environment[one.name])
+    for service, owner, environment, name in found:
+        value, place = environment[name], environment.place_of(name)
+        if owner[1:2] in (("post_start",), ("pre_stop",)):
+            warnings.append(str(Spot(place, ("services", *owner, "environment", name)).error(_IN_A_COMMAND)))
+            continue
+        key = _key(stack, f"env.{name}" if len(values[name]) == 1 else f"env.{'.'.join(map(str, owner))}.{name}")
         if key in written:
             spot = Spot(tree["secrets"].place_of(key), ("secrets", key))
             spot.fail(f"the encrypted variable {name} needs this name: rename the secret")
@@ -51,8 +69,10 @@ def hide_variables(tree: Map, stack: str) -> None:
         if "secrets" not in service:
             service.put("secrets", Items(place))
         tree["secrets"].put(key, _secret(stack, key, name, value, place), place)
-        service["secrets"].put(_map(place, source=key, mode="0400"), place)
-        service["environment"][name] = reference(key)
+        if not any(one["source"] == key for one in service["secrets"]):
+            service["secrets"].put(_map(place, source=key, mode="0400"), place)
+        environment[name] = reference(key)
+    return warnings
 
 
 def _key(stack: str, wanted: str) -> str:
@@ -75,7 +95,7 @@ def _secret(stack: str, key: str, variable: str, value: str, place: Place) -> Ma
 def _is_template(value: str) -> bool:
     """A password may contain {{ by chance."""
     try:
-        check_template("", "", value)
+        check_template("", "", value, reads_secrets=True)
     except SpecError:
         return False
     return "{{" in value

@@ -12,12 +12,11 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple, TypeVar
 
+from flota.specs.ownership import GENERATED as GENERATED
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec, ServiceSpec
 
 OBJECT = "flota.stack.object"
-# On a secret of `x-generate`. No deploy and no `stack rm` removes it: data in a volume may depend on it.
-GENERATED = "flota.stack.generated"
 # On a secret that holds the value of a variable from an encrypted file: the variable's name.
 FROM_VARIABLE = "flota.stack.variable"
 # Labels with this prefix are flota's own, not the file's.

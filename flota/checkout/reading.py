@@ -134,7 +134,7 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
             )
             check_variables(request, answer.unset_variables)
             if not request.keeps_plain_variables:
-                hide_variables(project.tree, request.name)
+                warnings += hide_variables(project.tree, request.name)
             elif any(encrypted_variables(project.tree)):
                 warnings.append(_PLAIN_VARIABLES)
             stack = translate(project, request.name, building=True)

@@ -219,15 +219,20 @@ def _reason(error: object) -> str:
 
 
 def keep_mounts_pinned(specs: Sequence[ServiceSpec], there: Mapping[str, Service]) -> None:
-    """Where a build has pinned the mount of a service's image, give the mount the image that this service gets now."""
+    """Where a build has pinned a mount or step to a service's image, give it the image that this service gets now."""
     from flota.specs.image_ownership import image_key
+    from flota.specs.services.task_images import images_of
     from flota.stacks.translation.names import IMAGE
 
     images = {image_key(spec.annotations.labels.get(IMAGE, "")): spec.task.container.image for spec in specs}
     for spec in specs:
         stored = there.get(spec.annotations.name)
-        mounts = stored.spec.task.container.mounts if stored is not None else ()
-        pinned = {image_key(one.source.partition("@")[0]): one.source for one in mounts if "@" in one.source}
+        former = images_of(stored.spec.task)[1:] if stored is not None else ()
+        pinned = {image_key(one.partition("@")[0]): one for one in former if "@" in one}
+        current = {key: images[key] if "@" in images[key] else pinned[key] for key in pinned.keys() & images.keys()}
         for mount in spec.task.container.mounts:
-            if mount.type == mount.TYPE_IMAGE and (key := image_key(mount.source)) in pinned.keys() & images.keys():
-                mount.source = images[key] if "@" in images[key] else pinned[key]
+            if mount.type == mount.TYPE_IMAGE:
+                mount.source = current.get(image_key(mount.source), mount.source)
+        for step in spec.task.container.pre_start:
+            if step.image:
+                step.image = current.get(image_key(step.image), step.image)

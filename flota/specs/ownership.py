@@ -12,6 +12,8 @@ STACK = "com.docker.stack.namespace"
 SHARED = "flota.shared-with"
 # A salted hash of a secret's content, written by `stack deploy`.
 FINGERPRINT = "flota.stack.fingerprint"
+# On a secret of `x-generate`. No deploy and no `stack rm` removes it: data in a volume may depend on it.
+GENERATED = "flota.stack.generated"
 # On the secrets of backup targets: only admins may use them.
 BACKUP_SECRET = "flota.backups"
 

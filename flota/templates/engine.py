@@ -63,6 +63,13 @@ class Template:
         """The argument of each call of `function`, in any branch; None unless it is a single string literal."""
         return [_literal_argument(call) for call in _calls_of(self._nodes) if call.name == function]
 
+    def check_functions(self, more: Iterable[str] = ()) -> None:
+        """Raises UnknownFunction for a call, in any branch, of a function that is neither usual nor among `more`."""
+        known = [*_FUNCTIONS, *more]
+        for call in _calls_of(self._nodes):
+            if call.name not in known:
+                raise UnknownFunction(f"function {call.name!r} not defined{_did_you_mean(call.name, known)}")
+
     def check_fields(self, data: object) -> None:
         """Raises TemplateError for a field that `data` lacks. Not within range and with, where dot is another value."""
         for names in _paths_of(self._nodes):

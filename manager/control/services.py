@@ -20,6 +20,7 @@ from flota.specs.networks.policy import policy_warnings
 from flota.specs.rules.task import OVER_NODES, unknown_keys
 from flota.specs.schedules import schedule_warnings
 from flota.specs.services.replicas import replicas_of, scale_refusal
+from flota.specs.services.secret_variables import unexpanded_reference
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     CreateServiceResponse,
@@ -199,4 +200,6 @@ def _warnings(spec: ServiceSpec) -> list[str]:
     ]
     if spec.task.placement.strategy == BINPACK and not fills_nodes(spec.task):
         warnings.append("strategy binpack: nothing is reserved, so no node is ever full; the tasks are spread")
+    if why := unexpanded_reference(spec.task.container):
+        warnings.append(why)
     return warnings

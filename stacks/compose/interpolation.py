@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.confidential import Confidential, derived
 from flota.stacks.compose.notes import note
 from flota.stacks.compose.tree import Items, Map, Place, Spot
@@ -164,5 +165,7 @@ def _filled(value: object, variables: Variables, spot: Spot) -> object:
 
 
 def _stays_hidden(path: tuple[str | int, ...]) -> bool:
-    """Whether the value at `path` appears in no spec."""
-    return path[0] == "secrets" or (path[0] == "services" and path[2:3] in (("environment",), ("build",)))
+    """Whether the value at `path` appears in no spec, or is a variable's (encrypted_variables.py)."""
+    if path[0] != "services":
+        return path[0] == "secrets"
+    return path[2:3] in (("environment",), ("build",)) or (path[4:5] == ("environment",) and path[2] in HOOKS)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical.document import make_canonical
 from flota.stacks.compose.canonical.leaves import keeping_variables
@@ -214,8 +215,9 @@ class _Loader:
             make_canonical(tree, folder)
         if isinstance(source.text, Confidential):
             for service in tree.get("services", {}).values():
-                variables = service.get("environment", {})
-                variables |= {name: Confidential(value) for name, value in variables.items() if value is not None}
+                for owner in (service, *(hook for kind in HOOKS for hook in service.get(kind, ()))):
+                    variables = owner.get("environment", {})
+                    variables |= {name: Confidential(value) for name, value in variables.items() if value is not None}
         return tree
 
     # --- include --------------------------------------------------------------------------------------------------

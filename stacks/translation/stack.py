@@ -9,6 +9,7 @@ from flota.specs.errors import within
 from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
 from flota.specs.schedules import asks_for_runs
+from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import left_to, routes_of_labels, traefik_labels, web_port
@@ -70,6 +71,8 @@ def _translate(project: Project, name: str) -> Stack:
         _check(specs[scoped(name, key)], service, spot.of(services, key))
         if is_made_to_stop_first(specs[scoped(name, key)]):
             stack.warnings.append(f"service {key}: it {STOPS_FIRST}")
+        if why := unexpanded_reference(specs[scoped(name, key)].task.container):
+            stack.warnings.append(f"service {key}: {why}")
     _add_objects(stack, project, top)
     return stack
 

@@ -46,6 +46,8 @@ _LEAST_INTERVAL = 0.1
 # Seconds for ps, and what `docker top` asks it for.
 _PS_LIMIT = 10.0
 _PS_ARGUMENTS = ("-ef",)
+# With options such as `e`, ps prints environments, and so secrets. It can read only those of its own user and group.
+_UNPRIVILEGED = ("setpriv", "--reuid=65533", "--regid=65532", "--clear-groups")
 
 
 class KnownTasks(Protocol):
@@ -296,7 +298,7 @@ def _place(task: Task) -> str:
 
 async def _top(pids: set[int], arguments: Sequence[str]) -> TopResponse:
     """Those of `ps arguments` whose PID is one of `pids`. Raises InvalidArgument, FailedPrecondition."""
-    command = ["ps", *(arguments or _PS_ARGUMENTS)]
+    command = [*_UNPRIVILEGED, "ps", *arguments] if arguments else ["ps", *_PS_ARGUMENTS]
     try:
         done = await processes.run(command, env={"PATH": "/usr/bin:/bin", "LC_ALL": "C"}, limit=_PS_LIMIT, most=4 << 20)
     except (OSError, TimeoutError) as error:

@@ -381,6 +381,10 @@ class Runtime:
         """Run a lifecycle hook in the container; see Commands.run_hook."""
         return await self.commands.run_hook(container_id, wanted, limit=limit)
 
+    async def share_lease(self, holder_id: str, container_id: str) -> None:
+        """See Watchdogs.share_lease."""
+        await self.watchdogs.share_lease(holder_id, container_id)
+
     async def append_log(self, source_id: str, container_id: str) -> None:
         """Append an ended container's log to that of one that has not started yet. Raises OSError."""
 

@@ -48,6 +48,16 @@ class Watchdogs:
             raise ContainerError(f"the lease could not be recorded: {error}") from None
         await self._ensure(container_id)
 
+    async def share_lease(self, holder_id: str, container_id: str) -> None:
+        """Have a created container killed when the lease of another ends, if that has one. Raises ContainerError."""
+        lease = self._bundles / holder_id / LEASE_FILE
+        if lease.exists():
+            try:
+                (self._bundles / container_id / LEASE_FILE).symlink_to(lease)
+            except OSError as error:
+                raise ContainerError(f"the lease could not be recorded: {error}") from None
+            await self._ensure(container_id)
+
     def leased_until(self, container_id: str) -> float:
         """Infinite if it has no lease."""
         return watchdog_program.read_deadline(f"{self._bundles}/{container_id}/{LEASE_FILE}")

@@ -74,6 +74,8 @@ async def run_steps(task_id: str, steps: Sequence[Container], containers: Contai
 async def _run_step(task_id: str, step: Container, containers: Containers) -> str:
     try:
         await containers.create(step)
+        # It writes to the task's volumes, so it has to end with the lease even if the worker is dead.
+        await containers.share_lease(task_id, step.id)
         await containers.launch(step.id)
         exit = await _while_it_lives(task_id, containers, containers.wait(step.id))
         return exit.describe().removeprefix("task: ")

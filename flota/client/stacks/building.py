@@ -72,6 +72,9 @@ def use_images(stack: Stack, built: Mapping[str, str]) -> None:
         for mount in container.mounts:
             if mount.type == Mount.TYPE_IMAGE and (one := by_image.get(context_name(mount.source))) is not None:
                 mount.source = built[one.service]
+        for step in container.pre_start:
+            if step.image and (one := by_image.get(context_name(step.image))) is not None:
+                step.image = built[one.service]
 
 
 def options_of(one: Build) -> Options:

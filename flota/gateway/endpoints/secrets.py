@@ -8,7 +8,7 @@ from flota.gateway import selection
 from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.translation import requests
 from flota.specs.docker_api import responses
-from flota.specs.ownership import STACK
+from flota.specs.ownership import GENERATED, STACK
 from flota.v1.control_pb2 import (
     CreateConfigRequest,
     CreateSecretRequest,
@@ -26,13 +26,14 @@ from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.stack_records import RECORD, is_record
 from flota.v1.types_pb2 import Version
 
-# `docker stack rm` filters by it to find what it must remove.
-
 
 async def secrets(call: Call) -> web.StreamResponse:
-    """All secrets that fulfil the filters, without their data."""
+    """All secrets that fulfil the filters, without their data. Generated ones not if a filter names their stack."""
     wanted = call.filters(selection.FILES)
-    there = (await call.backend.control.ListSecrets(ListSecretsRequest())).secrets
+    there = list((await call.backend.control.ListSecrets(ListSecretsRequest())).secrets)
+    if any(label.startswith(STACK) for label in wanted.get("label")):
+        # `docker stack rm` removes what this filter finds, and keeps the volumes that depend on these secrets.
+        there = [each for each in there if GENERATED not in each.spec.annotations.labels]
     return answer([responses.secret(secret) for secret in selection.select(selection.FILES, wanted, there, Secret())])
 
 

@@ -130,6 +130,7 @@ async def update(call: Call) -> web.StreamResponse:
         keep_allow_lists(request.spec.endpoint.ports, stored.service.spec.endpoint.ports)
         container = given.part("TaskTemplate").part("ContainerSpec")
         requests.set_apparmor(container, request.spec.task.container)
+        requests.replace_network_check(container, request.spec.task.container)
         if call.version < (1, 44) and not container.part("Privileges").has("NoNewPrivileges"):
             # These clients do not know the field, and would drop the protection.
             request.spec.task.container.no_new_privileges = stored.service.spec.task.container.no_new_privileges

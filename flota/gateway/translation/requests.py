@@ -41,6 +41,13 @@ def service_spec(given: Fields) -> specs.ServiceSpec:
     return spec
 
 
+def replace_network_check(given: Fields, container: specs.ContainerSpec) -> None:
+    """A test, or NONE, replaces the HTTP or TCP check that was kept for a client that does not know it."""
+    check, health = given.part("Healthcheck"), container.healthcheck
+    if health.test and not (check.has("HTTP") or check.has("TCP")):
+        health.http, health.tcp = "", 0
+
+
 def set_apparmor(given: Fields, container: specs.ContainerSpec) -> None:
     """Docker's two modes; `default` also confines a service that was unconfined."""
     mode = given.part("Privileges").part("AppArmor").text("Mode")

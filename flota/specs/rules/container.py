@@ -99,7 +99,8 @@ def check_variable(variable: str) -> None:
         raise SpecError.of("", "environment variable", variable, "KEY=VALUE is needed, with a key, or KEY")
     if "\0" in variable:
         raise SpecError.of("", "environment variable", key, "it contains a NUL character")
-    check_template("", f"environment variable {key}", variable.partition("=")[2])
+    value = variable.partition("=")[2]
+    check_template("", f"environment variable {key}", value, reads_secrets=bool(secrets_in(value)))
 
 
 def check_signal(name: str) -> None:

@@ -11,9 +11,12 @@ FIELDS: Mapping[str, Mapping[str, object]] = {
     "Task": {"ID": "", "Name": "", "Slot": ""},
 }
 
+# What workers add to the usual functions in secrets, configs, and variables that use a secret.
+SECRET_FUNCTIONS = ("secret", "config", "env", "urlencode")
 
-def check_template(path: str | Path, field: str, text: str) -> None:
-    """A text without templates is fine, too."""
+
+def check_template(path: str | Path, field: str, text: str, *, reads_secrets: bool = False) -> None:
+    """A text without templates is fine, too. With `reads_secrets` the names of its functions are also checked."""
     if "{{" not in text:
         return
     # Import it only when needed: few specs have templates.
@@ -25,6 +28,9 @@ def check_template(path: str | Path, field: str, text: str) -> None:
         return Strings() if fields is True else ""
 
     try:
-        Template(text, literal=True).check_fields(sample(FIELDS))
+        template = Template(text, literal=True)
+        template.check_fields(sample(FIELDS))
+        if reads_secrets:
+            template.check_functions(SECRET_FUNCTIONS)
     except TemplateError as error:
         raise SpecError.of(path, field, text, f"it is not a valid template: {error}") from None

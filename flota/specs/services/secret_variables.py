@@ -2,12 +2,14 @@
 
 import json
 import posixpath
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 
 from flota.v1.specs_pb2 import ContainerSpec
 
 SECRETS_DIRECTORY = "/run/secrets/"
+_REFERENCE = re.compile(r"\{\{-?\s*secret\s")
 
 
 def reference(target: str) -> str:
@@ -29,6 +31,16 @@ def _parsed_secrets(value: str) -> tuple[str | None, ...]:
         return tuple(Template(value, literal=True).calls("secret"))
     except TemplateError:
         return ()
+
+
+def unexpanded_reference(container: ContainerSpec) -> str:
+    """A warning if a command has a reference, which the program would take for the password itself; else empty."""
+    hooks = (*container.pre_start, *container.post_start, *container.pre_stop)
+    commands = (container.command, container.args, container.healthcheck.test, *(hook.command for hook in hooks))
+    # A command line may have been split into words within the braces.
+    if any(_REFERENCE.search(" ".join(words)) for words in commands):
+        return "a command gets {{secret …}} as it is written: only variables are filled in, so use one through a shell"
+    return ""
 
 
 def find_secret(container: ContainerSpec, wanted: str) -> int | None:

@@ -1,6 +1,7 @@
 """Docker's own clients against real daemons and containers."""
 
 import re
+import textwrap
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -290,6 +291,22 @@ def test_a_stacks_past_is_no_config_of_a_persons(client: Any, swarm: Lab, tmp_pa
 
 
 @together
+def test_dockers_client_keeps_a_generated_secret_and_replaces_a_network_check(client: Any, swarm: Lab) -> None:
+    m1, label = swarm.nodes["m1"], {"label": "com.docker.stack.namespace=kept"}
+    text = """
+    services: {web: {image: busybox, secrets: [db, key], scale: 0, x-flota: {health_tcp: 80}}}
+    secrets: {db: {x-generate: true}, key: {content: a}}
+    """
+    m1.exec(["flota", "stack", "deploy", "-c", "-", "kept"], input=textwrap.dedent(text))
+    # `docker stack rm` removes what this finds.
+    assert [one.name for one in client.secrets.list(filters=label)] == ["kept_key"]
+    client.services.get("kept_web").update(healthcheck={"Test": ["CMD", "true"]})
+    container = client.services.get("kept_web").attrs["Spec"]["TaskTemplate"]["ContainerSpec"]
+    assert container["Healthcheck"] == {"Test": ["CMD", "true"]}
+    m1.flota("stack", "rm", "kept")
+    client.secrets.get("kept_db").remove()
+
+
 def test_traefik_finds_a_services_labels_and_addresses(client: Any, swarm: Lab) -> None:
     labels = {"traefik.enable": "true", "traefik.http.services.shown.loadbalancer.server.port": "80"}
     mode = docker.types.ServiceMode("replicated", 2)

@@ -6,6 +6,7 @@ See docs/reference/volume-copies.md.
 import asyncio
 import mmap
 import os
+import select
 import signal
 import subprocess
 from contextlib import closing, suppress
@@ -16,6 +17,7 @@ import pytest
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import watchdog_program
 from flota.worker.runtime.container import BadContainer
+from flota.worker.tasks.hooks import STEP_SUFFIX, HookFailed, run_steps
 from flota.worker.volumes.copies.snapshots import NoState, Snapshots
 from flota.worker.volumes.transfer import differ
 from flota.worker.volumes.transfer.mirror import Mirror
@@ -90,6 +92,21 @@ async def test_a_watchdog_thaws_and_kills_without_the_worker(world, runtime):
     assert (await asyncio.wait_for(runtime.wait(id), 60)).code == 137
     assert watchdogs.now() >= until
     await eventually(lambda: not list(processes()))
+
+
+async def test_a_step_is_killed_with_the_lease_of_its_task_without_the_worker(world, runtime):
+    task, step = world.container("sleep", "1000"), world.container("sleep", "1000")
+    step.task.id = task.id + STEP_SUFFIX
+    await runtime.create(task)
+    await runtime.watchdogs.lease(task.id, runtime.watchdogs.now() + 600)
+    running = asyncio.create_task(run_steps(task.id, [step], runtime))
+    await eventually(lambda: runtime.runs(step.id))
+    with closing(os.fdopen(runtime.watchdogs._pidfd_of(step.id))) as process:
+        await runtime.watchdogs.lease(task.id, runtime.watchdogs.now())
+        # Blocking the loop stands for a worker that has died.
+        assert select.select([process], [], [], 30)[0]
+    with pytest.raises(HookFailed):
+        await running
 
 
 @pytest.mark.parametrize(

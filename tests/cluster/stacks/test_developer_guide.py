@@ -1,9 +1,9 @@
 """A stack's operator follows docs/guides/develop.md on a laptop. No role and no worker's disk has a secret's value."""
 
-import io
 import json
 import re
 import shutil
+import subprocess
 import tarfile
 from collections.abc import Callable
 from pathlib import Path
@@ -64,8 +64,8 @@ def install_psql(folder: Path) -> None:
     """The program of the database's image becomes `folder`/psql."""
     with tarfile.open(image.archive("guide")) as images:
         [layer] = json.load(images.extractfile("manifest.json"))[0]["Layers"]
-        with tarfile.open(fileobj=io.BytesIO(images.extractfile(layer).read())) as files:
-            files.extractall(folder / "postgres", filter="fully_trusted")
+        (folder / "postgres").mkdir()
+        subprocess.run(["tar", "-xC", folder / "postgres"], input=images.extractfile(layer).read(), check=True)
     program = f"{shutil.which('chroot')} {folder}/postgres /usr/lib/postgresql/15/bin/psql"
     (folder / "psql").write_text(f'#!/bin/sh\nexec {program} "$@"\n')
     (folder / "psql").chmod(0o755)
@@ -164,7 +164,8 @@ def test_the_guide_works_as_written_and_reveals_no_secret(make_lab: Callable[...
         m1.flota("service", "create", *flags, "busybox", "sleep", "1000")
         assert f"\0GIVEN={GIVEN}\0" in m1.flota("exec", "single", "cat", "/proc/1/environ")
         key = follow_encrypted_stack(Shop(swarm, tmp_path))
-        wait_until(lambda: "converged" in m1.flota("stack", "history", "notes").splitlines()[1], "notes is deployed")
+        wait_until(lambda: [len(one.spec.container.secrets) for one in swarm.tasks("notes_web")] == [2], "it has both")
+        print(m1.flota("stack", "history", "notes"))
 
         values = [value.encode() for value in (password, key, GIVEN, DECRYPTED, WRITTEN)]
         readable = everything_readable(swarm, tmp_path)

@@ -295,10 +295,13 @@ async def test_attach_and_top(one: tuple[Cluster, Task]) -> None:
     cluster, other = one
     person = Person(cluster)
     line = "while read word; do echo got $word; echo err $word >&2; [ $word = end ] && exit 4; done"
-    task = cluster.task(new_id(), line, open_stdin=True)
+    task = cluster.task(new_id(), line, open_stdin=True, env=["PASSWORD=sesame"])
     await cluster.swarm.create(task)
     await cluster.until(task, RUNNING)
     async with person.tasks() as stub:
+        # Viewers may call it, and with `e` ps appends the environment.
+        top = await stub.Top(TopRequest(task=task.id, ps_arguments=["axwwe"]))
+        assert ("while read word" in str(top), "sesame" in str(top)) == (True, False)
         top = await stub.Top(TopRequest(task=task.id))
         commands = [process.values[list(top.titles).index("CMD")] for process in top.processes]
         assert any("while read word" in command for command in commands), top

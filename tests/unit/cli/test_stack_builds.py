@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
+from flota.client.image_pins import keep_mounts_pinned
 from flota.client.stacks.building import run_builds, use_images
 from flota.stacks.errors import ComposeError
 from flota.stacks.translation.stack import translate
+from flota.v1.objects_pb2 import Service
 from tests.unit.stacks.help import project
 
 BUILT = "sha256:" + "ab" * 32
@@ -80,6 +82,15 @@ async def test_each_service_gets_its_own_build_even_under_a_shared_name():
     assert not any(options.image_ids for options in (await run_all(stack)).values())
     assert [spec.task.container.image for spec in stack.services] == ["app@id-of-a", "app@id-of-b", "app@id-of-b"]
     assert stack.services[2].task.container.mounts[0].source == "app@id-of-b"
+
+
+async def test_a_step_runs_the_built_image_also_after_a_deploy_without_a_build():
+    services = {"a": "image: app, " + inline("FROM x"), "b": "image: x, pre_start: [{image: app}, {command: c}]"}
+    built, later = stack_of(**services), stack_of(**services)
+    await run_all(built)
+    keep_mounts_pinned(later.services, {spec.annotations.name: Service(spec=spec) for spec in built.services})
+    for stack in (built, later):
+        assert [step.image for step in stack.services[1].task.container.pre_start] == ["app@id-of-a", ""]
 
 
 async def test_independent_builds_run_in_parallel_and_a_failure_cancels_the_others():

@@ -55,6 +55,17 @@ def test_a_variable_needs_its_secret_among_those_of_the_service():
     assert said.startswith("c.yml:6: services.web.environment.B: 'db': it is not among the service's secrets")
 
 
+@pytest.mark.parametrize("value", ['{{secret "db" | urlencod}}', "{{secret db}}"])
+def test_a_mistyped_reference_is_refused_before_it_is_deployed(value):
+    assert "' not defined" in refusal(GENERATING.replace("image: x", f"image: x, environment: {{A: '{value}'}}"))
+
+
+@pytest.mark.parametrize("keys", ["command: %s", "healthcheck: {test: %s}", "pre_stop: [{command: %s}]"])
+def test_a_reference_in_a_command_is_warned_of(keys):
+    [warning] = stack(GENERATING.replace("image: x", "image: x, " + keys % "'redis --pass {{secret \"db\"}}'")).warnings
+    assert "only variables are filled in" in warning
+
+
 def test_no_deploy_generates_a_value_again():
     differs = {"same_secret": lambda secret, spec: False}
     assert between(GENERATING, file("x-generate: {length: 64}"), **differs).changes == []
@@ -96,8 +107,10 @@ def read_encrypted(folder: Path, files: dict[str, str], name: str = "s") -> Stac
         (folder / path).write_text(text)
     with reading_through(str, lambda path, data: data.removeprefix(b"!")):
         loaded = load([Source("c.yml", read_text(str(folder / "c.yml")))], str(folder), {}, name=name)
-        hide_variables(loaded.tree, name)
-        return translate(loaded, name)
+        warnings = hide_variables(loaded.tree, name)
+        made = translate(loaded, name)
+    made.warnings += warnings
+    return made
 
 
 def web(keys: str) -> str:
@@ -114,6 +127,7 @@ def web(keys: str) -> str:
         ({"c.yml": web("environment: [A]"), ".env": "!A=sesame"}, "sesame"),
         ({"c.yml": web("environment: ['A=x${C:-$B}']"), ".env": "!B=sesame"}, "xsesame"),
         ({"c.yml": web("environment: {A: '${B:?}'}"), ".env": "!B=sesame{{"}, "sesame{{"),
+        ({"c.yml": web("environment: [A]"), ".env": "!A=se{{sa}}me"}, "se{{sa}}me"),
         ({"c.yml": "!---\n" + web("environment: {A: sesame}")}, "sesame"),
         ({"c.yml": "include: [i.yml]", "i.yml": "!" + web("environment: [A=sesame]")}, "sesame"),
         (
@@ -149,6 +163,25 @@ def test_every_variable_gets_a_valid_secret(tmp_path, name, variable):
 def test_a_secret_of_the_file_is_not_overwritten(tmp_path):
     with pytest.raises(ComposeError, match="the encrypted variable A needs this name"):
         read_encrypted(tmp_path, {"c.yml": web("env_file: e") + "\nsecrets: {env.A: {content: a}}", "e": "!A=1"})
+
+
+@pytest.mark.parametrize(
+    ("mark", "variables"), [("", "[A]"), ("", "{A: $A}"), ("!", "{A: sesame}")], ids=["name", "value", "file"]
+)
+def test_a_step_gets_an_encrypted_value_as_a_secret_and_other_hooks_with_a_warning(tmp_path, mark, variables):
+    hook = f"[{{command: c, environment: {variables}}}]"
+    files = {"c.yml": mark + web(f"environment: [A], pre_start: {hook}, pre_stop: {hook}"), ".env": "!A=sesame"}
+    made = read_encrypted(tmp_path, files)
+    container, [warning] = made.services[0].task.container, made.warnings
+    assert (container.pre_start[0].env, len(container.secrets)) == (['A={{secret "env.A"}}'], 1)
+    assert warning.startswith("c.yml:1: services.web.pre_stop[0].environment.A: viewers can read this value")
+
+
+def test_a_step_may_have_another_value_than_its_service(tmp_path):
+    keys = "environment: [A], pre_start: [{command: c, environment: {A: 2$A}}]"
+    made = read_encrypted(tmp_path, {"c.yml": web(keys), ".env": "!A=1"})
+    values = {one.annotations.name: one.data for one in made.secrets}
+    assert values == {"s_env.web.A": b"1\n", "s_env.web.pre_start.0.A": b"21\n"}
 
 
 def test_an_encrypted_value_that_stays_in_the_spec_is_warned_of(tmp_path):

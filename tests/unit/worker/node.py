@@ -161,6 +161,9 @@ class Node:
         await self._do("hook", f"hook {' '.join(wanted.command)}")
         return Completed(int(wanted.command[0] == "false"), "")
 
+    async def share_lease(self, holder_id: str, container_id: str) -> None:
+        """There are no watchdogs here."""
+
     async def append_log(self, source_id: str, container_id: str) -> None:
         """There are no logs here."""
 
