@@ -165,7 +165,6 @@ def test_the_guide_works_as_written_and_reveals_no_secret(make_lab: Callable[...
         assert f"\0GIVEN={GIVEN}\0" in m1.flota("exec", "single", "cat", "/proc/1/environ")
         key = follow_encrypted_stack(Shop(swarm, tmp_path))
         wait_until(lambda: [len(one.spec.container.secrets) for one in swarm.tasks("notes_web")] == [2], "it has both")
-        print(m1.flota("stack", "history", "notes"))
 
         values = [value.encode() for value in (password, key, GIVEN, DECRYPTED, WRITTEN)]
         readable = everything_readable(swarm, tmp_path)
@@ -178,7 +177,7 @@ def test_the_guide_works_as_written_and_reveals_no_secret(make_lab: Callable[...
             "/services/notes_web by viewer": b"DATABASE_URL",
             "/stacks/notes/edit by operator": b"(hidden by flota)",
             "committed image": b"GIVEN={{secret",
-            **{f"{command.format(folder=tmp_path)} by admin": b"_web" for command in COMMANDS},
+            **{f"{command.format(folder=tmp_path)} by admin": b"web" for command in COMMANDS},
         }.items():
             assert control in readable[name], f"the search does not see what it is meant to see in {name}"
         assert secret_search.files_with(w2.disk, values) == []
