@@ -16,11 +16,10 @@ from ruamel.yaml import YAML
 from flota.checkout.reading import read_commit
 from flota.stacks.sops import decrypted
 from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest
+from tests.cluster.following.encrypting import KEY, encrypted
 from tests.cluster.following.repository import Repository
-from tests.needs import TOOLS
 
 pytestmark = pytest.mark.needs("git")
-KEY = pyrage.x25519.Identity.generate()
 WEB = "services: {web: {image: busybox, %s}}\n"
 
 
@@ -125,13 +124,6 @@ def test_what_needs_a_submodule_is_refused_and_not_deployed_without_it(read, key
 def test_a_wrong_login_is_not_the_commits_fault(read):
     answer = read({"compose.yml": WEB % ""}, login=b"wrong")
     assert (answer.may_pass, answer.commit, "403" in answer.error) == (True, "", True)
-
-
-def encrypted(folder: Path, name: str, content: str, *flags: str) -> str:
-    (folder / name).write_text(content)
-    command = [TOOLS["sops"], "encrypt", "--age", str(KEY.to_public()), *flags, name]
-    environment = {"SOPS_DISABLE_VERSION_CHECK": "1", "HOME": str(folder)}
-    return subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True, text=True).stdout
 
 
 @pytest.mark.needs("sops")
