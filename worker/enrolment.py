@@ -26,7 +26,7 @@ from flota.v1.types_pb2 import NodeRole, TaskState, TaskStatus
 from flota.worker import metrics
 from flota.worker.addresses import AddressHolder
 from flota.worker.agent.description import Description, describe
-from flota.worker.agent.link import Companion
+from flota.worker.agent.link import BulkCompanion
 from flota.worker.agent.listener_certificates import watch_listeners
 from flota.worker.agent.managers import Managers
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
@@ -66,7 +66,7 @@ class Enrolment:
         images: ImageStore,
         takers: Iterable[Taker],
         words: SessionMessages,
-        answering: Companion,
+        answering: BulkCompanion,
         logs: Callable[[], Iterator[TaskLog]],
         log_archive: Archive,
         runtime: Runtime,
@@ -131,7 +131,8 @@ class Enrolment:
             (self.autonomy, *takers, tasks, load),
             self._reporter,
             words,
-            (self._logs.run, answering, self._door.sleepers.run, load.run),
+            (self._logs.run, self._door.sleepers.run, load.run),
+            answering,
             self._in_force,
         )
         self._listeners: dict[str, tuple[str, int]] = {}

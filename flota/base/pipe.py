@@ -33,6 +33,11 @@ class Pipe(Generic[T]):
         self._changed.set()
         return True
 
+    def widen(self, size: int) -> None:
+        """Let so many items wait from now on."""
+        self._size = size
+        self._changed.set()
+
     def end(self, error: BaseException | None = None) -> None:
         """The writer is finished. The reader still gets the queued items; then `error` is raised, if there is one."""
         if not self._ended:

@@ -3,8 +3,8 @@
     socket ──► data, end, reset ──► the other end's socket
            ◄── acknowledged ◄──────
 
-The stream shares its connections with the nodes' heartbeats, and gRPC would queue megabytes before those. So each
-direction has a window of its own, from end to end, as a channel of SSH has (RFC 4254, 5.2).
+Between managers the stream shares a connection with the nodes' heartbeats, and gRPC would queue megabytes before those.
+So each direction has a window of its own, from end to end, as a channel of SSH has (RFC 4254, 5.2).
 
 A half-close is passed on, and there is no idle limit. A connection that did not end in order is reset, so that a
 program never takes a part of the data for the whole.

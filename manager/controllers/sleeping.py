@@ -15,7 +15,7 @@ from flota.manager.operations.sleep import put_to_sleep, wake
 from flota.manager.store import Event, ReadTables, Store, StoreError
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.specs.services.service_tasks import is_idle
+from flota.specs.services.service_tasks import is_idle, without_one_offs
 from flota.v1.dispatcher_pb2 import ReportRequestsRequest, ReportRequestsResponse
 from flota.v1.dispatcher_pb2_grpc import SleepingServicesServicer
 from flota.v1.front_door import report_interval
@@ -137,7 +137,7 @@ def _running_since(tables: ReadTables, service_id: str, now: float) -> float:
     return max(
         (
             seconds(task.status.applied_at)
-            for task in tables.tasks.by("service", service_id)
+            for task in without_one_offs(tables.tasks.by("service", service_id))
             if task.status.state == TaskState.TASK_STATE_RUNNING and task.desired_state <= TaskState.TASK_STATE_COMPLETE
         ),
         default=now,

@@ -23,7 +23,9 @@ async def refusals_of(service: Service, store: Store, nodes: NodeCalls) -> ListR
     answer = ListRefusalsResponse(warnings=policy_warnings(service.spec, store.services, store.nodes))
     if not service.spec.allow_from:
         return answer
-    running = [one for one in store.tasks.by("service", service.id) if one.status.state == TaskState.TASK_STATE_RUNNING]
+    # A debug task is behind the filter of its target.
+    tasks = (one for one in store.tasks.by("service", service.id) if not one.one_off.target_id)
+    running = [one for one in tasks if one.status.state == TaskState.TASK_STATE_RUNNING]
     packets: Counter[tuple[str, str, int]] = Counter()
     errors: dict[str, str] = {}
     enforcing: set[str] = set()

@@ -13,10 +13,17 @@ from flota.specs.constraints import node_fits
 from flota.specs.ownership import STACK
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
-from flota.specs.services.service_tasks import has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import (
+    has_done_its_work,
+    is_asleep,
+    is_job,
+    is_outdated,
+    is_scheduled,
+    without_one_offs,
+)
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import is_one_off, is_replica, is_terminal
+from flota.v1.task_states import is_replica, is_terminal
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
 _JOBS = ("replicated_job", "global_job")
@@ -58,7 +65,7 @@ def stopped_dependency(service: Service, tables: ReadTables) -> str:
 
 def has_begun(service: Service, tables: ReadTables) -> bool:
     """Whether the service has tasks (a job: in its present run)."""
-    tasks = (task for task in tables.tasks.by("service", service.id) if not is_one_off(task))
+    tasks = without_one_offs(tables.tasks.by("service", service.id))
     if is_job(service):
         return any(task.job_iteration.index == service.job_status.iteration.index for task in tasks)
     return any(task.desired_state != TaskState.TASK_STATE_REMOVE for task in tasks)

@@ -26,10 +26,18 @@ from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.services.service_tasks import STOP, is_asleep, is_idle, is_outdated, is_scheduled, place_of
+from flota.specs.services.service_tasks import (
+    STOP,
+    is_asleep,
+    is_idle,
+    is_outdated,
+    is_scheduled,
+    place_of,
+    without_one_offs,
+)
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_one_off, is_presumed_lost, is_replica, is_terminal
+from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 _MODES = {
@@ -60,7 +68,7 @@ def decide(service_id: str, world: World) -> Decision:
     if mode_of(service.spec) == UNKNOWN_MODE:
         # A newer leader's: its tasks stay as they are until there is one again.
         return Decision()
-    decision = _decide_replicas(service, [task for task in tasks if not is_one_off(task)], world)
+    decision = _decide_replicas(service, without_one_offs(tasks), world)
     one_offs.tidy(service, world, decision)
     return decision
 

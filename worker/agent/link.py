@@ -23,10 +23,13 @@ _DECIDED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_F
 _CONNECT_LIMIT = 10.0
 # Seconds by which each manager is tried before the next one, so that a healthy swarm has one handshake for each node.
 _HEAD_START = 0.1
+_BULK_IDLE_SECONDS = 60
 
 # Something else that needs the channel, such as the publisher of logs. It runs until cancelled; once the event is set
 # another channel takes this one's place: then it begins nothing new, and returns when what it has begun is over.
 Companion = Callable[[grpc.aio.Channel, asyncio.Event], Awaitable[None]]
+# A companion that also gets a channel for bulk data, which would delay the session's heartbeats on their connection.
+BulkCompanion = Callable[[grpc.aio.Channel, asyncio.Event, grpc.aio.Channel], Awaitable[None]]
 
 
 class Link:
@@ -38,13 +41,18 @@ class Link:
         address: str,
         session: Callable[[grpc.aio.Channel], Session],
         companions: Sequence[Companion] = (),
+        bulk_companion: BulkCompanion | None = None,
     ) -> None:
         self.address = address
         self._channel = node_channel(identity, address)
+        # It connects only when it is used.
+        self._bulk_channel = node_channel(identity, address, _BULK_IDLE_SECONDS)
         # The certificate that it presents.
         self.certificate_pem = identity.certificate_pem
         self.session = session(self._channel)
-        self._companions = companions
+        self._companions = list(companions)
+        if bulk_companion is not None:
+            self._companions.append(lambda channel, retired: bulk_companion(channel, retired, self._bulk_channel))
         self._retired = asyncio.Event()
         self._session_task: asyncio.Task[None] | None = None
         # What ended the session.
@@ -98,7 +106,7 @@ class Link:
 
     async def close(self) -> None:
         """End everything that is left."""
-        await self._channel.close()
+        await asyncio.gather(self._channel.close(), self._bulk_channel.close())
 
     async def _keep_session(self) -> None:
         try:

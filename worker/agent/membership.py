@@ -49,7 +49,7 @@ from flota.v1.images_pb2 import (
 from flota.worker import metrics
 from flota.worker.agent.assignments import Assigned
 from flota.worker.agent.description import Description
-from flota.worker.agent.link import Companion, Link, first_connected
+from flota.worker.agent.link import BulkCompanion, Companion, Link, first_connected
 from flota.worker.agent.managers import Managers, Timeouts
 from flota.worker.agent.reporter import Reporter
 from flota.worker.agent.session import Session
@@ -115,6 +115,7 @@ class Membership:
         reporter: Reporter,
         words: SessionMessages,
         companions: Sequence[Companion] = (),
+        bulk_companion: BulkCompanion | None = None,
         in_force: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """`in_force` waits until what the takers were told last is so."""
@@ -124,7 +125,7 @@ class Membership:
         self._takers = takers
         self._reporter = reporter
         self._words = words
-        self._companions = companions
+        self._companions, self._bulk_companion = companions, bulk_companion
         self._in_force = in_force
         self._session: Session | None = None
         # Retired links, on which calls are still running.
@@ -341,7 +342,7 @@ class Membership:
             description=self._description,
             timeout_seconds=self._timeout.seconds,
         )
-        return Link(self._identity, address, make, self._companions)
+        return Link(self._identity, address, make, self._companions, self._bulk_companion)
 
     def _begin(self, link: Link) -> asyncio.Task[None]:
         self._session, self._resume = link.session, link.session.id

@@ -15,6 +15,7 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 
 from flota.base.background import cancel
+from flota.base.pipe import Pipe
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import (
@@ -33,6 +34,8 @@ _STDOUT, _STDERR = 2, 3
 # conmon's messages have 32 KiB at most.
 _LARGEST = 64 << 10
 _PIECE = 8 << 10
+# More messages than conmon's socket and the program's pipes hold.
+_LAST_MESSAGES = 1024
 _ACCEPT_TIMEOUT, _ACCEPT_POLL_INTERVAL = 30.0, 0.005
 
 
@@ -71,11 +74,14 @@ async def attach(
         input_ended = asyncio.Event()
         if clients is not None and start.stdin and not spec.tty:
             stack.push_async_callback(_kill_unless, input_ended, runtime, task.id)
+        output: Pipe[bytes] = Pipe()
+        stack.push_async_callback(cancel, asyncio.create_task(_read_output(connection, output)))
+        stack.push_async_callback(cancel, asyncio.create_task(_release_monitor(runtime, task.id, output)))
         started = AttachStarted(task_id=task.id, node_id=node_id, tty=spec.tty, from_start=from_start)
         yield AttachResponse(started=started)
         listening = asyncio.create_task(_listen(runtime, task.id, connection, start, requests, input_ended))
         stack.push_async_callback(cancel, listening)
-        while data := await _received(connection):
+        async for data in output:
             if data[0] == _STDOUT:
                 yield AttachResponse(stdout=data[1:])
             elif data[0] == _STDERR:
@@ -99,6 +105,25 @@ async def _kill_unless(input_ended: asyncio.Event, runtime: Runtime, task_id: st
     """conmon ends the input when a client goes. The program must not act on half of it, as if that were all."""
     if not input_ended.is_set():
         await runtime.signal(task_id, signal.SIGKILL)
+
+
+async def _read_output(connection: socket.socket, output: Pipe[bytes]) -> None:
+    try:
+        while data := await _received(connection):
+            await output.put(data)
+    except OSError as error:
+        output.end(error)
+    finally:
+        output.end()
+
+
+async def _release_monitor(runtime: Runtime, task_id: str, output: Pipe[bytes]) -> None:
+    """Take the rest of the output when the program has ended, whether or not the client reads.
+
+    conmon reaps the program only after it has written that. Until then the task cannot end, nor one that it debugs.
+    """
+    await runtime.until_dead(task_id)
+    output.widen(_LAST_MESSAGES)
 
 
 async def _received(connection: socket.socket) -> bytes:

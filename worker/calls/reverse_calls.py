@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 _log = structlog.get_logger("calls")
 _FIRST_PAUSE = 0.2
 _MAX_PAUSE = 5.0
+_BULK_METHODS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward"))
 _MANAGER = Caller(Kind.CALLER_MANAGER)
 
 
@@ -49,19 +50,20 @@ class ReverseCalls:
         """How many calls are being answered."""
         return self._open
 
-    async def run(self, channel: grpc.aio.Channel, retired: asyncio.Event) -> None:
-        """Answer the managers behind `channel`; runs until cancelled.
+    async def run(self, channel: grpc.aio.Channel, retired: asyncio.Event, bulk: grpc.aio.Channel) -> None:
+        """Answer the managers behind `channel`, and send users' data over `bulk`; runs until cancelled.
 
         Once `retired`, until they call over another channel and the calls that came over this one are answered.
         """
-        stub = NodeCallsStub(channel)
+        stub, bulk_stub = NodeCallsStub(channel), NodeCallsStub(bulk)
         backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE)
         async with TaskGroup() as answers:
             while not retired.is_set():
                 try:
                     async for call in stub.ListenCalls(ListenCallsRequest()):
                         backoff.reset()
-                        answers.create_task(self._answer(call, stub), name=f"call {call.method}")
+                        over = bulk_stub if call.method in _BULK_METHODS else stub
+                        answers.create_task(self._answer(call, over), name=f"call {call.method}")
                 except grpc.aio.AioRpcError as error:
                     # A running call continues as long as its own stream.
                     _log.debug("waiting for calls failed, retrying", reason=str(error))

@@ -12,7 +12,7 @@ from heapq import heapify, heappop, heappush
 from flota.specs.ownership import STACK
 from flota.v1.logs_pb2 import LogSelector
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import slot_name
+from flota.v1.task_states import is_one_off, is_release, slot_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
 
 # Only so many first runs of a service are preferred, the newest, or a job that always fails would keep nothing else.
@@ -63,7 +63,10 @@ class ArchivedLog(Origin):
 
 def is_first_run(task: Task, status: TaskStatus) -> bool:
     """Whether the task crashed, and was not started after a short run: if a crash loop follows, it began here."""
-    exited = status.state == TaskState.TASK_STATE_COMPLETE and not task.HasField("job_iteration")
+    if is_one_off(task):
+        return False
+    is_to_complete = task.HasField("job_iteration") or is_release(task)
+    exited = status.state == TaskState.TASK_STATE_COMPLETE and not is_to_complete
     crashed = exited or (status.state == TaskState.TASK_STATE_FAILED and not status.lost)
     return crashed and not task.restarts.short_runs
 

@@ -5,6 +5,7 @@ three kinds of entries: those that contain the text, those marked as partial, an
 """
 
 import heapq
+import re
 from collections.abc import Iterator
 
 from flota.v1.logs_pb2 import LogStream
@@ -12,6 +13,8 @@ from flota.worker.logs.entries import LogEntry, Parser
 
 _PARTIAL = b" P "
 _FINAL = {LogStream.LOG_STREAM_STDOUT: b" stdout F ", LogStream.LOG_STREAM_STDERR: b" stderr F "}
+# Most split lines are two entries in a row. Such a line is parsed only if it has the text.
+_TWO_PARTS = re.compile(rb"[^ \n]+ (?P<stream>stdout|stderr) P (?P<first>.*)\n[^ \n]+ (?P=stream) F (?P<last>.*)\n")
 # A longer line is searched in pieces of this size.
 MAX_LINE = 1 << 20
 
@@ -38,6 +41,10 @@ class LineFilter:
         position = 0
         while starts:
             if (start := heapq.heappop(starts)) < position:
+                continue
+            parts = None if self._split else _TWO_PARTS.match(block, start)
+            if parts and self._text not in self._folded(parts["first"] + parts["last"]):
+                position = parts.end()
                 continue
             position = block.index(b"\n", start) + 1
             if (entry := self._parser.entry(block[start : position - 1])) is None:

@@ -36,6 +36,8 @@ from flota.worker.runtime.container import ContainerError
 
 STDOUT, STDERR = 1, 2
 _CHUNK = 32 << 10
+# More chunks than the two terminals hold.
+_LAST_CHUNKS = 256
 _START_LIMIT = 30.0
 _FIRST_PAUSE, _LAST_PAUSE = 0.002, 0.05
 # Seconds between the signal that asks a command to end and SIGKILL.
@@ -138,6 +140,7 @@ class Command:
         readers = [asyncio.create_task(self._read(descriptor, kind, pipe)) for descriptor, kind in outputs]
         everything = asyncio.gather(*readers, return_exceptions=True)
         everything.add_done_callback(lambda _: pipe.end())
+        releasing = asyncio.create_task(self._release_runtime(pipe)) if self._terminal else None
         try:
             async for part in pipe:
                 yield part
@@ -145,7 +148,22 @@ class Command:
             pipe.close()
             for reader in readers:
                 reader.cancel()
+            await cancel(releasing)
             await everything
+
+    async def _release_runtime(self, pipe: Pipe[tuple[int, bytes]]) -> None:
+        """Take the rest of the output when the command has ended, whether or not the caller reads.
+
+        The runtime reaps the command only after it has written that. Until then the container cannot end.
+        """
+        with suppress(ProcessLookupError):
+            pidfd = os.pidfd_open(self.pid)
+            try:
+                if self._runs():
+                    await programs.readable(pidfd)
+            finally:
+                os.close(pidfd)
+        pipe.widen(_LAST_CHUNKS)
 
     def hush(self) -> None:
         """End the current iteration over `output`."""

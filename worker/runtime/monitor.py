@@ -221,6 +221,14 @@ class Monitored:
         ended.register(self._init, select.POLLIN)
         return not ended.poll(0)
 
+    async def until_dead(self) -> None:
+        """Wait until `is_alive` is false. That needs nothing of the monitor."""
+        if (pidfd := self.pidfd()) >= 0:
+            try:
+                await programs.readable(pidfd)
+            finally:
+                os.close(pidfd)
+
     def signal(self, number: int) -> None:
         """Send a signal to the container's first process; nothing happens if it has ended."""
         if self._init >= 0:

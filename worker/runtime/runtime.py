@@ -321,6 +321,11 @@ class Runtime:
         one = self._containers.get(container_id)
         return one is not None and one.is_alive
 
+    async def until_dead(self, container_id: str) -> None:
+        """Wait until `is_alive` is false, also while the container's monitor is blocked."""
+        if (one := self._containers.get(container_id)) is not None:
+            await one.until_dead()
+
     async def wait(self, container_id: str) -> Exit:
         """Wait until the container has ended, also one of an earlier worker. Raises ContainerError if it is unknown."""
         return await asyncio.shield(self._containers.require(container_id).exit)

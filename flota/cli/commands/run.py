@@ -11,6 +11,9 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 
+# After the service's name they would reach the image's entrypoint. `--` passes them on.
+_OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes")
+
 
 @click.command(
     cls=Command,
@@ -39,6 +42,10 @@ async def run(
     from flota.cli.streams import one_off
     from flota.v1.control_pb2 import CreateRunTaskRequest
 
+    if command[0] == "--":
+        command = command[1:]
+    elif command[0] in _OPTIONS:
+        raise BadFlag(f"options go before the service: flota run {command[0]} {service} COMMAND")
     if detach and (interactive or tty):
         raise BadFlag("--detach cannot be combined with --interactive or --tty")
     if tty and interactive and not sys.stdin.isatty():

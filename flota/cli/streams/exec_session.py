@@ -39,8 +39,20 @@ _INTERRUPTED = 130
 class Conversation:
     """One connection: `hold` runs it and returns the exit status."""
 
-    def __init__(self, call: Any, start: ExecStart | AttachStart, keys: bytes, *, passes_signals: bool = True) -> None:
-        """`call`: an open call of Exec or Attach. `keys` leave the program running."""
+    def __init__(
+        self,
+        call: Any,
+        start: ExecStart | AttachStart,
+        keys: bytes,
+        *,
+        passes_signals: bool = True,
+        interrupts: bool = False,
+    ) -> None:
+        """`call`: an open call of Exec or Attach. `keys` leave the program running.
+
+        With `interrupts`, Ctrl-C also reaches a program that has a terminal but gets no input.
+        """
+        self._interrupts = interrupts
         self._call = call
         self._start = start
         self._keys = keys
@@ -94,6 +106,8 @@ class Conversation:
             handlers[signal.SIGWINCH] = self._resized
             handlers[signal.SIGTERM] = self._abort
             self._resized()
+            if self._interrupts and not self._start.stdin:
+                handlers[signal.SIGINT] = lambda: self._pass_on(signal.SIGINT)
         elif self._passes_signals:
             handlers |= {number: lambda number=number: self._pass_on(number) for number in _PASSED_ON}
         with terminal.signals(handlers):

@@ -115,7 +115,8 @@ class _Client:
         container = self._task.spec.container
         # Only a terminal's input can go on after an interruption.
         stdin = container.open_stdin and (container.tty or not self._was_attached)
-        conversation = Conversation(self._session.tasks.Attach(), AttachStart(task=self._task.id, stdin=stdin), b"")
+        start = AttachStart(task=self._task.id, stdin=stdin)
+        conversation = Conversation(self._session.tasks.Attach(), start, b"", interrupts=True)
         try:
             await conversation.hold()
         except grpc.aio.AioRpcError as error:

@@ -20,6 +20,7 @@ from flota.v1.control_pb2 import (
     ListTasksRequest,
 )
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_one_off
 
 _STATES = ("running", "shutdown", "accepted", "ready", "complete", "remove")
 
@@ -63,7 +64,7 @@ async def _networks(call: Call, tasks: list[Task]) -> responses.Networks:
 
 def is_up_to_date(task: Task, service: Service | None) -> bool:
     """Whether a task matches its service's current spec; changes outside the task's spec do not matter."""
-    if service is None:
+    if service is None or is_one_off(task):
         return False
     if service.HasField("job_status"):
         return task.job_iteration.index == service.job_status.iteration.index

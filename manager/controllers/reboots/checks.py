@@ -18,7 +18,7 @@ from flota.specs.services.service_tasks import is_idle, is_job
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import NodeReboot
-from flota.v1.task_states import is_replica, is_terminal, is_wanted, slot_name
+from flota.v1.task_states import is_one_off, is_replica, is_terminal, is_wanted, slot_name
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, RestartPolicy
 from flota.v1.volume_moves import is_unfinished
 
@@ -113,6 +113,9 @@ def _went_before(other: Node, node: Node) -> bool:
 
 
 def _work_in_progress(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
+    for _, task in tasks_on(node, tables):
+        if is_one_off(task):
+            yield f"task {short_name(task)} is running there"
     for service in _services_on(node, tables):
         if is_job(service):
             yield f"job {service.spec.annotations.name} is running there"
@@ -136,7 +139,7 @@ def tasks_on(node: Node, tables: ReadTables) -> list[tuple[Service, Task]]:
 
 
 def _services_on(node: Node, tables: ReadTables) -> Iterable[Service]:
-    return {service.id: service for service, _ in tasks_on(node, tables)}.values()
+    return {service.id: service for service, task in tasks_on(node, tables) if not is_one_off(task)}.values()
 
 
 def short_name(task: Task) -> str:

@@ -26,7 +26,7 @@ from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_job
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot, PlannedTask
-from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.task_states import is_one_off, is_replica, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, TaskState
 
 _MOVES, _NO_ROOM = PlannedTask.OUTCOME_MOVES, PlannedTask.OUTCOME_NO_ROOM
@@ -113,11 +113,13 @@ class _Forecast:
         return list(planned.values())
 
     def _why_not_moved(self, service: Service, task: Task) -> PlannedTask | None:
-        if task.spec.restart.condition == RestartPolicy.CONDITION_NONE and not is_job(service):
-            return PlannedTask(outcome=_STOPS, reason="its restart condition is none")
-        if is_job(service) or not is_replica(task):
+        if is_one_off(task) or is_job(service):
             reason = "it is interrupted" if self._is_drain else "the reboot waits for its end"
-            return PlannedTask(outcome=_STOPS, reason=reason if is_job(service) else "it belongs to an update")
+            return PlannedTask(outcome=_STOPS, reason=reason)
+        if task.spec.restart.condition == RestartPolicy.CONDITION_NONE:
+            return PlannedTask(outcome=_STOPS, reason="its restart condition is none")
+        if not is_replica(task):
+            return PlannedTask(outcome=_STOPS, reason="it belongs to an update")
         if not task.slot:
             return PlannedTask(outcome=_STOPS if self._is_drain else _AWAY, reason="its service is global")
         if self._is_drain or moves_before_reboot(service, task, self._node, self._tables):

@@ -13,6 +13,7 @@ from flota.manager.orchestrator.slots import World, by_slot
 from flota.manager.orchestrator.tasks import is_heard
 from flota.manager.store import ReadTables
 from flota.specs.services.convergence import reason
+from flota.specs.services.service_tasks import without_one_offs
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.specs_pb2 import TaskSpec
@@ -35,9 +36,8 @@ class Outcome:
 def outcome_of(service: Service, tables: ReadTables, now: float) -> Outcome:
     """A run is over when none of its tasks may still work, and the orchestrator would make no further one."""
     status = service.schedule_status
-    tasks = [
-        task for task in tables.tasks.by("service", service.id) if task.job_iteration == service.job_status.iteration
-    ]
+    own = without_one_offs(tables.tasks.by("service", service.id))
+    tasks = [task for task in own if task.job_iteration == service.job_status.iteration]
     if (kind := _removed(status.active_spec.task, tables)) and _only_waits(tasks):
         return Outcome(JobRun.STATE_FAILED, f"a {kind} that the run began with was removed")
     if any(task.desired_state <= TaskState.TASK_STATE_COMPLETE and not _is_complete(task) for task in tasks):

@@ -11,7 +11,7 @@ from flota.manager.orchestrator.update import update_status
 from flota.manager.store import ReadTables
 from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.hooks import has_release_task
-from flota.specs.services.service_tasks import is_job, is_scheduled
+from flota.specs.services.service_tasks import is_job, is_scheduled, without_one_offs
 from flota.specs.services.stability import Stability, Stuck
 from flota.specs.stack_releases import Event
 from flota.v1.objects_pb2 import Service, Task
@@ -141,7 +141,7 @@ class Judge:
         is_one_time_job = is_job(service) and not is_scheduled(service)
         if not is_one_time_job and not has_release_task(service.spec):
             return False
-        tasks = self._tables.tasks.by("service", service.id)
+        tasks = without_one_offs(self._tables.tasks.by("service", service.id))
         return any(_is_on_a_node(task) and (is_one_time_job or is_release(task)) for task in tasks)
 
     def _is_stuck(self, now: float) -> bool:

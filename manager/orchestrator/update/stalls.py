@@ -13,6 +13,7 @@ from flota.manager.orchestrator.update.verdicts import deadline_while_unreachabl
 from flota.specs.constraints import node_fits
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
+from flota.specs.services.service_tasks import without_one_offs
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
@@ -76,7 +77,7 @@ def _last_progress(service: Service, world: World, with_jobs: bool) -> float:
             continue
         if other.waits_for:
             last = max(last, _last_progress(other, world, with_jobs))
-        for task in world.tables.tasks.by("service", other.id):
+        for task in without_one_offs(world.tables.tasks.by("service", other.id)):
             if (
                 task.status.state == TaskState.TASK_STATE_RUNNING
                 and task.desired_state <= TaskState.TASK_STATE_COMPLETE

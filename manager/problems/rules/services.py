@@ -12,7 +12,15 @@ from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_service
 from flota.specs.node_names import node_name
 from flota.specs.services.convergence import reason
-from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job, is_outdated, place_of
+from flota.specs.services.service_tasks import (
+    at_rest,
+    has_done_its_work,
+    is_idle,
+    is_job,
+    is_outdated,
+    place_of,
+    without_one_offs,
+)
 from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
@@ -61,7 +69,7 @@ IMAGE_ON_ONE_NODE = Code(
 def replicas(view: View, service: Service) -> Findings:
     if is_job(service) or is_idle(service):
         return
-    tasks = view.store.tasks.by("service", service.id)
+    tasks = without_one_offs(view.store.tasks.by("service", service.id))
     status = status_of(service, tasks, view.store.nodes.get)
     unready = sum(task.status.unready and _is_running(view, task) for task in tasks)
     ready, wanted = status.running_tasks - unready, status.desired_tasks

@@ -8,13 +8,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
 from flota.lab import Lab, machine
+from tests.certificates import certificate_for
 from tests.cluster.daemon.laptop import Laptop, Running, laptop_of
 from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
+from tests.storm import image
 
 pytestmark = [pytest.mark.xdist_group("one-offs"), pytest.mark.needs("sshd", "ssh")]
 
@@ -92,7 +95,8 @@ def test_run_has_the_services_settings_and_gives_all_output_and_the_exit_status(
     assert "hidden" not in scene.root("logs", "shop_web")
     unread = scene.ann("run", "-i", "shop_web", "head", "-n1", input="line\n" * 1_000_000)
     assert (unread.returncode, unread.stdout, unread.stderr) == (0, "line\n", "")
-    missing = scene.ann("run", "shop_web", "nonesuch")
+    assert "options go before the service" in scene.ann("run", "shop_web", "-it", "sh").stderr
+    missing = scene.ann("run", "shop_web", "--", "nonesuch")
     assert missing.returncode == 1
     assert "nonesuch" in missing.stderr
 
@@ -140,6 +144,68 @@ def test_forward_outlasts_resets_and_tasks_and_passes_half_closes(scene: Scene) 
     assert not scene.sends(port, 1)
     wait_until(lambda: "port 99 of task shop_web.1." in closed.output, "the reason is printed")
     assert re.search(r"Forward +shop_web:80 +done", scene.root("audit", "--user", "ann"))
+
+
+def test_psql_connects_with_tls_twenty_times(scene: Scene) -> None:
+    """PostgreSQL resets a connection after TLS has ended."""
+    for name in ("m2", "w2"):
+        scene.lab.nodes[name].flota("image", "load", "-i", str(image.archive()))
+    pem = scene.laptop.directory / "server.pem"
+    pem.write_bytes(certificate_for("db"))
+    scene.root("secret", "create", "pem", str(pem))
+    tls = "-l -c ssl_cert_file=/run/secrets/pem -c ssl_key_file=/run/secrets/pem"
+    server = f"initdb -N -A trust /data/pg && exec postgres -D /data/pg -F {tls}"
+    flags = "--name=shop_pg", "--secret=source=pem,uid=999,mode=0600", "--health-cmd=psql -l", "--health-interval=1s"
+    scene.root(*CREATE, *QUICK, *flags, "--health-start-period=2m", "storm/postgres", "sh", "-c", server)
+    scene.root("service", "scale", "shop_pg=1")
+    client = "--name=psql", "--replicas=0", "--network=host", "--constraint=node.hostname==m2", "storm/postgres", "sh"
+    scene.root("service", "create", "-d", "--no-resolve-image", *client)
+    sql = "select ssl from pg_stat_ssl where pid = pg_backend_pid()"
+    query = f"psql 'host=127.0.0.1 port=15432 sslmode=require' -Atc '{sql}'"
+    m2 = scene.lab.nodes["m2"]
+    argv = machine.entering(m2.pid, ["flota", "forward", "shop_pg", "15432:5432"])
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, env=m2.variables(), start_new_session=True) as forward:
+        try:
+            assert forward.stdout is not None
+            assert forward.stdout.readline().startswith(b"Forwarding")
+            assert scene.root("run", "psql", "sh", "-c", f"for _ in $(seq 20); do {query}; done").split() == ["t"] * 20
+        finally:
+            os.killpg(forward.pid, signal.SIGKILL)
+
+
+def test_ctrl_c_reaches_a_command_that_has_a_terminal_but_no_input(scene: Scene) -> None:
+    script = "trap 'exit 5' INT; echo ready; while :; do sleep 0.1; done"
+    command = scene.laptop.start("-c", "ann", "run", "-t", "shop_web", "sh", "-c", script)
+    wait_until(lambda: "ready" in command.output, "the command runs", 60)
+    # The child of nsenter, which would end at the signal.
+    pid = command.process.pid
+    os.kill(int(Path(f"/proc/{pid}/task/{pid}/children").read_text()), signal.SIGINT)
+    assert command.process.wait(60) == 5
+
+
+@pytest.mark.parametrize("words", ["debug stalled.1 --image busybox -- yes", "exec -t stalled.1 yes"])
+def test_a_client_that_does_not_read_does_not_keep_a_task_from_ending(scene: Scene, words: str) -> None:
+    """As with `| less`. A process namespace ends only when all its processes are reaped."""
+    scene.root(*CREATE, *QUICK, "--name=stalled", "busybox", "sleep", "1d")
+    scene.root("service", "scale", "stalled=1")
+    m2, w2 = scene.lab.nodes["m2"], scene.lab.nodes["w2"]
+    argv = machine.entering(m2.pid, ["flota", *words.split(), "y" * 4000])
+    with subprocess.Popen(
+        argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, env=m2.variables(), start_new_session=True
+    ) as client:
+        try:
+            written = [""]
+
+            def is_blocked() -> bool:
+                written.append(w2.exec(["sh", "-c", "grep wchar /proc/$(busybox pidof yes)/io"], check=False).stdout)
+                return bool(written[-1]) and written[-1] == written[-2]
+
+            wait_until(is_blocked, "all buffers are full", 120, 1)
+            scene.root("service", "rm", "stalled")
+            wait_until(lambda: w2.exec(["busybox", "pidof", "yes"], check=False).returncode, "it is reaped", 30)
+            wait_until(lambda: "stalled" not in scene.root("node", "ps", "w2"), "the task is gone", 30)
+        finally:
+            os.killpg(client.pid, signal.SIGKILL)
 
 
 def test_a_command_whose_input_is_cut_off_does_not_see_its_end(scene: Scene) -> None:

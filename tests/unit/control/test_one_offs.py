@@ -6,11 +6,16 @@ from random import Random
 
 import pytest
 
+from flota.gateway.endpoints.tasks import is_up_to_date
 from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.control.one_offs import MAX_AT_ONCE, create_debug_task, create_run_task
+from flota.manager.controllers.reboots.checks import Facts
+from flota.manager.controllers.reboots.plan import plan_reboot
 from flota.manager.nodecalls import TaskCalls
+from flota.manager.nodecalls.refusals import refusals_of
 from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.slots import World
+from flota.manager.problems.rules.stalls import UPDATE_STALLED
 from flota.manager.scheduler.loop import Scheduler
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.contract import methods
@@ -20,11 +25,12 @@ from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest
 from flota.v1.ids import new_id
 from flota.v1.task_states import slot_name
 from flota.v1.tasks_pb2 import AttachRequest, ExecRequest, ForwardRequest, ForwardStart
-from flota.v1.types_pb2 import NodeAvailability, TaskState
+from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateStatus
 from flota.v1.users_pb2 import Owner
 from tests.unit.control.signatures import Registry, require
 from tests.unit.control.users import BIND, volume
 from tests.unit.images.signing import SigningKey
+from tests.unit.problems.support import found
 
 RUNNING, COMPLETE, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_SHUTDOWN
 PENDING = TaskState.TASK_STATE_PENDING
@@ -261,6 +267,55 @@ async def test_it_ends_without_a_node_and_on_a_drained_one(swarm):
     drain = NodeAvailability.NODE_AVAILABILITY_DRAIN
     await change(swarm, swarm.cluster.node("m1"), lambda one: setattr(one.spec, "availability", drain))
     assert decided(swarm)[0][task.id].decisions[-1].text == "its node is drained"
+
+
+async def test_a_reboot_waits_for_it_before_other_tasks_are_moved(swarm):
+    await swarm.create("ben", "web", "replicated { replicas: 0 }")
+    await turn(swarm, task := await run(swarm), RUNNING)
+
+    async def plan():
+        node = swarm.cluster.node("m1")
+        return await plan_reboot(swarm.store, swarm.cluster.clock, node, Facts([]), unattended=False)
+
+    assert "task web.run-1 is running there" in (await plan()).waits
+    assert [one.reason for one in (await plan()).tasks] == ["the reboot waits for its end"]
+    await turn(swarm, task, COMPLETE)
+    assert not (await plan()).waits
+
+
+async def test_its_failure_is_not_given_as_the_reason_for_missing_replicas(swarm, web):
+    await change(swarm, web, lambda one: setattr(one.status, "error", "no such image"))
+    await turn(swarm, web, PENDING)
+    await turn(swarm, task := await run(swarm), TaskState.TASK_STATE_FAILED)
+    await change(swarm, task, lambda one: setattr(one.status, "error", "a typo"))
+    [problem] = await found(swarm.store, swarm.cluster.clock.now(), "service-replicas")
+    assert problem.text.endswith("no such image")
+
+
+async def test_it_does_not_hide_a_stalled_update(swarm, web):
+    await turn(swarm, task := await run(swarm), TaskState.TASK_STATE_PREPARING)
+    updating = UpdateStatus.STATE_UPDATING
+    await change(swarm, swarm.cluster.service("web"), lambda one: setattr(one.update_status, "state", updating))
+    later = int(swarm.cluster.clock.now()) + 86400
+    await change(swarm, task, lambda one: one.status.applied_at.FromSeconds(later))
+    assert await found(swarm.store, later, UPDATE_STALLED.name)
+
+
+async def test_dockers_client_does_not_wait_for_it(swarm, web):
+    assert not is_up_to_date(await run(swarm), swarm.cluster.service("web"))
+
+
+async def test_a_debug_task_is_not_said_to_lack_its_targets_policy(swarm):
+    await swarm.create("ben", "web", 'allow_from: "api"')
+    target = await swarm.cluster.add_task("web", 1, "m1")
+    await turn(swarm, await debug(swarm), RUNNING)
+
+    class Enforcing:
+        async def ask(self, node_id, method, request, kind):
+            return kind(enforcing_task_ids=[target.id])
+
+    answer = await refusals_of(swarm.cluster.service("web"), swarm.store, Enforcing())
+    assert not [one for one in answer.warnings if "debug-1" in one]
 
 
 async def test_the_audit_log_has_each_task_and_one_of_many_equal_connections(swarm, web):

@@ -16,6 +16,7 @@ from flota.specs.ownership import STACK
 from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.logs_pb2 import LogOptions, LogSelector, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Node, Task
+from flota.v1.task_states import RELEASE_SLOT, RUN_SLOTS
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker.logs import archive as archive_module
 from flota.worker.logs import chain, merging
@@ -75,6 +76,17 @@ async def test_files_are_bounded_and_a_crash_loop_keeps_its_first_run(archive: A
     for number in range(10):
         await remove(archive, task_of(f"run{number}", short_runs=number), "line", status=FAILED)
     assert await kept(archive) == {"quiet", "run0", "run8", "run9"}
+
+
+@pytest.mark.parametrize("slot", [RELEASE_SLOT, RUN_SLOTS + 1])
+async def test_commands_that_complete_do_not_displace_a_first_run(archive: Archive, monkeypatch, slot: int) -> None:
+    monkeypatch.setattr(archive_module, "MAX_FILES", 6)
+    await remove(archive, task_of("crash"), "line", status=FAILED)
+    for number in range(12):
+        task = task_of(f"command{number}")
+        task.slot = slot
+        await remove(archive, task, "line", status=TaskStatus(state=TaskState.TASK_STATE_COMPLETE))
+    assert await kept(archive) == {"crash", "command11"}
 
 
 async def test_logs_expire_only_by_the_swarms_own_limit(archive: Archive, monkeypatch) -> None:

@@ -72,7 +72,7 @@ class Node:
         self.membership = Membership(
             self.identity, Managers([swarm.address], Random(2)),
             Description(lambda: NodeDescription(hostname=str(hash(self.identity.certificate_pem)))),
-            [], Reporter(), self.words, (self.logs.run, self.answering.run),
+            [], Reporter(), self.words, (self.logs.run,), self.answering.run,
         )  # fmt: skip
 
     @property
@@ -115,6 +115,19 @@ async def member(swarm: Swarm, directory: Path) -> AsyncIterator[Node]:
         with suppress(asyncio.CancelledError):
             await running
         await node.logs.stop()
+
+
+async def test_a_commands_data_does_not_share_the_connection_of_heartbeats(swarm: Swarm, tmp_path: Path) -> None:
+    def connections() -> int:
+        port, established = f":{int(swarm.address.rpartition(':')[2]):04X}", "01"
+        rows = (line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines())
+        return sum(row[2].endswith(port) and row[3] == established for row in rows)
+
+    async with member(swarm, tmp_path):
+        before, call = connections(), Call(swarm)
+        assert await call.says(b"dump") == b"dump"
+        assert connections() == before + 1
+        await call.ends()
 
 
 async def test_a_call_goes_on_when_a_session_fails_over_a_connection_that_does_not(
