@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.files import without_files
 from flota.stacks.compose.interpolation import variables_in
 from flota.stacks.compose.loading import PROJECT_NAME, Source, documents_of, load
@@ -86,7 +87,7 @@ def _keep_digest(spec: ServiceSpec, running: ServiceSpec) -> None:
     wanted, image = spec.task.container.image, running.task.container.image
     if why := stale_digest(wanted, image):
         raise ComposeError(f"service {spec.annotations.name}: {why}", FILE)
-    if ImageReference.parse(wanted).tagged() == ImageReference.parse(image.partition("@")[0]).tagged():
+    if ImageReference.parse(wanted).tagged() == ImageReference.parse(written_image(running)).tagged():
         spec.task.container.image = image
         if not spec.task.placement.platforms:
             spec.task.placement.platforms.extend(running.task.placement.platforms)
@@ -142,6 +143,19 @@ def _texts(value: object, spot: Spot) -> Iterator[tuple[str, Spot]]:
             yield from _texts(each, spot.of(value, index))
 
 
+def _check_hooks(service: Map, spot: Spot) -> None:
+    """A hook's variable without a value takes one from the deploying shell. Raises ComposeError."""
+    for kind in HOOKS:
+        for hook in hooks if isinstance(hooks := service.get(kind), Items) else ():
+            for name, value in (_environment(hook) or {}).items() if isinstance(hook, Map) else ():
+                if value is None:
+                    spot.of(service, kind).fail(_without_value(name))
+
+
+def _without_value(variable: str) -> str:
+    return f"the variable {variable} has no value here: write the value, {_USE_THE_COMMAND}"
+
+
 def _literal(value: str) -> str:
     return value.replace("$", "$$")
 
@@ -153,11 +167,21 @@ class _Completer:
         self._name, self._deployed = name, deployed
         self._old, self._new = _written(deployed.source.text), _written(text)
         self._specs = {spec.annotations.name: spec for spec in deployed.revision.services}
+        # Services that stay disabled need none of their variables.
+        self._left_out = {
+            path[1]
+            for path, values in self._new.items()
+            if path[0] == "services" and self._stays_disabled(path[1]) and self._lack(str(values))
+        }
 
     def complete(self, tree: Map) -> None:
         """Raises ComposeError."""
-        for key, service, spot in _entries(tree, "services"):
+        for key, service, spot in list(_entries(tree, "services")):
+            if key in self._left_out:
+                tree["services"].drop(key)
+                continue
             self._check_paths(service, spot)
+            _check_hooks(service, spot)
             if (spec := self._specs.get(scoped(self._name, key))) is not None:
                 self._keep_image(key, service, spot, spec)
                 self._keep_environment(key, service, spec)
@@ -179,6 +203,9 @@ class _Completer:
 
     def _is_unchanged(self, *path: str) -> bool:
         return path in self._old and self._old[path] == self._new.get(path)
+
+    def _stays_disabled(self, key: str) -> bool:
+        return scoped(self._name, key) not in self._specs and self._is_unchanged("services", key, "profiles")
 
     def _check_paths(self, service: Map, spot: Spot) -> None:
         unknown = ("~",) if self._deployed.source.folder else ("~", ".")
@@ -207,8 +234,7 @@ class _Completer:
             if (value is None or self._lack(value)) and is_kept and name in values:
                 variables[name] = _literal(values[name])
             elif value is None and not is_kept:
-                why = f"the variable {name} has no value here: write the value, {_USE_THE_COMMAND}"
-                raise ComposeError(why, FILE, variables.place_of(name).line)
+                raise ComposeError(_without_value(name), FILE, variables.place_of(name).line)
         # With `extends`, a deployed variable may also have come from the other service.
         is_extending = ("services", key, "extends") in self._old
         if "env_file" in service and self._is_unchanged("services", key, "env_file") and not is_extending:

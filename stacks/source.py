@@ -36,8 +36,8 @@ def source_of(
     if len(text) > MAX_SOURCE_BYTES:
         return None
     try:
-        # Parsing is slow, and only an escape can spell the key in another way.
-        if "secrets" in project.tree and ("content" in text or "\\" in text):
+        # Parsing is slow, and only an escape can spell the keys in another way.
+        if ("secrets" in text and "content" in text) or "\\" in text:
             text = _with_secrets_hidden(text)
     except ComposeError:
         return None
@@ -64,7 +64,8 @@ def _with_secrets_hidden(text: str) -> str:
         text = f'{text[: before.end()]}"{HIDDEN}"{text[start + len(text[start:end].rstrip()) :]}'
     # Check the result with the reader that deploys use.
     for document in documents_of([Source("", text)]):
-        for entry in (read_document(document.text, "").get("secrets") or {}).values():
+        secrets = read_document(document.text, "").get("secrets")
+        for entry in secrets.values() if isinstance(secrets, dict) else ():
             if isinstance(entry, dict) and not _is_harmless(entry.get("content", "")):
                 raise ComposeError("the content of a secret cannot be hidden")
     return text

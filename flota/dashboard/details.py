@@ -16,7 +16,7 @@ from flota.specs.docker_api.values import word
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate, RequestCounts
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import is_release
+from flota.v1.task_states import is_one_off, is_release
 from flota.v1.types_pb2 import Mount, Resources, TaskState
 
 # Values that a glance at the screen should not reveal: by the variable's name, or a URL with a password.
@@ -94,7 +94,9 @@ def last_crash(tasks: Iterable[Task], since: float, should_run: bool = False) ->
 
     def has_failed(task: Task) -> bool:
         is_complete = task.status.state == TaskState.TASK_STATE_COMPLETE
-        return task.status.state in states or (is_complete and should_run and not is_release(task))
+        has_ended = task.status.state in states or (is_complete and should_run and not is_release(task))
+        # The status of `flota run` is its user's business.
+        return has_ended and not is_one_off(task)
 
     failed = [task for task in tasks if has_failed(task) and seconds_of(task.status.timestamp) > since]
     if not failed:

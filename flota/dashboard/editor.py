@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import hashlib
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -29,7 +30,7 @@ from flota.stacks.compose.writing import to_yaml
 from flota.stacks.difference import by_names, differing_fields
 from flota.stacks.editing import Deployed, read_edited, written_image
 from flota.stacks.errors import ComposeError
-from flota.stacks.model import Stack, StackState
+from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState
 from flota.stacks.plan import Plan
 from flota.stacks.records import CONVERGED, unpack
 from flota.stacks.translation import exporting
@@ -48,6 +49,8 @@ EXAMPLE = """services:
     deploy:
       replicas: 3
 """
+_OUTDATED = "The stack was deployed again after you opened the editor. A deploy of this text undoes those changes."
+_NOT_STORED = f"This text will not be stored: it exceeds {MAX_SOURCE_BYTES >> 10} KiB, or could reveal a secret."
 
 
 @dataclass
@@ -68,6 +71,17 @@ class Draft:
     # The stored source, which is empty if there is none.
     stored: str = ""
     followed: FollowedStack | None = None
+    # The `_version` of the stack when the editor was opened, and now.
+    opened: str = ""
+    current: str = ""
+    # Whether a deploy stores the text.
+    is_storable: bool = True
+
+    @property
+    def digest(self) -> str:
+        """Identifies the plan, and the file that it replaces: no plan shows somebody else's comments."""
+        assert self.plan is not None
+        return hashlib.sha256(f"{self.plan.digest} {self.current}".encode()).hexdigest()
 
     @property
     def summary(self) -> str:
@@ -105,6 +119,11 @@ async def _deployed(request: web.Request, name: str) -> tuple[Deployed, str]:
     return Deployed(newest.compose, unpack(newest.content) or StackRevision(), there), newest.outcome
 
 
+def _version(deployed: Deployed) -> str:
+    """A change of comments alone keeps the revision's number."""
+    return hashlib.sha256(f"{deployed.revision.revision} {deployed.source.text}".encode()).hexdigest()
+
+
 @routes.get("/new-stack")
 async def new(request: web.Request) -> web.StreamResponse:
     """Create a stack."""
@@ -123,7 +142,7 @@ async def edit(request: web.Request) -> web.StreamResponse:
     deployed, outcome = await _deployed(request, draft.name)
     if not deployed.there.services:
         raise web.HTTPNotFound(text=f"No stack is called {draft.name}.")
-    revision = deployed.revision
+    revision, draft.opened = deployed.revision, _version(deployed)
     if not deployed.source.text or "export" in request.query:
         draft.text, draft.warnings = await asyncio.to_thread(_export, draft.name, deployed.there)
         effect = "Deploying it replaces the stored file." if deployed.source.text else "No file is stored for it."
@@ -175,6 +194,7 @@ async def _planned(request: web.Request) -> tuple[Draft, Stack | None]:
     """The draft in the form, with its plan and stack, or with its error: a redirect would lose the file."""
     name, text = await field_of(request, "name"), str((await request.post()).get("text", "")).replace("\r\n", "\n")
     draft = Draft(name, text, bool(await field_of(request, "prune")), bool(await field_of(request, "new")))
+    draft.opened = await field_of(request, "opened")
     session, rights, stack = session_of(request), visitor_of(request).rights, None
     try:
         if not rights.change(name):
@@ -183,12 +203,17 @@ async def _planned(request: web.Request) -> tuple[Draft, Stack | None]:
         if name in await followed(session):
             raise ClientError(f"stack {name} follows a repository: change its file there")
         deployed, _ = await _deployed(request, name)
-        draft.stored = deployed.source.text
+        draft.stored, draft.current = deployed.source.text, _version(deployed)
         if (stack := await _read(draft, deployed)) is not None:
             draft.plan, warnings = await actions.plan(session, stack, Options(prune=draft.prune))
             draft.warnings = [*stack.warnings, *warnings]
             if draft.new and deployed.there:
                 draft.warnings.insert(0, f"A stack called {name} exists already: this file replaces its file.")
+            elif draft.opened not in ("", draft.current):
+                draft.warnings.insert(0, _OUTDATED)
+            draft.is_storable = stack.source is not None
+            if not draft.is_storable:
+                draft.warnings.append(_NOT_STORED)
     except BadValue as error:
         draft.error = error.of("name")
     except (ClientError, grpc.aio.AioRpcError) as error:
@@ -210,7 +235,7 @@ async def deploy(request: web.Request) -> web.StreamResponse:
     if stack is None or draft.plan is None:
         return await _page(request, draft)
     shown, why = await field_of(request, "plan"), ""
-    if shown and shown != draft.plan.digest:
+    if shown and shown != draft.digest:
         why = "the plan has changed since it was shown"
     elif not shown and any(step.action != "create" for step in draft.plan.changes):
         why = "read the plan first"

@@ -21,7 +21,7 @@ class Rights:
 
     @property
     def admin(self) -> bool:
-        """Nodes, users, shells, the audit log."""
+        """Nodes, users, the audit log."""
         return self.role >= UserRole.USER_ROLE_ADMIN
 
     @property

@@ -145,8 +145,8 @@ async def change(request: web.Request) -> web.StreamResponse:
     texts = {one.name: await field_of(request, one.name) for one in fields(Form)}
     # Spaces at the end belong to the last value.
     texts["environment"] = str((await request.post()).get("environment", "")).replace("\r\n", "\n")
-    form, warnings = Form(**texts), []
-    if await field_of(request, "before") != _digest(astuple(form_of(stored))):
+    form, before, warnings = Form(**texts), await field_of(request, "before"), []
+    if before != _digest(astuple(form_of(stored))):
         warnings.append(f"{name} was changed after this form was opened. The differences below would undo that.")
     try:
         spec = changed_spec(stored, form)
@@ -160,7 +160,7 @@ async def change(request: web.Request) -> web.StreamResponse:
         trial = CheckChangesRequest.Change(update_service=update)
         await session.control.CheckChanges(CheckChangesRequest(changes=[trial]))
     except (ClientError, grpc.aio.AioRpcError) as error:
-        return await _page(request, stored, form, error=capital(reason_of(request, error)))
+        return await _page(request, stored, form, before=before, error=capital(reason_of(request, error)))
     if await field_of(request, "shown"):
         warnings.insert(0, "Nothing was changed: the differences are not those that were shown.")
-    return await _page(request, stored, form, warnings=warnings, differences=found, shown=_digest(found))
+    return await _page(request, stored, form, before=before, warnings=warnings, differences=found, shown=_digest(found))

@@ -17,7 +17,7 @@ from flota.dashboard import details
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.charts import charts, replica_chart, request_charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
-from flota.dashboard.services import ended, facts, find, is_hook, may_edit, replicas_of, runs, unreachable_waits
+from flota.dashboard.services import Editable, ended, facts, find, is_hook, replicas_of, runs, unreachable_waits
 from flota.dashboard.storage import following
 from flota.dashboard.view_models import FRESH_SECONDS
 from flota.dashboard.volumes import volume_rows
@@ -36,9 +36,9 @@ _SHOWN_SCALINGS = 8
 async def service(request: web.Request) -> web.StreamResponse:
     """One service."""
     app, far = request.app, request.query.get("range") == "6h"
-    # Asked once for a page and its updates: the crashed task's lines, and the answer for a version of the spec.
+    # Asked once for a page and its updates: the crashed task's lines.
     lines: dict[str, list[str]] = {}
-    editable: dict[int, bool] = {}
+    editable = Editable(request)
 
     async def make() -> Mapping[str, Any]:
         await app[ADDRESSES].refresh()
@@ -57,13 +57,11 @@ async def service(request: web.Request) -> web.StreamResponse:
                     newest = await last_lines(session_of(request), crash.task_id, _LAST_LINES)
                     lines.clear()
                     lines[crash.task_id] = newest
-        if stored.spec_version.index not in editable:
-            editable[stored.spec_version.index] = await may_edit(request, stored, found.stack)
         addresses = app[ADDRESSES].of(stored)
         from_git = cluster.storage.followed.get(found.stack)
         return {
             "service": found,
-            "may_edit": editable[stored.spec_version.index],
+            "may_edit": await editable(found.id),
             "names": names,
             "used": {cell.id: figures.now([cell.id]) for cell in found.cells},
             "ended": ended(tasks, names),

@@ -19,7 +19,7 @@ from flota.dashboard.actions import done, field_of
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show, visitor_of
 from flota.dashboard.view_models import Cell, ServiceView
-from flota.specs.ownership import HOOK, HOOK_SERVICE
+from flota.specs.ownership import HOOK, HOOK_SERVICE, STACK
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
 from flota.stacks.plan import differences
 from flota.v1.control_pb2 import (
@@ -97,11 +97,24 @@ async def unreachable_waits(request: web.Request, cells: Iterable[Cell]) -> dict
     return {}
 
 
-async def may_edit(request: web.Request, service: Service, stack: str) -> bool:
-    """Whether the user may change what the service runs. Only the managers know if it has a hold on a node."""
-    rights = visitor_of(request).rights
-    if rights.admin or not rights.change(stack):
-        return rights.admin
+class Editable:
+    """Whether a page's user may change what a service runs, and enter its tasks. It asks once for each version."""
+
+    def __init__(self, request: web.Request) -> None:
+        self._request = request
+        self._answers: dict[tuple[str, int], bool] = {}
+
+    async def __call__(self, service_id: str) -> bool:
+        rights, service = visitor_of(self._request).rights, self._request.app[CLUSTER].tables.services.get(service_id)
+        if rights.admin or service is None or not rights.change(service.spec.annotations.labels.get(STACK, "")):
+            return rights.admin
+        if (key := (service.id, service.spec_version.index)) not in self._answers:
+            self._answers[key] = await _may_update(self._request, service)
+        return self._answers[key]
+
+
+async def _may_update(request: web.Request, service: Service) -> bool:
+    """Only the managers know if the service has a hold on a node."""
     trial = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
     trial.spec.task.container.labels["dry-run"] = service.id
     try:
@@ -303,7 +316,7 @@ async def revisions(request: web.Request) -> web.StreamResponse:
             }
             for before, revision in zip([None, *past], past, strict=False)
         ]
-        return {"service": found, "revisions": rows[::-1], "may_edit": await may_edit(request, service, found.stack)}
+        return {"service": found, "revisions": rows[::-1], "may_edit": await Editable(request)(found.id)}
 
     return await show(request, "revisions.html", make)
 

@@ -14,7 +14,8 @@ from flota.base.wall_time import wall_time
 from flota.client.human import seconds_of, short_image
 from flota.client.summaries import display_name, state_word_of, waiting_note
 from flota.dashboard.charts import charts
-from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, require, session_of, show, visitor_of
+from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, require, session_of, show
+from flota.dashboard.services import Editable
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 from flota.v1.tasks_pb2 import ExecRequest, ExecStart, TerminalSize
@@ -40,7 +41,7 @@ def find(request: web.Request) -> Task:
 async def task(request: web.Request) -> web.StreamResponse:
     """One task."""
     app = request.app
-    far = request.query.get("range") == "6h"
+    far, editable = request.query.get("range") == "6h", Editable(request)
 
     async def make() -> Mapping[str, Any]:
         found = find(request)
@@ -54,6 +55,7 @@ async def task(request: web.Request) -> web.StreamResponse:
             "why": found.status.error or waiting_note(found),
             "since": seconds_of(found.status.timestamp),
             "runs": found.status.state == TaskState.TASK_STATE_RUNNING,
+            "may_enter": await editable(found.service_id),
             "over": is_terminal(found),
             "decisions": [(seconds_of(each.at), each.by, each.text) for each in found.decisions],
             "addresses": [address for each in found.networks for address in each.addresses],
@@ -67,7 +69,7 @@ async def task(request: web.Request) -> web.StreamResponse:
 @routes.get("/tasks/{id}/shell")
 async def shell(request: web.Request) -> web.StreamResponse:
     """The page with the terminal."""
-    require(request, visitor_of(request).rights.admin, "open a shell")
+    require(request, await Editable(request)(find(request).service_id), "open a shell in this task")
 
     async def make() -> Mapping[str, Any]:
         found = find(request)

@@ -20,7 +20,7 @@ from flota.specs.services.service_tasks import at_rest, is_asleep, is_outdated, 
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.front_door import place_of
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_presumed_lost, is_terminal, is_wanted
+from flota.v1.task_states import is_one_off, is_presumed_lost, is_release, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, TaskState, UpdateStatus
 
 if TYPE_CHECKING:
@@ -202,7 +202,10 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
         for task in sorted(tasks, key=lambda each: natural(display_name(each)))
         if task.id in rests or not is_terminal(task)
     )
-    running = sum(cell.style in ("ok", "new", "old", "unready") and cell.wanted for cell in cells)
+    # One-off tasks have cells, but say nothing about the service's state.
+    tasks = [task for task in tasks if not is_one_off(task)]
+    serving = {task.id for task in tasks if not is_release(task)}
+    running = sum(cell.style in ("ok", "new", "old", "unready") for cell in cells if cell.wanted and cell.id in serving)
     spec = service.spec
     unreachable = next((f"node {_name(nodes, cell.node)} is silent" for cell in cells if cell.style == "silent"), "")
     problem = _problem(service, tasks, progress.failure) or unreachable

@@ -74,7 +74,10 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
             cluster = _with_route(tx)
             if not current_rights(tx, caller).user:
                 raise FailedPrecondition("a link is for a user, and root is none: flota user invite NAME --role admin")
-            link = self._add(cluster, token, cluster.users[caller.user], _LINK, is_link=True)
+            if (user := cluster.users[caller.user]).subject:
+                # Its session could get the next certificate, so the provider would never be asked again.
+                raise FailedPrecondition(f"user {user.name} logs in by single sign-on: open https://{host_of(cluster)}")
+            link = self._add(cluster, token, user, _LINK, is_link=True)
             tx.update(cluster)
             return CreateLinkResponse(url=invitation_url(cluster, token), expires_at=link.expires_at)
 

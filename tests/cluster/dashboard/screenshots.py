@@ -80,6 +80,16 @@ def team_screenshots(lab: Lab, root: str, browser: Browser, folder: Path) -> Non
     team.invite(lab, "cleo", "--role=viewer")
     admin.goto("/users")
     take(admin, browser, folder / "users.webp")
+    admin.goto("/services/shop_site/change")
+    admin.get_by_label("Variables").fill("CURRENCY=CHF\nDB_PASSWORD=hush")
+    admin.get_by_label("Memory limit").fill("128m")
+    admin.get_by_role("button", name="Show the differences").click()
+    admin.wait_for_selector(".plan")
+    admin.set_viewport_size({"width": 1440, "height": 680})
+    take(admin, browser, folder / "change.webp")
+    admin.goto("/audit")
+    take(admin, browser, folder / "audit.webp")
+    admin.set_viewport_size({"width": 1440, "height": 560})
     script = "echo 'listening on :8000'; echo 'cannot connect to db:5432: connection refused' >&2; exit 3"
     lab.nodes["m1"].flota("service", "create", "-d", "--name=billing", "busybox:latest", "sh", "-c", script)
     admin.goto("/")
@@ -105,6 +115,13 @@ def wiki_screenshots(lab: Lab, browser: Browser, scratch: Path, folder: Path) ->
     lab.kill(page.locator("#tasks [data-label=Node]").inner_text())
     expect(page.locator("#tasks")).to_contain_text("only writer", timeout=60_000)
     take(page, browser, folder / "silent.webp")
+    admin = team.enter(browser, team.invite(lab, "eve", "--role=admin"), height=1020)
+    expect(admin.locator("#problems")).to_contain_text("is down", timeout=60_000)
+    take(admin, browser, folder / "problems.webp")
+    admin.set_viewport_size({"width": 1440, "height": 460})
+    admin.goto("/resources/volumes")
+    expect(admin.get_by_role("link", name="Promote a copy")).to_be_visible(timeout=60_000)
+    take(admin, browser, folder / "volumes.webp")
 
 
 def main(folder: Path) -> None:

@@ -152,6 +152,7 @@ def test_a_held_release_is_aborted_and_promoted(page: Page, lab: Lab, tmp_path: 
 
     deploy_version(3)
     panel.get_by_role("button", name="Promote").click()
+    page.get_by_role("button", name="Yes").click()
     until_both_run(3)
     expect(panel).to_have_count(0)
     m1.flota("stack", "rm", "gated")
@@ -214,6 +215,24 @@ def test_scale_stop_start_restart(page: Page) -> None:
     page.get_by_role("button", name="Yes").click()
     expect(page.locator("h1")).to_contain_text("Updating")
     expect(page.locator("h1")).to_contain_text("Running")
+
+
+def test_the_form_changes_a_service_and_the_editor_says_so(page: Page, lab: Lab) -> None:
+    m1 = lab.nodes["m1"]
+    assert m1.exec(["flota", "run", "shop_mail", "false"], check=False).returncode == 1
+    page.goto("/services/shop_mail")
+    expect(page.locator("#crash")).to_have_count(0)
+    page.get_by_role("link", name="Change").click()
+    page.get_by_label("Variables").fill("GREETING=<b>a=b</b>")
+    page.get_by_label("Memory limit").fill("48m")
+    page.get_by_role("button", name="Show the differences").click()
+    expect(page.locator(".plan")).to_contain_text("<b>a=b</b>")
+    page.get_by_role("button", name="Update shop_mail").click()
+    expect(page.locator(".facts")).to_contain_text("memory")
+    greeting = ("exec", "shop_mail.1", "sh", "-c", "echo $GREETING")
+    wait_until(lambda: m1.flota(*greeting, check=False).strip() == "<b>a=b</b>", "a task has the variable")
+    page.goto("/stacks/shop/edit")
+    expect(page.locator(".warning")).to_contain_text("differs from this file in shop_mail.")
 
 
 def test_nodes_are_drained_labelled_promoted_and_added(page: Page) -> None:

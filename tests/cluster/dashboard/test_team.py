@@ -57,8 +57,7 @@ def check_viewer(page: Page) -> None:
 def check_operator(page: Page) -> None:
     page.goto("/")
     expect(page.locator(".own")).to_contain_text("shop_web")
-    assert "Restart" in offered(page, "/services/shop_web")
-    assert "Shell" not in offered(page, "/services/shop_web")
+    assert {"Restart", "Shell"} <= set(offered(page, "/services/shop_web"))
     assert offered(page, "/services/watcher") == offered(page, "/nodes/w1") == []
     page.goto("/services")
     expect(page.locator("tbody th").first).to_contain_text("shop_")
@@ -124,6 +123,13 @@ def test_an_operator_changes_the_own_stack(lab: Lab, root: str, browser: Browser
     m1 = lab.nodes["m1"]
     page = enter(browser, invite(lab, "otto", "--role", "operator", "--stack", "shop"))
     check_operator(page)
+    page.goto("/services/shop_db")
+    page.get_by_role("link", name="Shell").click()
+    expect(page.locator(".xterm-rows")).to_contain_text("#")
+    page.goto("/services/watcher")
+    foreign = page.locator("#tasks tbody th a").first.get_attribute("href")
+    first_message = "(url) => new Promise((done) => { new WebSocket(url).onmessage = (event) => done(event.data); })"
+    assert "may change only the stack shop" in page.evaluate(first_message, f"wss://{HOST}{foreign}/terminal")
     page.goto("/resources/secrets")
     row = page.locator("tr", has_text="shop_api-key")
     row.get_by_text("Rotate", exact=True).click()
@@ -138,9 +144,10 @@ def test_an_operator_changes_the_own_stack(lab: Lab, root: str, browser: Browser
     assert hook is not None
     wait_until(lambda: ask(lab, root, HOST, hook[1], "POST") == 200, "the webhook answers at the route")
     m1.flota("service", "create", "-d", "--name", "shop_held", "--label", "com.docker.stack.namespace=shop",
-             "--replicas", "0", "--mount", "type=bind,src=/etc,dst=/x", "busybox:latest")  # fmt: skip
+             "--mount", "type=bind,src=/etc,dst=/x,ro", "busybox:latest", "sleep", "100000")  # fmt: skip
     wait_until(lambda: "Restart" in offered(page, "/services/shop_held"), "the page knows the service")
-    assert "Take the newest image" not in offered(page, "/services/shop_held")
+    expect(page.locator("#tasks .cell.ok")).to_have_count(1)
+    assert not {"Take the newest image", "Shell"} & set(offered(page, "/services/shop_held"))
     assert "CheckChanges" not in m1.flota("audit"), "looking at a page is no attempt that was refused"
     page.goto("/services/shop_web")
     m1.flota("user", "update", "otto", "--role", "viewer")
@@ -251,6 +258,7 @@ def test_groups_of_a_provider_become_roles(lab: Lab, root: str, browser: Browser
 
     assert "shop_web" in as_sue("service", "ls")
     assert "may change only the stack shop" in as_sue("service", "rm", "watcher")
+    assert "logs in by single sign-on" in as_sue("dashboard", "--link")
     flota_at(lab.nodes["m1"].host)("dashboard", "--oidc-group=ops=admin")
     assert "no group of user sue@corp.test has a role" in as_sue("service", "ls")
     admin.get_by_role("button", name="Log out").click()

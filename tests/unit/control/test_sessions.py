@@ -19,6 +19,7 @@ from flota.specs.dashboard import challenge_of, parse_group
 from flota.v1.sessions_pb2 import (
     CloseSessionRequest,
     CreateCodeRequest,
+    CreateLinkRequest,
     GetSessionRequest,
     OpenSessionRequest,
     RedeemCodeRequest,
@@ -140,6 +141,8 @@ async def test_a_certificate_from_single_sign_on_ends_with_the_session_and_follo
     assert not (await users.GetCaller(GetCallerRequest(certificate=chain), None)).renew
     with pytest.raises(FailedPrecondition, match="single sign-on"):
         await users.RenewCertificate(RenewCertificateRequest(csr=create_request()[0]), None)
+    with pytest.raises(FailedPrecondition, match="single sign-on"):
+        await sessions.CreateLink(CreateLinkRequest(), None)
 
     async def map_group(text: str) -> None:
         changed = copy(cluster.store.cluster)

@@ -104,6 +104,29 @@ async def test_nothing_is_replaced_or_removed_without_a_confirmation(site: Site)
     assert services.by_name("shop_db") is None
 
 
+async def test_the_second_of_two_editors_is_told_of_the_first(site: Site) -> None:
+    def field(name: str, page: str) -> str:
+        return re.findall(rf'name="{name}" value="(\w+)"', page)[0]
+
+    await site.deploy(SHOP)
+    text = await editor(site)
+    form = {"name": "shop", "text": text.replace("web:1", "web:2")}
+    form["opened"] = field("opened", await site.get("/stacks/shop/edit"))
+    page = await site.post("/plan", **form)
+    assert 'class="warning"' not in page
+    await site.deploy(f"{text}# the first editor\n")
+    page = await site.post("/deploy", **form, plan=field("plan", page))
+    assert ("Nothing was deployed" in page, "deployed again after you opened" in page) == (True, True)
+    assert field("opened", page) == form["opened"]
+    assert "is being deployed" in await site.post("/deploy", **form, plan=field("plan", page))
+
+
+async def test_a_text_that_cannot_be_stored_is_not_offered_for_that(site: Site) -> None:
+    await site.deploy(SHOP)
+    page = await site.post("/plan", name="shop", text=f"{SHOP}# the key is marked-value\n")
+    assert ("will not be stored" in page, "Store the file" in page) == (True, False)
+
+
 async def test_a_followed_stack_links_to_its_repository(site: Site) -> None:
     stack = FollowedStack(id="f", name="shop", spec={"url": "git@example.com:team/shop.git", "branch": "main"})
     stack.status.suspended = True

@@ -59,3 +59,4 @@ async def test_only_the_differences_that_were_shown_are_applied(site: Site) -> N
     assert (task.container.image, task.container.env) == (f"shop/web:2@{DIGEST}", ["A=1"])
     assert task.resources.limits.memory_bytes == 64 << 20
     assert "was changed after this form was opened" in await site.post(path, **form | {"environment": ""})
+    assert f'value="{form["before"]}"' in await site.post(path, **form | {"memory": "much"}), "a typo hides no warning"

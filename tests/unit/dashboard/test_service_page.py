@@ -12,6 +12,7 @@ from flota.client import services
 from flota.dashboard import details, usage_file
 from flota.dashboard.charts import request_charts
 from flota.dashboard.figures import STEP, Figures, Requests
+from flota.dashboard.view_models import view_service
 from flota.door.model import Target
 from flota.door.traffic import route_counters
 from flota.v1.control_pb2 import GetConfigRequest
@@ -19,7 +20,7 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import RELEASE_SLOT
+from flota.v1.task_states import RELEASE_SLOT, RUN_SLOTS
 from flota.v1.tasks_pb2 import RouteStats, StatsResponse, TaskStats
 from flota.v1.types_pb2 import TaskState
 from tests.unit.dashboard.conftest import Site
@@ -83,6 +84,17 @@ def test_the_newest_crash_with_its_signal() -> None:
     assert details.last_crash([ended], 0, should_run=True) is None
     ended.status.state = TaskState.TASK_STATE_FAILED
     assert details.last_crash([ended], 0, should_run=True) is not None
+
+
+@pytest.mark.parametrize("state", ["RUNNING", "COMPLETE", "FAILED"])
+def test_a_one_off_task_is_neither_a_replica_nor_a_crash(state: str) -> None:
+    service = Service(id="s", spec={"annotations": {"name": "web"}, "replicated": {"replicas": 1}})
+    task = Task(id="t", service_id="s", slot=RUN_SLOTS + 1, desired_state="TASK_STATE_COMPLETE")
+    task.status.state, task.status.message = f"TASK_STATE_{state}", "ended"
+    task.status.timestamp.GetCurrentTime()
+    view = view_service(service, [task], {}, 0)
+    assert (view.words, view.trouble, view.has_crashed) == ("0 of 1 running", "", False)
+    assert details.last_crash([task], 0, should_run=True) is None
 
 
 async def test_the_page_has_the_spec_and_a_canary(site: Site) -> None:

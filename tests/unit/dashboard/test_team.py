@@ -104,6 +104,17 @@ async def test_only_what_the_role_allows_is_offered(routed: Site) -> None:
         assert listed.index("shop_web") < listed.index("blog_web"), path
 
 
+async def test_an_operator_is_offered_a_shell_in_own_tasks(routed: Site) -> None:
+    await routed.until(lambda: all(map(routed.running, ("shop_web", "blog_web"))))
+    tasks = {task.service_annotations.name: task.id for task in routed.cluster.tables.tasks.values()}
+    for user, own in ((("vera", "viewer"), ""), (("otto", "operator", "shop"), "shop_web")):
+        await log_in(routed, *user)
+        for name, task in tasks.items():
+            for path in (f"/services/{name}", f"/tasks/{task}"):
+                assert (f"/tasks/{task}/shell" in await offered(routed, path)) == (name == own), (user, path)
+            await routed.get(f"/tasks/{task}/shell", 200 if name == own else 403)
+
+
 async def test_the_job_of_a_stack_is_not_for_others_to_replace(routed: Site) -> None:
     jobs = routed.server.app[JOBS]
     jobs.start("stack blog", lambda _: asyncio.Event().wait(), lambda: None)
@@ -117,7 +128,6 @@ async def test_the_job_of_a_stack_is_not_for_others_to_replace(routed: Site) -> 
         await routed.get("/stacks/blog/edit", 403)
         for path in ("/services/blog_web/change", "/resources/volumes/a/promote", "/resources/backups/a/restore/b"):
             await routed.get(path, 403)
-        await routed.get("/tasks/any/shell", 403)
     assert (jobs.of("stack blog"), running.running) == (running, True)
 
 

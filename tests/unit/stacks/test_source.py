@@ -27,6 +27,7 @@ services:
     configs: [page]
     deploy: {replicas: 2}
   debug: {image: "debug:1", profiles: [debug]}
+  seed: {image: "seed:${TAG}", profiles: [seed]}
 secrets:
   key: {file: key}
   token: {environment: TOKEN}
@@ -87,6 +88,10 @@ def test_inline_content_is_hidden_however_it_is_written(secrets: str) -> None:
         assert read_edited("shop", text, deployed(stack)).secrets == []
 
 
+def test_the_content_of_a_secret_that_a_later_file_removes_is_hidden() -> None:
+    assert "mark" not in loaded(WEB + "secrets: {a: {content: mark}}", "secrets: !reset {}").source.text
+
+
 def test_no_source_is_kept_if_it_could_reveal_a_secret() -> None:
     assert loaded(f"{SHOP}# the key is marked-key\n").source is None
     assert loaded(SHOP + "#" * (256 << 10)).source is None
@@ -112,6 +117,8 @@ def test_an_edit_gives_the_services_that_the_edited_file_gives_on_its_own_machin
         ("- REGION", "- ZONE", "compose.yml:8: the variable ZONE has no value here"),
         ("- REGION", "- A=$NEW", "compose.yml:8: the variable NEW has no value here"),
         ("[web.env]", "[{path: absent.env, required: false}]", "cannot read .*absent.env"),
+        (", profiles: [seed]", "", "services.seed.image: .* the variable TAG"),
+        ("configs: [page]", "post_start: [{command: a, environment: [REGION]}]", "REGION has no value here"),
         ("./site", "~/site", "a folder that is unknown here"),
         ("{file: key}", "{file: web.env}", "cannot read .*web.env"),
         ("inline: {", "inline: {name: other, ", "the hidden content of a secret"),
@@ -128,6 +135,36 @@ def test_a_changed_tag_before_the_same_digest_is_refused() -> None:
     first = loaded(WEB.replace("web:1", f"web:1@sha256:{'1' * 64}"))
     with pytest.raises(ComposeError, match="web:2 still has the digest of web:1"):
         read_edited("shop", first.source.text.replace("web:1", "web:2"), deployed(first))
+
+
+@pytest.mark.parametrize("tag", ["", ":1"])
+def test_only_a_digest_that_flota_has_added_stays(tag: str) -> None:
+    digest, plain = f"@sha256:{'1' * 64}", WEB.replace("web:1", f"web{tag}")
+    resolved, pinned = loaded(plain), loaded(WEB.replace("web:1", f"web{tag}{digest}"))
+    resolved.services[0].task.container.image = image = f"web{tag or ':latest'}{digest}"
+    assert read_edited("shop", plain, deployed(resolved)).services[0].task.container.image == image
+    assert "@" not in read_edited("shop", plain, deployed(pinned)).services[0].task.container.image
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [
+        ["services: {a: {image: a, environment: [A=1]}}", "services: {a: {environment: !override [B=$TAG]}}"],
+        ["services: {a: {image: a, environment: [A=1]}}", "services: {a: {environment: !reset []}}"],
+        ["services: {a: {image: a, env_file: web.env}}", "services: {a: {environment: {KEY: own}}}"],
+        ["services: {a: {image: 'a:$TAG', env_file: web.env}, b: {extends: a, environment: [B=1]}}"],
+        ["services: {a: {image: a, environment: &e {A: '1'}, env_file: web.env}, b: {image: b, environment: *e}}"],
+        ["services: {a: {image: a}, b: {image: 'b:$TAG'}}", "services: {b: {profiles: [other]}}"],
+        [
+            """services: {a: {image: a, secrets: [s], environment: ['URL=db://{{secret "s" | urlencode}}@$TAG']}}""",
+            "secrets: {s: {x-generate: true}}",
+        ],
+    ],
+)
+def test_an_unchanged_text_gives_the_same_stack(texts: list[str]) -> None:
+    first = loaded(*texts)
+    edited = read_edited("shop", first.source.text, deployed(first))
+    assert (edited.services, edited.secrets) == (first.services, first.secrets)
 
 
 def test_a_built_image_stays_and_a_changed_build_is_refused() -> None:
