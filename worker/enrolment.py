@@ -33,7 +33,7 @@ from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.node_pressure import Gauge
 from flota.worker.agent.reporter import Reporter
 from flota.worker.autonomy import Autonomy
-from flota.worker.calls.reboots import is_reboot_required
+from flota.worker.calls.reboots import installs_packages, is_reboot_required
 from flota.worker.images.nodes import serving
 from flota.worker.images.nodes.fetching import OtherNodes
 from flota.worker.images.store import ImageStore
@@ -229,7 +229,7 @@ class Enrolment:
             removed_volumes=self._runtime.volumes.identities.removed,
         )
         description.enforces_policy = self._network.enforces_policy
-        description.reboot_required = is_reboot_required()
+        description.reboot_required, description.installs_packages = is_reboot_required(), installs_packages()
         description.system_reserve_bytes = system_reserve(
             description.resources.memory_bytes, is_manager=self.is_manager
         )
@@ -241,7 +241,9 @@ class Enrolment:
 
     def _is_outdated(self) -> bool:
         told = self.description.current
-        if conditions.listed() != list(told.conditions) or is_reboot_required() != told.reboot_required:
+        if (is_reboot_required(), installs_packages()) != (told.reboot_required, told.installs_packages):
+            return True
+        if conditions.listed() != list(told.conditions):
             return True
         if self._reach() != told.reach or self._bridges.held() != list(told.bridge_subnets):
             return True

@@ -5,6 +5,7 @@ orderly shutdown: flota-handover.service then stops the containers that are left
 """
 
 import asyncio
+import os
 import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -14,19 +15,40 @@ import structlog
 
 from flota.base import programs
 from flota.base.background import cancel
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.reboots_pb2 import RebootRequest, RebootResponse
 from flota.v1.reboots_pb2_grpc import NodeRebootsServicer
 
 _log = structlog.get_logger("reboot")
 # Debian's and Ubuntu's packages create it when an upgrade takes effect only after a reboot.
 _FLAG = Path("/run/reboot-required")
+# apt holds the first for a whole upgrade, and dpkg the second.
+_PACKAGE_LOCKS = (Path("/var/lib/dpkg/lock-frontend"), Path("/var/lib/dpkg/lock"))
 _COMMAND_TIMEOUT = 300.0
 
 
 def is_reboot_required() -> bool:
     """Whether an upgraded package has asked for a reboot."""
     return _FLAG.exists()
+
+
+def installs_packages() -> bool:
+    """Whether apt or dpkg is at work. A kernel asks for the reboot before the boot loader knows it."""
+    return any(map(_is_locked, _PACKAGE_LOCKS))
+
+
+def _is_locked(path: Path) -> bool:
+    try:
+        file = path.open("rb")
+    except OSError:
+        return False
+    with file:
+        try:
+            # Only a test: taking the lock for a moment could make apt fail.
+            os.lockf(file.fileno(), os.F_TEST, 0)
+        except OSError as error:
+            return isinstance(error, PermissionError | BlockingIOError)
+    return False
 
 
 class RebootServicer(NodeRebootsServicer):
@@ -39,12 +61,15 @@ class RebootServicer(NodeRebootsServicer):
         self._run: asyncio.Task[str] | None = None
 
     async def Reboot(self, request: RebootRequest, context: Any) -> RebootResponse:
-        """Raises FailedPrecondition."""
+        """Raises FailedPrecondition, or Unavailable if the call is to be repeated."""
         if not self._command:
             raise FailedPrecondition("its daemon has no reboot command")
         if not request.boot_id or request.boot_id != self._boot_id or self._is_shutting_down():
             return RebootResponse()
         if self._run is None or (self._run.done() and request.request != self._request):
+            # The leader may not know yet.
+            if installs_packages():
+                raise Unavailable("packages are being installed")
             self._run = asyncio.create_task(self._run_command(), name="the reboot command")
         self._request = request.request
         if error := await asyncio.shield(self._run):

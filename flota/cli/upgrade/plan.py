@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from flota.specs.node_names import node_name
+from flota.specs.reboots import is_expected_back
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.types_pb2 import NodeRole, NodeState
 from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade
@@ -209,6 +210,9 @@ class Plan:
 
     def _obstacle(self, node: Node, nodes: Mapping[str, Node]) -> str:
         """Why this node must not be restarted now."""
+        # Such a node looks healthy until it shuts down.
+        if (rebooting := next(filter(is_expected_back, nodes.values()), None)) is not None:
+            return f"{name_of(rebooting)} is being rebooted"
         for id in self.done:
             if id in nodes and (why := absent(nodes[id])):
                 return f"{name_of(nodes[id])}, upgraded before, is not whole any longer: {why}"

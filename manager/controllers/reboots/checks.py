@@ -102,9 +102,16 @@ def waits(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
     for other in tables.nodes:
         if other.description.shutting_down and is_heard(other):
             yield f"{node_name(other)} is shutting down"
+        elif other.description.installs_packages and is_heard(other) and _is_needed_by(other, node):
+            yield f"packages are being installed on {node_name(other)}"
         elif _went_before(other, node) and not is_heard(other):
             yield f"{node_name(other)}, which was rebooted before it, is not ready any longer"
     yield from _work_in_progress(node, tables, facts)
+
+
+def _is_needed_by(other: Node, node: Node) -> bool:
+    """A package may restart the daemon, and with it a manager that the quorum needs."""
+    return other.id == node.id or other.role == node.role == NodeRole.NODE_ROLE_MANAGER
 
 
 def _went_before(other: Node, node: Node) -> bool:

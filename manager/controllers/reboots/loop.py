@@ -90,8 +90,9 @@ class Reboots(KeyedController[str]):
     async def _reconcile(self, key: str) -> float | None:
         await self._store.update(self._tend_queue)
         if (node := queue.current(self._store)) is not None:
-            await self._advance(node)
-            is_slow = node.reboot.phase in (NodeReboot.PHASE_CHECKING, NodeReboot.PHASE_FAILED)
+            needs_plan = steps.needs_plan(node, self._store)
+            await self._advance(node, needs_plan)
+            is_slow = needs_plan or node.reboot.phase == NodeReboot.PHASE_FAILED
             return _SLOW_POLL_INTERVAL if is_slow else _POLL_INTERVAL
         now = self._clock.now()
         opens = queue.next_window(self._store, now)
@@ -126,9 +127,9 @@ class Reboots(KeyedController[str]):
         queue.enqueue(tx, enumerate(nodes), request, now)
         audit.write_own(tx, new_id(self._rng), audit.Action("RebootNodes", ", ".join(map(node_name, nodes))), now)
 
-    async def _advance(self, node: Node) -> None:
+    async def _advance(self, node: Node, needs_plan: bool) -> None:
         plan: MaintenancePlan | None = None
-        if steps.needs_plan(node):
+        if needs_plan:
             plan = await plan_reboot(self._store, self._clock, node, self._facts(), unattended=node.reboot.unattended)
 
         def change(tx: Transaction) -> Step | None:

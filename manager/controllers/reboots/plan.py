@@ -71,10 +71,10 @@ def _harm(plan: MaintenancePlan, node: Node, tables: ReadTables, unattended: boo
 
 
 def _is_dispensable(task: PlannedTask, service: Service, node: Node, tables: ReadTables) -> bool:
-    """Whether the task comes back, and its service works meanwhile. A global service is not missed on this node."""
+    """Whether the task comes back, and its service works meanwhile."""
     if task.outcome == _STOPS or task.volumes:
         return False
-    return service.spec.HasField("global") or any(one.node_id != node.id for one in checks.ready_tasks(service, tables))
+    return any(one.node_id != node.id for one in checks.ready_tasks(service, tables))
 
 
 class _Forecast:

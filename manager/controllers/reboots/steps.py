@@ -57,9 +57,14 @@ class Situation:
     index: int = 0
 
 
-def needs_plan(node: Node) -> bool:
+def needs_plan(node: Node, tables: ReadTables) -> bool:
     """Whether `decide` needs a plan of the node's reboot."""
-    return node.reboot.phase == NodeReboot.PHASE_CHECKING and not has_booted(node)
+    if has_booted(node):
+        return False
+    if node.reboot.phase == NodeReboot.PHASE_MOVING:
+        # A task that was to move is tied to the node if its other nodes have been lost since the check.
+        return node.reboot.unattended and not checks.yet_to_leave(node, tables)
+    return node.reboot.phase == NodeReboot.PHASE_CHECKING
 
 
 def decide(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
@@ -70,7 +75,7 @@ def decide(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
         case NodeReboot.PHASE_CHECKING if plan is not None:
             return Step(_check(node, at, plan))
         case NodeReboot.PHASE_MOVING:
-            return _move(node, at)
+            return _move(node, at, plan)
         case NodeReboot.PHASE_REBOOTING:
             return _reboot(node, at)
         case NodeReboot.PHASE_RETURNING:
@@ -98,8 +103,10 @@ def _why_not_unattended(node: Node, at: Situation) -> str:
     return "the maintenance window has closed" if queue.window_start(at.tables, at.now) is None else ""
 
 
-def _move(node: Node, at: Situation) -> Step:
+def _move(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
     entry = copy.deepcopy(node.reboot)
+    if not is_heard(node):
+        return Step(_wait(entry, at, "it is not ready"))
     if why := checks.refusal(node, at.tables, at.facts):
         return Step(queue.in_phase(entry, NodeReboot.PHASE_FAILED, at.now, why))
     left = checks.yet_to_leave(node, at.tables)
@@ -111,6 +118,8 @@ def _move(node: Node, at: Situation) -> Step:
         return Step(_wait(entry, at, f"{checks.short_name(left[0])}{others} not left it"))
     if why := checks.missing_tasks(node, at.tables) or next(checks.waits(node, at.tables, at.facts), ""):
         return Step(_wait(entry, at, why))
+    if entry.unattended and (plan is None or plan.refusal):
+        return Step(entry if plan is None else _wait(entry, at, plan.refusal))
     if _leads(node, at):
         return _transfer(entry, at)
     return Step(queue.in_phase(entry, NodeReboot.PHASE_REBOOTING, at.now))
@@ -120,8 +129,8 @@ def _reboot(node: Node, at: Situation) -> Step:
     if not is_heard(node) or node.description.shutting_down:
         return Step(_wait(node.reboot, at, "it has not come back"))
     # The last leader may have died between this phase's start and its call, and with it a vote.
-    if (quorum := checks.quorum_without(node, at.tables, at.facts)) is not None and not quorum.holds:
-        return Step(_wait(node.reboot, at, str(quorum)))
+    if why := next(checks.waits(node, at.tables, at.facts), ""):
+        return Step(_wait(node.reboot, at, why))
     if _leads(node, at):
         return _transfer(node.reboot, at)
     entry = _wait(node.reboot, at, "it has not shut down")

@@ -201,6 +201,7 @@ class NodeDescription(_message.Message):
     ENFORCES_POLICY_FIELD_NUMBER: _builtins.int
     REBOOT_REQUIRED_FIELD_NUMBER: _builtins.int
     CAN_REBOOT_FIELD_NUMBER: _builtins.int
+    INSTALLS_PACKAGES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -232,6 +233,8 @@ class NodeDescription(_message.Message):
     """The file /run/reboot-required exists. Workers before 0.3.0 do not tell."""
     can_reboot: _builtins.bool
     """Its daemon has a reboot command, and its worker answers NodeReboots."""
+    installs_packages: _builtins.bool
+    """apt or dpkg is at work on the machine. Workers before 0.3.0 do not tell."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -332,10 +335,11 @@ class NodeDescription(_message.Message):
         enforces_policy: _builtins.bool = ...,
         reboot_required: _builtins.bool = ...,
         can_reboot: _builtins.bool = ...,
+        installs_packages: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

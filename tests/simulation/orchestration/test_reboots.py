@@ -8,7 +8,7 @@ import pytest
 from flota.manager.bootstrap import begin_anew
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.reboots_pb2 import CancelRebootsRequest, PlannedTask
-from flota.v1.types_pb2 import NodeAvailability, TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 from tests.simulation.orchestration.clocks import LeadersClock
 from tests.simulation.orchestration.reboots import Fleet
 from tests.simulation.orchestration.seeds import seeds
@@ -303,6 +303,61 @@ async def test_the_window_reboots_what_requires_it_and_spares_databases(fleet):
     assert "db.1 would be down" in (await problems(fleet))["reboot-required", "w1"].text
     [record] = [record for page in fleet.store.audits for record in page.records]
     assert (record.who, record.call, record.subject) == ("leader", "RebootNodes", "w1, w2, m2, m1")
+
+
+@story()
+async def test_the_window_spares_the_last_task_of_a_global_service(fleet):
+    everywhere, pinned = web(name="agent"), web(name="proxy")
+    pinned.task.placement.constraints.append("node.hostname==w1")
+    for spec in (everywhere, pinned):
+        getattr(spec, "global").SetInParent()
+        await fleet.create(spec)
+    await asyncio.sleep(60)
+    await fleet.require_reboot("w1", "w2")
+    await open_window(fleet, "@hourly")
+    await asyncio.sleep(3 * 3600)
+    assert fleet.told == ["w2"]
+    assert "proxy would be down" in fleet.node("w1").reboot.message
+
+
+@story()
+async def test_the_window_spares_a_task_whose_other_node_is_lost_during_the_move(fleet):
+    spec = web(1, start_first=True)
+    spec.task.placement.constraints.append("node.role==worker")
+    site = await fleet.deploy(spec, on="w1")
+    await fleet.require_reboot("w1")
+    await open_window(fleet, "@hourly")
+    await fleet.until(lambda: fleet.phase("w1") == "moving", within=3600)
+    await fleet.kill(fleet.ids["w2"])
+    await fleet.until_idle()
+    assert (fleet.told, fleet.places(site)) == ([], {"w1": 1})
+    assert "web.1 would be down" in fleet.node("w1").reboot.message
+
+
+@story()
+async def test_a_node_that_is_cut_off_for_a_moment_while_its_tasks_move_is_rebooted(fleet):
+    spec = web(3, start_first=True)
+    spec.update.delay.seconds = 60
+    await fleet.deploy(spec, on="w1")
+    await fleet.request("w1", "w2")
+    await fleet.until(lambda: fleet.phase("w1") == "moving")
+    await fleet.kill(fleet.ids["w1"])
+    await fleet.until(lambda: fleet.node("w1").status.state == NodeState.NODE_STATE_DOWN)
+    await asyncio.sleep(10)
+    await fleet.revive(fleet.ids["w1"])
+    await fleet.until_idle()
+    assert (fleet.told, fleet.phase("w1")) == (["w1", "w2"], "done")
+
+
+@story(managers=5, workers=45)
+async def test_the_window_takes_fifty_nodes_in_turn(fleet):
+    site = await fleet.deploy(web(50, start_first=True))
+    watch = Fewest(fleet, site)
+    await fleet.require_reboot(*fleet.ids)
+    await fleet.configure(lambda spec: setattr(spec.reboot_window.duration, "seconds", DAY))
+    await open_window(fleet)
+    await fleet.until(watch(lambda: fleet.phase("m1") == "done"), within=DAY)
+    assert (sorted(fleet.told), watch.fewest) == (sorted(fleet.ids), 50)
 
 
 @story()

@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 
 from flota.cli.session import Session
-from flota.cli.upgrade.plan import Plan, Snapshot, hindrance, in_order, name_of
+from flota.cli.upgrade.plan import Do, Plan, Snapshot, hindrance, in_order, name_of
 from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
 from flota.simulation import virtual_time
 from flota.v1.objects_pb2 import ManagerStatus, Node
+from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER, NODE_STATE_DOWN, NODE_STATE_READY
 from flota.v1.upgrades_pb2 import NodeRelease, Upgrade
 
@@ -212,3 +213,13 @@ async def test_the_own_daemon_starts_again(tmp_path: Path) -> None:
         assert (await RealSwarm(session).poll("")).trouble == "the daemon of this machine has not started again yet"
     finally:
         await session.close()
+
+
+def test_no_node_is_upgraded_while_one_is_being_rebooted() -> None:
+    node, other = Node(id="w1"), Node(id="w2")
+    other.description.hostname, other.reboot.phase = "w2", NodeReboot.PHASE_REBOOTING
+    plan, snapshot = Plan("2", ["w1"], LIMIT), Snapshot(nodes=[node, other])
+    step = plan.step(snapshot, 0)
+    assert (step.do, step.why) == (Do.WAIT, "w2 is being rebooted")
+    other.reboot.phase = NodeReboot.PHASE_DONE
+    assert plan.step(snapshot, 1).do == Do.BEGIN

@@ -101,6 +101,15 @@ def test_the_quorum_is_checked_again_before_the_reboot(phase, fault):
 
 
 @pytest.mark.parametrize("phase", ["moving", "rebooting"])
+@pytest.mark.parametrize("name", ["m3", "m2"])
+def test_a_manager_waits_for_apt_on_itself_and_on_other_managers(phase, name):
+    scene = Scene(phase)
+    for node in (scene.node, scene.tables.nodes.get(name)):
+        node.description.installs_packages = node.id == name
+    assert scene.step() == (phase, f"packages are being installed on {name}", Action.NOTHING)
+
+
+@pytest.mark.parametrize("phase", ["moving", "rebooting"])
 def test_the_leader_transfers_leadership_first(phase):
     scene = Scene(phase)
     scene.member("m1", leader=False), scene.member("m3", leader=True)

@@ -1,12 +1,31 @@
 """A worker runs its reboot command once for each request, and only in the boot that was meant."""
 
 import asyncio
+import subprocess
+import sys
+from contextlib import contextmanager
 
 import pytest
 
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.reboots_pb2 import RebootRequest
+from flota.worker.calls import reboots
 from flota.worker.calls.reboots import RebootServicer
+
+HOLD = "import fcntl, sys; file = open(sys.argv[1], 'w'); fcntl.lockf(file, fcntl.LOCK_EX); print(); sys.stdin.read()"
+
+
+@pytest.fixture(autouse=True)
+def lock(tmp_path, monkeypatch):
+    monkeypatch.setattr(reboots, "_PACKAGE_LOCKS", [tmp_path / "lock"])
+    return tmp_path / "lock"
+
+
+@contextmanager
+def held(lock):
+    with subprocess.Popen([sys.executable, "-uc", HOLD, lock], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as dpkg:
+        dpkg.stdout.readline()
+        yield
 
 
 def ask(servicer, request=1, boot_id="now"):
@@ -38,6 +57,15 @@ async def test_a_late_call_runs_nothing(tmp_path, boot_id, is_shutting_down):
 async def test_a_command_that_fails_says_why(command, why):
     with pytest.raises(FailedPrecondition, match=why):
         await ask(RebootServicer(command, "now", lambda: False))
+
+
+async def test_the_command_does_not_run_while_dpkg_has_its_lock(tmp_path, lock):
+    servicer = RebootServicer(["touch", str(tmp_path / "run")], "now", lambda: False)
+    with held(lock), pytest.raises(Unavailable):
+        await ask(servicer)
+    assert not (tmp_path / "run").exists()
+    await ask(servicer)
+    assert (tmp_path / "run").exists()
 
 
 async def test_a_command_that_the_shutdown_kills_has_not_failed():
