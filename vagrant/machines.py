@@ -146,15 +146,24 @@ class Machine:
 
     def off(self) -> float:
         """Shut down; returns the seconds it took. Raises Wrong when that takes too long."""
-        assert self._process is not None
         start = time.monotonic()
         self.begin_off()
-        try:
-            self._process.wait(DOWN)
-        except subprocess.TimeoutExpired:
-            raise Wrong(f"{self.name} did not shut down within {DOWN} s\n{self.journal()}") from None
-        self.cut()
+        self.wait_until_off(DOWN)
         return time.monotonic() - start
+
+    @property
+    def is_off(self) -> bool:
+        """A machine that reboots stays off until `boot` is called."""
+        return self._process is None or self._process.poll() is not None
+
+    def wait_until_off(self, limit: float) -> None:
+        """Raises Wrong after `limit` seconds."""
+        assert self._process is not None
+        try:
+            self._process.wait(limit)
+        except subprocess.TimeoutExpired:
+            raise Wrong(f"{self.name} did not shut down within {limit:.0f} s\n{self.journal()}") from None
+        self.cut()
 
     def cut(self) -> None:
         """Power the machine off hard, if it runs."""

@@ -1,0 +1,171 @@
+"""The story of vm-test that uses features and guards on machines that have only what the package brings.
+
+Labs run flota from the checkout, with all programs of the host, and without the package's units and kernel parameters.
+"""
+
+import shlex
+from dataclasses import dataclass
+
+from adding import PRIVATE, expect, laptop_with_key, with_user
+from debian import Wrong, debian_tree, run, wait
+from machines import IMAGE, Machine, Machines, Typing, reboot, runs
+
+SERVER = "--init busybox:latest busybox httpd -f -p 80 -h /bin"
+REPOSITORY = """
+git init -qb main shop && cd shop
+printf '%s\\n' 'FROM busybox:latest' 'RUN mkdir /www && echo built >/www/index.html' >Dockerfile
+echo 'services: {web: {build: ., init: true, command: busybox httpd -f -h /www, ports: ["8081:80"]}}' >compose.yml
+git add . && git -c user.name=ann -c user.email=ann@localhost commit -qm shop
+git daemon --detach --export-all --base-path=$HOME >/dev/null 2>&1
+"""
+# SOURCE TARGET [NODE]: a datagram to a closed port of a task; with NODE in VXLAN frames for the first networks.
+DATAGRAM = """
+import socket, struct, sys
+source, target = map(socket.inet_aton, sys.argv[1:3])
+head = struct.pack("!BBHHHBBH4s4s", 69, 0, 28, 1, 0, 9, 17, 0, source, target)
+packet = head[:10] + (-int.from_bytes(head) % 0xFFFF).to_bytes(2) + head[12:] + struct.pack("!HHHH", 4000, 5000, 8, 0)
+if not sys.argv[3:]:
+    socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_RAW).sendto(packet, (sys.argv[2], 0))
+for vni in range(1 << 23, (1 << 23) + 16) if sys.argv[3:] else ():
+    frame = struct.pack("!II", 8 << 24, vni << 8) + b"\\2\\x42" + target + b"\\2\\x42" + source + b"\\x08\\0" + packet
+    socket.socket(type=socket.SOCK_DGRAM).sendto(frame, (sys.argv[3], 4789))
+"""
+
+
+@dataclass
+class Swarm:
+    """A manager with Debian 12, a worker with Debian 13, and the laptop from which they were set up."""
+
+    typed: Typing
+    machines: Machines
+    laptop: Machine
+    manager: Machine
+    worker: Machine
+
+    def ann(self, line: str) -> str:
+        """Type a command on the laptop."""
+        return self.typed(self.laptop, line, user="ann")
+
+    def create(self, name: str, node: Machine, words: str) -> None:
+        """A service on that node."""
+        self.ann(f"flota service create --quiet --name {name} --constraint node.hostname=={node.name} {words}")
+
+    def prints(self, line: str, text: str) -> None:
+        """Wait until the command prints the text on the laptop."""
+        wait(f"{line} prints {text}", lambda: text in self.laptop.inside("su", "-", "ann", "-c", line), 90)
+        self.typed.say(f"laptop$ {line}\n  {text}")
+
+
+def set_up(typed: Typing, machines: Machines) -> Swarm:
+    """Two machines. The worker has a second network, and forwards nothing."""
+    laptop, key = laptop_with_key(machines)
+    manager = machines.boot("m1", debian_tree("bookworm"))
+    worker = machines.boot("w1", debian_tree("trixie", suite="trixie"))
+    worker.inside("sh", "-ec", PRIVATE)
+    run("ip", "-n", machines.client.namespace, "route", "add", "192.168.77.0/24", "via", worker.address)
+    swarm = Swarm(typed, machines, laptop, manager, worker)
+    swarm.ann(f"flota node add --init {with_user(manager, key)} {with_user(worker, key)}")
+    manager.inside("sh", "-c", IMAGE.format("flota"))
+    return swarm
+
+
+def networks(swarm: Swarm) -> None:
+    """An image from another node, a secret, an encrypted network, names, and a network policy."""
+    swarm.ann("flota network create --opt encrypted private && flota network create --subnet 10.77.0.0/24 open")
+    swarm.ann("echo hidden | flota secret create word -")
+    swarm.create("api", swarm.worker, f"--network private --network open --secret word {SERVER}")
+    swarm.create("friend", swarm.manager, f"--network private {SERVER}")
+    swarm.create("other", swarm.manager, f"--network open {SERVER}")
+    swarm.prints("flota exec api busybox cat /run/secrets/word", "hidden")
+    swarm.create("cache", swarm.worker, f"--network private --network open --allow-from friend:80 {SERVER}")
+
+
+def routes(swarm: Swarm) -> None:
+    """HTTPS with a password and with a list of clients."""
+    hashed = swarm.manager.inside("openssl", "passwd", "-apr1", "sesame").strip()
+    swarm.ann("flota swarm update --internal-domain corp.test >/dev/null")
+    guarded = f"--route 'a.corp.test,port=80,user=ann:{hashed}' --route b.corp.test,port=80,allow=192.0.2.0/24"
+    swarm.create("site", swarm.manager, f"{guarded} {SERVER}")
+    swarm.prints("flota swarm ca --internal | tee root.pem", "BEGIN CERTIFICATE")
+
+
+def git(swarm: Swarm) -> None:
+    """A stack that a node builds from a repository."""
+    swarm.laptop.inside("su", "-", "ann", "-c", REPOSITORY)
+    swarm.ann(f"flota stack follow shop --git git://{swarm.laptop.address}/shop | tail -n 1")
+    swarm.prints(f"curl -sm 5 http://{swarm.worker.address}:8081", "built")
+
+
+def volumes(swarm: Swarm) -> None:
+    """A volume with a copy is moved, backed up and restored; and the logs of its writer."""
+    write = "[ -e /data/file ] || echo precious >/data/file; busybox cat /data/file; exec sleep 1000000"
+    mount = "--mount source=data,target=/data,copies=2"
+    swarm.ann(f"flota service create --quiet --name db {mount} --init busybox:latest sh -c '{write}'")
+    swarm.prints("flota service logs db", "precious")
+    swarm.ann("flota exec db sh -c 'echo changed >/data/file'")
+    home = swarm.ann("flota service ps db --format '{{.Node}}'").strip()
+    target = swarm.manager if home == swarm.worker.name else swarm.worker
+    swarm.ann(f"flota volume move data {target.name}")
+    for machine in (swarm.manager, swarm.worker):
+        machine.inside("mkdir", "-p", "/srv/backups")
+    swarm.ann("flota backup target create --password-secret word disk /srv/backups")
+    swarm.ann("flota volume backup create data && flota volume backup restore data restored")
+    expect(swarm.typed(target, "cat /var/lib/flota/volumes/restored/_data/file"), "changed")
+
+
+def guards(swarm: Swarm) -> None:
+    """Each refusal follows or precedes the same request from somebody who may make it."""
+    fetch = "busybox timeout 5 busybox wget -qO /dev/null http://{}/busybox"
+    for client, server in (("friend", "cache"), ("other", "api")):
+        swarm.prints(f"flota exec {client} {fetch.format(server)} && echo answers", "answers")
+    swarm.ann(f"! flota exec other {fetch.format('cache')}")
+    curl = f"curl -sm 9 -o /dev/null -w '%{{http_code}}' --cacert root.pem --connect-to ::{swarm.worker.address}:"
+    for words, status in (("-u ann:sesame https://a", "200"), ("-u ann:wrong https://a", "401"), ("https://b", "403")):
+        swarm.prints(f"{curl} {words}.corp.test/busybox", status)
+    swarm.typed(swarm.worker, "wget -qO /dev/null http://192.168.77.2")
+    if swarm.machines.client.reaches("http://192.168.77.2"):
+        raise Wrong("a neighbour reaches the worker's private network")
+    _forged_packets(swarm)
+
+
+def _forged_packets(swarm: Swarm) -> None:
+    def in_task(service: str, line: str) -> str:
+        return swarm.manager.inside("flota", "exec", service, "sh", "-c", line).strip()
+
+    def received() -> int:
+        return int(in_task("api", "grep ^Udp: /proc/net/snmp").splitlines()[1].split()[2])
+
+    own, target = (
+        in_task(name, r"ip -4 address | grep -o '10\.77\.0\.[0-9]*' | head -n 1") for name in ("other", "api")
+    )
+    task = shlex.quote(f"HOSTNAME={in_task('other', 'hostname')}")
+    process = swarm.manager.inside("sh", "-c", f"grep -lszx {task} /proc/[0-9]*/environ | head -n 1").split("/")[2]
+    as_task, send = ("nsenter", f"--net=/proc/{process}/ns/net"), ("python3", "-c", DATAGRAM)
+    before = received()
+    swarm.laptop.inside(*send, own, target, swarm.worker.address)
+    swarm.manager.inside(*as_task, *send, "10.77.0.200", target)
+    swarm.manager.inside(*send, own, target, swarm.worker.address)
+    swarm.manager.inside(*as_task, *send, own, target)
+    wait("the packets of the node and of the task arrive", lambda: received() >= before + 2, 30)
+    if received() != before + 2:
+        raise Wrong("a stranger's VXLAN frame, or a task's packet with another's address, has arrived")
+    swarm.typed.say("# A stranger's VXLAN frame and a task's packet with another's address are dropped.")
+
+
+def after_reboot(swarm: Swarm) -> None:
+    """The package's kernel parameters are applied again, before the daemon starts."""
+    # A new network namespace inherits the host's setting, whereas a real machine boots with 0.
+    swarm.worker.inside("sh", "-c", "echo net.ipv4.ip_forward=0 >/etc/sysctl.d/00-default.conf")
+    reboot(swarm.typed, swarm.worker, swarm.manager)
+    swarm.worker.inside("sh", "-ec", PRIVATE.replace("sysctl -qw net.ipv4.ip_forward=0", ""))
+    for service in ("api", "cache"):
+        runs(swarm.manager, service, "1/1")
+    guards(swarm)
+
+
+def features(typed: Typing, machines: Machines) -> None:
+    """All of the above, on one swarm."""
+    swarm = set_up(typed, machines)
+    for part in (networks, routes, git, volumes, guards, after_reboot):
+        typed.say(f"\n# {part.__doc__}")
+        part(swarm)

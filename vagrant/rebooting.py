@@ -1,0 +1,84 @@
+"""The story of vm-test in which the leader reboots five machines in turn, with their own `systemctl reboot`."""
+
+import subprocess
+
+from adding import expect, laptop_with_key, with_user
+from debian import Wrong, debian_tree, wait
+from machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked, runs
+
+# In the order of their reboots: the laptop's commands go to m1.
+NAMES = ("w1", "w2", "m2", "m3", "m1")
+DATABASE = (
+    "flota service create --quiet --name db --constraint node.hostname==w1 --mount source=db,target=/data --init "
+    "busybox:latest sh -c 'echo run >>/data/runs; exec sleep 1000000'"
+)
+# apt holds its lock while it runs a hook.
+SLOW_DPKG = (
+    "touch /run/installing; systemd-run --quiet apt-get install -y --reinstall "
+    "-o 'DPkg::Pre-Invoke::=while [ -e /run/installing ]; do sleep 1; done' /var/lib/flota/upgrade/packages/*.deb"
+)
+BOOT_ID = ("cat", "/proc/sys/kernel/random/boot_id")
+# Seconds for each part of a machine's turn.
+TURN = 300
+
+
+def reboots(typed: Typing, machines: Machines) -> None:
+    """Three managers and two workers require a reboot; requests come in all the time."""
+    laptop, key = laptop_with_key(machines)
+    bookworm, trixie = debian_tree("bookworm"), debian_tree("trixie", suite="trixie")
+    all_ = [machines.boot(name, trixie if name.endswith("2") else bookworm) for name in NAMES]
+    w1, w2, m2, m3, m1 = (with_user(machine, key) for machine in all_)
+
+    def ann(line: str) -> str:
+        return typed(laptop, line, user="ann")
+
+    ann(f"flota node add --init --manager {m1} {m2} {m3}")
+    ann(f"flota node add {w1} {w2}")
+    for machine in all_:
+        machine.inside("sh", "-c", f"{IMAGE.format('flota')} && touch /run/reboot-required")
+    ann(SERVICE)
+    ann(DATABASE)
+    wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 60)
+    wait("all report the file", lambda: all_[-1].inside("flota", "node", "ls").count("required") == len(all_), 60)
+    expect(ann("flota node reboot --needed --plan"), "volume db stays on the node", "the quorum holds")
+
+    typed.say("\n# All five are rebooted. The first has to finish an installation.")
+    before = [machine.inside(*BOOT_ID) for machine in all_]
+    typed(all_[0], SLOW_DPKG)
+    _reboot_in_turn(typed, machines, laptop, all_)
+    if any(machine.inside(*BOOT_ID) == former for machine, former in zip(all_, before, strict=True)):
+        raise Wrong("a machine has not booted")
+    runs(all_[-1], "web", "2/2")
+    if ann(NODES).count("Ready Active") != len(all_) or "REBOOT" in ann("flota node ls"):
+        raise Wrong("every node was to be ready, and to require no reboot")
+    if typed(all_[0], "cat /var/lib/flota/volumes/db/_data/runs") != "run\nrun\n":
+        raise Wrong("the database was to start once more, with its data")
+
+
+def _reboot_in_turn(typed: Typing, machines: Machines, laptop: Machine, all_: list[Machine]) -> None:
+    line, output = "flota node reboot --needed", machines.where / "output"
+    typed.say(f"laptop$ {line}")
+    with output.open("w") as file:
+        command = subprocess.Popen([*laptop.enter(), "su", "-", "ann", "-c", line], stdout=file, stderr=file)
+
+    def until_said(text: str) -> None:
+        wait(f"it says {text}", lambda: command.poll() is not None or text in output.read_text(), TURN)
+        expect(output.read_text(), text)
+
+    try:
+        until_said("packages are being installed on w1")
+        all_[0].inside("rm", "/run/installing")
+        for number, machine in enumerate(all_):
+            # As a load balancer would. The next machine's turn begins before the command has printed this one's end.
+            with machines.client.asking(typed.transcript, asked(*all_[:number], *all_[number + 2 :])):
+                machine.wait_until_off(TURN)
+                if any(other.is_off for other in all_ if other is not machine):
+                    raise Wrong(f"another machine is off together with {machine.name}")
+                machine.boot()
+                until_said(f"{machine.name}: rebooted, and back in service")
+        if command.wait(TURN):
+            raise Wrong("the command failed")
+    finally:
+        command.kill()
+        command.wait()
+        typed.say("  " + output.read_text().strip().replace("\n", "\n  "))
