@@ -16,7 +16,7 @@ from debian import (
     sources_in_git,
     wait,
 )
-from machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked
+from machines import IMAGE, NODES, Machine, Machines, Typing, asked
 
 COMMANDS = 3
 URL = "file:///srv/flota"
@@ -38,6 +38,8 @@ import http.server as h, os
 server = h.HTTPServer(('', 80), h.SimpleHTTPRequestHandler)
 os.fork() or server.serve_forever()"
 """
+# Stands in for the README's image.
+NGINX = IMAGE.format("flota").replace("- busybox:latest", "--change 'CMD exec busybox httpd -f -h /bin' - nginx")
 CONTAINERS = ("sh", "-c", "pgrep -x busybox | sort | xargs")
 PINNED = "flota service create --quiet --name pinned --constraint node.hostname==w1 --init busybox:latest sleep 1000000"
 # Files, mounts, devices, firewall rules and processes of flota. /var/lib/flota itself is a mount of these machines.
@@ -76,11 +78,11 @@ def laptop_with_key(machines: Machines, binds: dict[Path, str] | None = None) ->
 
 
 def readme_commands(*destinations: str) -> list[str]:
-    """The README's first two commands, for these machines."""
+    """The README's commands, for these machines."""
     block = (ROOT / "README.md").read_text().split("```")[1].replace("git+URL", f"git+{URL}")
     for number, destination in enumerate(destinations, 1):
         block = block.replace(f"root@203.0.113.{number}", destination)
-    return block.strip().splitlines()[:2]
+    return block.strip().splitlines()
 
 
 def expect(printed: str, *parts: str) -> None:
@@ -112,12 +114,12 @@ def add(typed: Typing, machines: Machines) -> None:
     all_[1].inside("sh", "-ec", PRIVATE)
     typed.say("\n# Three machines with sshd, and a laptop with uv. (No registry is in reach: each gets an image.)")
     typed.lines, typed.seconds = 0, 0.0
-    install, add_all = readme_commands(m1, m2, m3)
+    install, add_all, create = readme_commands(m1, m2, m3)
     ann(install)
     expect(ann(add_all), "the network between all 3 nodes works")
     for machine in all_:
-        machine.inside("sh", "-c", IMAGE.format("flota"))
-    ann(SERVICE)
+        machine.inside("sh", "-c", f"{IMAGE.format('flota')} && {NGINX}")
+    ann(create)
     wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 60)
     typed.say(f"# {typed.lines} commands, {typed.seconds:.0f} s: the service answers on all three.")
     if typed.lines > COMMANDS or len(re.findall("Ready Active (Leader|Reachable)", ann(NODES))) != len(all_):

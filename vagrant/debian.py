@@ -93,13 +93,14 @@ def debian_tree(name: str, more: Iterable[str] = (), suite: str = "bookworm") ->
     return minimal_tree(name, [*BASE, *packages("flota/cli/machine/debian-packages.txt"), *more], suite)
 
 
-def minimal_tree(name: str, included: Iterable[str], suite: str = "bookworm") -> Path:
-    """A Debian machine's files with only these packages, made once."""
+def minimal_tree(name: str, included: Iterable[str], suite: str = "bookworm", options: Iterable[str] = ()) -> Path:
+    """A Debian machine's files with only these packages, made once; `options` are mmdebstrap's."""
     wanted = sorted(set(included))
     files, stamp = CACHE / name, CACHE / f"{name}.packages"
     if not files.exists() or not stamp.exists() or stamp.read_text().split() != wanted:
         shutil.rmtree(files, ignore_errors=True)
-        run("mmdebstrap", "--quiet", "--variant=minbase", f"--include={','.join(wanted)}", suite, str(files))
+        include = f"--include={','.join(wanted)}"
+        run("mmdebstrap", "--quiet", "--variant=minbase", *options, include, suite, str(files))
         stamp.write_text(" ".join(wanted))
     return files
 

@@ -3,13 +3,23 @@
 Labs run flota from the checkout, with all programs of the host, and without the package's units and kernel parameters.
 """
 
+import hashlib
 import shlex
 from dataclasses import dataclass
+from pathlib import Path
 
 from adding import PRIVATE, expect, laptop_with_key, with_user
-from debian import Wrong, debian_tree, run, wait
-from machines import IMAGE, Machine, Machines, Typing, reboot, runs
+from debian import Wrong, minimal_tree, packages, run, wait
+from machines import IMAGE, Machine, Machines, Typing, has_sys_resource, reboot, runs
 
+# A server as a provider hands it over. procps and iproute2 are for the story's own commands; runc: see machines.py.
+BARE = ("systemd", "systemd-sysv", "dbus", "openssh-server", "sudo", "procps", "iproute2", "runc")
+# Services that run or start at boot. Those of users' sessions come and go.
+SERVICES = (
+    "{ systemctl list-units --type=service --state=running --plain --no-legend;"
+    " systemctl list-unit-files --type=service,socket --state=enabled --no-legend; } | cut -d' ' -f1 | grep -v @"
+)
+SECOND_NETWORK = PRIVATE.replace("sysctl -qw net.ipv4.ip_forward=0", "")
 SERVER = "--init busybox:latest busybox httpd -f -p 80 -h /bin"
 REPOSITORY = """
 git init -qb main shop && cd shop
@@ -56,15 +66,36 @@ class Swarm:
         self.typed.say(f"laptop$ {line}\n  {text}")
 
 
+def bare_tree(suite: str) -> Path:
+    """A machine's files without the package's dependencies, which are in the apt source /pool."""
+    wanted = " ".join(["python3", "git", "haproxy", *packages("flota/cli/machine/debian-packages.txt")])
+    hooks = (
+        f'chroot "$1" apt-get install -qqy --download-only --no-install-recommends {wanted}',
+        'mkdir "$1/pool" && cd "$1/pool" && cp ../var/cache/apt/archives/*.deb . && dpkg-scanpackages . >Packages',
+    )
+    name = f"bare-{suite}-{hashlib.sha256(wanted.encode()).hexdigest()[:8]}"
+    return minimal_tree(name, BARE, suite, [f"--customize-hook={hook}" for hook in hooks])
+
+
 def set_up(typed: Typing, machines: Machines) -> Swarm:
     """Two machines. The worker has a second network, and forwards nothing."""
     laptop, key = laptop_with_key(machines)
-    manager = machines.boot("m1", debian_tree("bookworm"))
-    worker = machines.boot("w1", debian_tree("trixie", suite="trixie"))
-    worker.inside("sh", "-ec", PRIVATE)
-    run("ip", "-n", machines.client.namespace, "route", "add", "192.168.77.0/24", "via", worker.address)
+    manager, worker = both = [machines.boot("m1", bare_tree("bookworm")), machines.boot("w1", bare_tree("trixie"))]
+    for machine in both:
+        machine.inside("sh", "-c", "echo 'deb [trusted=yes] file:/pool ./' >/etc/apt/sources.list")
+        if not has_sys_resource():
+            machine.inside("sh", "-c", "echo path-exclude=/usr/bin/crun >/etc/dpkg/dpkg.cfg.d/no-crun")
+    worker.inside("sh", "-c", "echo 0 >/proc/sys/net/ipv4/ip_forward")
+    before = [set(machine.inside("sh", "-c", SERVICES).split()) for machine in both]
     swarm = Swarm(typed, machines, laptop, manager, worker)
     swarm.ann(f"flota node add --init {with_user(manager, key)} {with_user(worker, key)}")
+    for machine, former in zip(both, before, strict=True):
+        changed = sorted(former ^ set(machine.inside("sh", "-c", SERVICES).split()))
+        typed.say(f"# New services of {machine.name}: {', '.join(changed)}")
+        if changed != ["flota-handover.service", "flota.service"]:
+            raise Wrong("the package was to start its own services, and to change no other")
+    worker.inside("sh", "-ec", SECOND_NETWORK)
+    run("ip", "-n", machines.client.namespace, "route", "add", "192.168.77.0/24", "via", worker.address)
     manager.inside("sh", "-c", IMAGE.format("flota"))
     return swarm
 
@@ -122,7 +153,7 @@ def guards(swarm: Swarm) -> None:
     curl = f"curl -sm 9 -o /dev/null -w '%{{http_code}}' --cacert root.pem --connect-to ::{swarm.worker.address}:"
     for words, status in (("-u ann:sesame https://a", "200"), ("-u ann:wrong https://a", "401"), ("https://b", "403")):
         swarm.prints(f"{curl} {words}.corp.test/busybox", status)
-    swarm.typed(swarm.worker, "wget -qO /dev/null http://192.168.77.2")
+    swarm.typed(swarm.worker, "busybox wget -qO /dev/null http://192.168.77.2")
     if swarm.machines.client.reaches("http://192.168.77.2"):
         raise Wrong("a neighbour reaches the worker's private network")
     _forged_packets(swarm)
@@ -157,7 +188,7 @@ def after_reboot(swarm: Swarm) -> None:
     # A new network namespace inherits the host's setting, whereas a real machine boots with 0.
     swarm.worker.inside("sh", "-c", "echo net.ipv4.ip_forward=0 >/etc/sysctl.d/00-default.conf")
     reboot(swarm.typed, swarm.worker, swarm.manager)
-    swarm.worker.inside("sh", "-ec", PRIVATE.replace("sysctl -qw net.ipv4.ip_forward=0", ""))
+    swarm.worker.inside("sh", "-ec", SECOND_NETWORK)
     for service in ("api", "cache"):
         runs(swarm.manager, service, "1/1")
     guards(swarm)

@@ -1,5 +1,6 @@
 """The story of vm-test in which the leader reboots five machines in turn, with their own `systemctl reboot`."""
 
+import re
 import subprocess
 
 from adding import expect, laptop_with_key, with_user
@@ -8,6 +9,8 @@ from machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked, ru
 
 # In the order of their reboots: the laptop's commands go to m1.
 NAMES = ("w1", "w2", "m2", "m3", "m1")
+# The leader is killed in each step of these machines.
+DISTURBED = ("w1", "m2")
 DATABASE = (
     "flota service create --quiet --name db --constraint node.hostname==w1 --mount source=db,target=/data --init "
     "busybox:latest sh -c 'echo run >>/data/runs; exec sleep 1000000'"
@@ -36,19 +39,21 @@ def reboots(typed: Typing, machines: Machines) -> None:
     ann(f"flota node add {w1} {w2}")
     for machine in all_:
         machine.inside("sh", "-c", f"{IMAGE.format('flota')} && touch /run/reboot-required")
-    ann(SERVICE)
+    # Each machine has a task to move.
+    ann(SERVICE.replace("--replicas 2", "--replicas 5"))
     ann(DATABASE)
     wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 60)
     wait("all report the file", lambda: all_[-1].inside("flota", "node", "ls").count("required") == len(all_), 60)
     expect(ann("flota node reboot --needed --plan"), "volume db stays on the node", "the quorum holds")
 
-    typed.say("\n# All five are rebooted. The first has to finish an installation.")
+    typed.say("\n# All five are rebooted. Two have to finish an installation first.")
     before = [machine.inside(*BOOT_ID) for machine in all_]
-    typed(all_[0], SLOW_DPKG)
+    for name in DISTURBED:
+        typed(all_[NAMES.index(name)], SLOW_DPKG)
     _reboot_in_turn(typed, machines, laptop, all_)
     if any(machine.inside(*BOOT_ID) == former for machine, former in zip(all_, before, strict=True)):
         raise Wrong("a machine has not booted")
-    runs(all_[-1], "web", "2/2")
+    runs(all_[-1], "web", "5/5")
     if ann(NODES).count("Ready Active") != len(all_) or "REBOOT" in ann("flota node ls"):
         raise Wrong("every node was to be ready, and to require no reboot")
     if typed(all_[0], "cat /var/lib/flota/volumes/db/_data/runs") != "run\nrun\n":
@@ -65,16 +70,33 @@ def _reboot_in_turn(typed: Typing, machines: Machines, laptop: Machine, all_: li
         wait(f"it says {text}", lambda: command.poll() is not None or text in output.read_text(), TURN)
         expect(output.read_text(), text)
 
+    def kill_leader(machine: Machine, step: str) -> None:
+        """The leader's process dies, and its daemon starts it again. Its machine keeps serving."""
+        until_said(f"{machine.name}: {step}")
+        [name] = re.findall(r"^(\w+) .* Leader$", all_[-1].inside("sh", "-c", NODES), re.MULTILINE)
+        all_[NAMES.index(name)].inside("sh", "-c", "read pid rest </run/flota/manager.pid; kill -KILL $pid")
+        current = re.findall(rf"^{machine.name}: (\w+)", output.read_text(), re.MULTILINE)[-1]
+        typed.say(f"  # The leader, {name}, is killed while {machine.name} is in the step {current}.")
+        if not step.startswith(current):
+            raise Wrong(f"it was to be killed in the step {step}")
+
     try:
-        until_said("packages are being installed on w1")
-        all_[0].inside("rm", "/run/installing")
         for number, machine in enumerate(all_):
+            is_disturbed = machine.name in DISTURBED
             # As a load balancer would. The next machine's turn begins before the command has printed this one's end.
             with machines.client.asking(typed.transcript, asked(*all_[:number], *all_[number + 2 :])):
+                if is_disturbed:
+                    kill_leader(machine, f"checking: packages are being installed on {machine.name}")
+                    machine.inside("rm", "/run/installing")
+                    kill_leader(machine, "moving")
                 machine.wait_until_off(TURN)
                 if any(other.is_off for other in all_ if other is not machine):
                     raise Wrong(f"another machine is off together with {machine.name}")
+                if is_disturbed:
+                    kill_leader(machine, "rebooting")
                 machine.boot()
+                if is_disturbed:
+                    kill_leader(machine, "returning")
                 until_said(f"{machine.name}: rebooted, and back in service")
         if command.wait(TURN):
             raise Wrong("the command failed")
