@@ -22,6 +22,7 @@ from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade
 _CLOSE = 100
 # Seconds for which a node must stay healthy to count as recovered: a daemon that soon crashes also starts well.
 SETTLED_SECONDS = 3.0
+_UNLOCK = "with autolock it needs its key: run flota swarm unlock there"
 
 
 @dataclass(frozen=True)
@@ -135,7 +136,7 @@ class Plan:
         self._begun = False
         self._refusal = ""
         self._whole_since: float | None = None
-        self._before: Mapping[str, tuple[int, int]] = {}
+        self._before = Snapshot()
 
     def begun(self, now: float) -> None:
         """The node has accepted the upgrade."""
@@ -168,10 +169,17 @@ class Plan:
             return self._settle(node, now)
         if now - self._since > self._limit:
             return Step(Do.STOP, node, f"{why or self._refusal} (for {now - self._since:.0f} s)")
+        if snapshot.trouble and self._takes_quorum(node):
+            # The managers' own message advises to force a new cluster.
+            unlock = f"; {_UNLOCK}" if self._before.autolock else ""
+            why = f"it is one of two managers, so the swarm has no quorum until it is back{unlock}"
         if why:
             return Step(Do.WAIT, node, why)
-        self._before = snapshot.services
+        self._before = snapshot
         return Step(Do.BEGIN, node)
+
+    def _takes_quorum(self, node: Node) -> bool:
+        return self._begun and is_manager(node) and sum(map(is_manager, self._before.nodes)) == 2
 
     def _choose(self, nodes: Mapping[str, Node], now: float) -> None:
         """Choose the next node. Nodes that were removed from the swarm meanwhile are skipped."""
@@ -230,8 +238,8 @@ class Plan:
         """What must recover before the next node; empty when nothing."""
         if why := self._lacks(node, release):
             locked = snapshot.autolock and is_manager(node) and absent(node)
-            return f"{why}; with autolock it needs its key: run flota swarm unlock there" if locked else why
-        for name, (before, _) in self._before.items():
+            return f"{why}; {_UNLOCK}" if locked else why
+        for name, (before, _) in self._before.services.items():
             running, wanted = snapshot.services.get(name, (0, 0))
             if running < min(before, wanted):
                 return f"service {name} runs {running} of {min(before, wanted)} tasks"

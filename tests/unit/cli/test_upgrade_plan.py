@@ -223,3 +223,15 @@ def test_no_node_is_upgraded_while_one_is_being_rebooted() -> None:
     assert (step.do, step.why) == (Do.WAIT, "w2 is being rebooted")
     other.reboot.phase = NodeReboot.PHASE_DONE
     assert plan.step(snapshot, 1).do == Do.BEGIN
+
+
+@pytest.mark.parametrize(("managers", "is_expected"), [(2, True), (3, False)])
+def test_no_new_cluster_is_advised_while_one_of_two_managers_restarts(managers: int, is_expected: bool) -> None:
+    nodes = [Node(id=f"m{number}", role=NODE_ROLE_MANAGER) for number in range(managers)]
+    for node in nodes:
+        node.status.state, node.manager_status.reachability = NODE_STATE_READY, ManagerStatus.REACHABILITY_REACHABLE
+    plan, lost = Plan("2", ["m0"], LIMIT), Snapshot(trouble="run flota swarm init --force-new-cluster")
+    assert plan.step(Snapshot(nodes=nodes), 0).do == Do.BEGIN
+    plan.begun(0)
+    assert ("one of two managers" if is_expected else lost.trouble) in plan.step(lost, 1).why
+    assert lost.trouble in plan.step(lost, LIMIT + 1).why
