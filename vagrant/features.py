@@ -19,7 +19,15 @@ SERVICES = (
     "{ systemctl list-units --type=service --state=running --plain --no-legend;"
     " systemctl list-unit-files --type=service,socket --state=enabled --no-legend; } | cut -d' ' -f1 | grep -v @"
 )
-SECOND_NETWORK = PRIVATE.replace("sysctl -qw net.ipv4.ip_forward=0", "")
+# Like a network card, it is there before the daemon starts. A later veth would count as another program's.
+SECOND_NETWORK = """[Unit]
+Before=flota.service
+[Service]
+Type=oneshot
+ExecStart=sh -e /root/second-network
+[Install]
+WantedBy=multi-user.target
+"""
 SERVER = "--init busybox:latest busybox httpd -f -p 80 -h /bin"
 REPOSITORY = """
 git init -qb main shop && cd shop
@@ -94,7 +102,9 @@ def set_up(typed: Typing, machines: Machines) -> Swarm:
         typed.say(f"# New services of {machine.name}: {', '.join(changed)}")
         if changed != ["flota-handover.service", "flota.service"]:
             raise Wrong("the package was to start its own services, and to change no other")
-    worker.inside("sh", "-ec", SECOND_NETWORK)
+    (worker.tree / "root/second-network").write_text(PRIVATE.replace("sysctl -qw net.ipv4.ip_forward=0", ""))
+    (worker.tree / "etc/systemd/system/second-network.service").write_text(SECOND_NETWORK)
+    worker.inside("systemctl", "enable", "--now", "second-network")
     run("ip", "-n", machines.client.namespace, "route", "add", "192.168.77.0/24", "via", worker.address)
     manager.inside("sh", "-c", IMAGE.format("flota"))
     return swarm
@@ -104,11 +114,20 @@ def networks(swarm: Swarm) -> None:
     """An image from another node, a secret, an encrypted network, names, and a network policy."""
     swarm.ann("flota network create --opt encrypted private && flota network create --subnet 10.77.0.0/24 open")
     swarm.ann("echo hidden | flota secret create word -")
-    swarm.create("api", swarm.worker, f"--network private --network open --secret word {SERVER}")
+    both = "--network private --network open"
+    swarm.create("api", swarm.worker, f"{both} --secret word --health-http 80/busybox {SERVER}")
     swarm.create("friend", swarm.manager, f"--network private {SERVER}")
     swarm.create("other", swarm.manager, f"--network open {SERVER}")
     swarm.prints("flota exec api busybox cat /run/secrets/word", "hidden")
-    swarm.create("cache", swarm.worker, f"--network private --network open --allow-from friend:80 {SERVER}")
+    swarm.create("cache", swarm.worker, f"{both} --allow-from friend:80 {SERVER}")
+
+
+def one_offs(swarm: Swarm) -> None:
+    """A command in a new task, one beside a running task, and a forwarded port."""
+    expect(swarm.ann("flota run api busybox cat /run/secrets/word"), "hidden")
+    expect(swarm.ann("flota debug api.1 --image busybox:latest -- busybox ps"), "httpd")
+    fetch = "curl -sI --retry 20 --retry-delay 1 --retry-connrefused http://127.0.0.1:8000/busybox"
+    expect(swarm.ann(f"flota forward api 8000:80 >/dev/null 2>&1 & {fetch} | head -n 1; kill $!"), "200 OK")
 
 
 def routes(swarm: Swarm) -> None:
@@ -139,7 +158,8 @@ def volumes(swarm: Swarm) -> None:
     swarm.ann(f"flota volume move data {target.name}")
     for machine in (swarm.manager, swarm.worker):
         machine.inside("mkdir", "-p", "/srv/backups")
-    swarm.ann("flota backup target create --password-secret word disk /srv/backups")
+    swarm.ann("echo sesame | flota secret create password -")
+    swarm.ann("flota backup target create --password-secret password disk /srv/backups")
     swarm.ann("flota volume backup create data && flota volume backup restore data restored")
     expect(swarm.typed(target, "cat /var/lib/flota/volumes/restored/_data/file"), "changed")
 
@@ -188,7 +208,6 @@ def after_reboot(swarm: Swarm) -> None:
     # A new network namespace inherits the host's setting, whereas a real machine boots with 0.
     swarm.worker.inside("sh", "-c", "echo net.ipv4.ip_forward=0 >/etc/sysctl.d/00-default.conf")
     reboot(swarm.typed, swarm.worker, swarm.manager)
-    swarm.worker.inside("sh", "-ec", SECOND_NETWORK)
     for service in ("api", "cache"):
         runs(swarm.manager, service, "1/1")
     guards(swarm)
@@ -197,6 +216,6 @@ def after_reboot(swarm: Swarm) -> None:
 def features(typed: Typing, machines: Machines) -> None:
     """All of the above, on one swarm."""
     swarm = set_up(typed, machines)
-    for part in (networks, routes, git, volumes, guards, after_reboot):
+    for part in (networks, one_offs, routes, git, volumes, guards, after_reboot):
         typed.say(f"\n# {part.__doc__}")
         part(swarm)
