@@ -192,7 +192,8 @@ class Upstream:
                 answered.set_result(data)
 
         with await self._socket(server, socket.SOCK_DGRAM) as connection:
-            connection.connect((server, self._port))
+            # `connect` alone would drop the interface of a link-local server (fe80::1%eth0), which routers advertise.
+            connection.connect(socket.getaddrinfo(server, self._port, flags=socket.AI_NUMERICHOST)[0][4])
             loop.add_reader(connection, readable)
             try:
                 while not answered.done():
