@@ -15,6 +15,7 @@ from flota.manager.ca.join import IssuedIdentity
 from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.auth.unlock_keys import new_unlock_key
+from flota.specs.networks.small_mtu import keep_ipv6
 from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, Pools, overlap, spare_range
 from flota.specs.reboots import is_pending
 from flota.v1.address_ranges import Range, parsed
@@ -112,8 +113,12 @@ def create_cluster(
     default.spec.annotations.name = DEFAULT_NETWORK
     default.spec.driver.CopyFrom(Driver(name="overlay"))
     default.spec.ipv6_enabled = any(":" in pool for pool in cluster.address_pools)
+    # The worker has not described the first node yet.
+    first = Node()
+    first.description.data_path_address, first.description.reach.mtu = init.data_path_address, init.data_path_mtu
     for network in (ingress, default):
         apply_default(network.spec, cluster.spec)
+        keep_ipv6(network, cluster, [first])
         tx.create(network)
 
 

@@ -14,17 +14,18 @@ from flota.v1.mac_addresses import four_bytes, mac_text
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 # VXLAN's overhead per packet over IPv4 and IPv6, without the outer Ethernet header, with the inner one.
-_VXLAN_OVERHEAD = {4: 50, 6: 70}
+VXLAN_OVERHEAD = {4: 50, 6: 70}
 # The uplink of a network is a /31 from 169.254.192.0/18: never routed, and apart from the clouds' metadata address
 # 169.254.169.254.
 UPLINK_RANGE = "169.254.192.0/18"
 MAX_UPLINKS = 8192
 # The same for IPv6, and for next hops; unique local, beside the one that WireGuard's ends have (wireguard/keys.py).
-UPLINK_RANGE_IPV6 = "fd7a:f108::/64"
+UPLINK_RANGE_IPV6, HOP_RANGE_IPV6 = "fd7a:f108::/64", "fd7a:f108:0:1::/64"
 # What programs in the ingress network's own namespace connect from. Unlike a gateway it never moves.
 INNER_ADDRESS = "169.254.191.1"
 NODE_MAC_PREFIX = b"\x02\x66"
-_HOPS_IPV6 = int(ipaddress.IPv6Address("fd7a:f108:0:1::"))
+# The network of egress.py. No other network's id is this short.
+EGRESS_ID, EGRESS_RANGE = "egress6", "fd7a:f108:0:2::/64"
 
 
 @lru_cache(maxsize=4096)
@@ -36,28 +37,10 @@ def interface(field: str, value: str) -> Interface:
         raise BadAddress(field, value, "an address with a prefix length, such as 10.0.1.5/24") from None
 
 
-@lru_cache(maxsize=4096)
-def node_mac(vtep: str) -> str:
-    """MAC of a node's own end on every network: 02:66 and its VXLAN endpoint's address."""
-    return mac_text(NODE_MAC_PREFIX + four_bytes(vtep))
-
-
-@lru_cache(maxsize=4096)
-def node_hop(vtep: str, version: int = 4) -> str:
-    """The address of an IP version under which a network's own namespace knows another node as a next hop."""
-    mark = node_mark(vtep)
-    # Not link-local: the kernel would send tasks an ICMP redirect to it.
-    return hop_of_mark(mark) if version == 4 else str(ipaddress.IPv6Address(_HOPS_IPV6 + mark))
-
-
-def node_mark(vtep: str) -> int:
-    """The mark of connections that came in through a node; also the number of the routing table for replies."""
-    return int.from_bytes(four_bytes(vtep), "big")
-
-
-def hop_of_mark(mark: int) -> str:
-    """The next hop of IPv4 that a mark stands for: the inverse of `node_mark`, as far as `node_hop`."""
-    return str(ipaddress.IPv4Address(mark))
+@lru_cache(maxsize=8192)
+def node_mac(vtep: str, suffix: int = 0) -> str:
+    """MAC of a node's own end on every network: 02:66, and its VXLAN endpoint's address or the managers' `suffix`."""
+    return mac_text(NODE_MAC_PREFIX + (suffix.to_bytes(4, "big") if suffix else four_bytes(vtep)))
 
 
 def version_of(address: str) -> int:
@@ -67,7 +50,7 @@ def version_of(address: str) -> int:
 
 def mtu_over(underlay: int, vtep: str) -> int:
     """Largest packet a network over an underlay of MTU `underlay` can carry in one piece."""
-    return underlay - _VXLAN_OVERHEAD[version_of(vtep)]
+    return underlay - VXLAN_OVERHEAD[version_of(vtep)]
 
 
 def uplink_name(network_id: str) -> str:

@@ -6,8 +6,9 @@ protocol listeners and the DNS server. Operations on one task run in order, and 
 
 import asyncio
 import copy
+import secrets
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,8 +17,9 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
-from flota.overlay import attachments
+from flota.overlay import attachments, egress
 from flota.overlay.addresses import task_namespace
+from flota.overlay.attachments import InterfacePlan
 from flota.overlay.desired_state import DesiredState
 from flota.overlay.dns.resolver import links_of
 from flota.overlay.dns.server import Sockets
@@ -68,6 +70,8 @@ class AttachedTasks:
     dns: TaskServers
     _locks: dict[str, asyncio.Lock] = field(default_factory=dict)
     _spares_needed: asyncio.Event = field(default_factory=asyncio.Event)
+    # From a random start, so that a task does not get the tracked connections of one that an earlier worker removed.
+    _egress: Iterator[NetworkAttachment] = field(default_factory=lambda: egress.attachments(secrets.randbits(32)))
 
     async def attach(self, task: Task) -> Sandbox:
         """Create the task's namespace and interfaces, unless they exist. Raises OverlayError, and leaves nothing then.
@@ -104,7 +108,7 @@ class AttachedTasks:
             new = copy.deepcopy(old)
             del new.networks[:]
             new.networks.extend(networks)
-            plans = attachments.plan(new, wanted.model.networks, wanted.underlay)
+            new, plans = self._plan(new, egress.attachment_of(old))
             joined = {one.network_id: wanted.model.networks[one.network_id] for one in plans}
             forwardings = {network_id: wanted.forwarding(network_id) for network_id in joined}
             await wanted.encryption.program({*joined, *wanted.in_use()})
@@ -222,6 +226,7 @@ class AttachedTasks:
         revision = model.revision
         with self.wanted.encryption.expecting(networks):
             kept, listening = await self._build(task)
+        networks = {one.network_id for one in kept.networks}
         # The reconciler has skipped this task and its new networks so far, and only the reconciler publishes ports.
         needs_reconciling = (
             revision != model.revision
@@ -238,10 +243,21 @@ class AttachedTasks:
         if needs_reconciling:
             self.reconciler.touch(networks)
 
+    def _plan(self, task: Task, former: NetworkAttachment | None = None) -> tuple[Task, Sequence[InterfacePlan]]:
+        """The task with all networks that it is to be on, and its interfaces. `former`: its place on egress.NETWORK."""
+        networks, underlay = self.wanted.model.networks, self.wanted.underlay
+        plans = attachments.plan(task, networks, underlay)
+        if not egress.is_needed(plans, underlay):
+            return task, plans
+        taken = [egress.attachment_of(one) for one in self.tasks.values()]
+        task = copy.deepcopy(task)
+        task.networks.append(former or next(one for one in self._egress if one not in taken))
+        return task, attachments.plan(task, networks, underlay)
+
     async def _build(self, task: Task) -> tuple[Task, Sockets]:
         """Create the task's namespace and reserve its ports. Returns its record and the sockets of its DNS server."""
         wanted = self.wanted
-        plans = attachments.plan(task, wanted.model.networks, wanted.underlay)
+        task, plans = self._plan(task)
         networks = {one.network_id: wanted.model.networks[one.network_id] for one in plans}
         forwardings = {network_id: wanted.forwarding(network_id) for network_id in networks}
         ports = self.publisher.hold_ports(task, attachments.reached_from_outside(plans))

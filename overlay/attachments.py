@@ -67,7 +67,12 @@ def plan(task: Task, networks: Mapping[str, Network], underlay: Underlay) -> tup
     """
     plans: list[InterfacePlan] = []
     ingress = (one for one in task.networks if one.network_id in networks and networks[one.network_id].spec.ingress)
-    taken = {6 if ":" in address else 4 for one in ingress for address in one.addresses}
+    taken = {
+        version
+        for one in ingress
+        for version in map(version_of, one.addresses)
+        if version in versions(networks[one.network_id], underlay)
+    }
     routed: set[int] = set()
     for number, attachment in enumerate(task.networks):
         network = networks.get(attachment.network_id)

@@ -20,6 +20,7 @@ from random import Random, SystemRandom
 import structlog
 
 from flota.base.background import cancel, essential, lasting
+from flota.overlay import egress
 from flota.overlay.addresses import task_namespace
 from flota.overlay.attached_tasks import AttachedTasks
 from flota.overlay.data_path.listeners import ListenerCheck
@@ -45,7 +46,7 @@ from flota.overlay.policy.loader import Policies
 from flota.overlay.reconciler import Reconciler
 from flota.overlay.sandbox import Sandbox, is_on_host
 from flota.overlay.vxlan.segments import Segments
-from flota.overlay.vxlan.underlay import Underlay
+from flota.overlay.vxlan.underlay import Underlay, versions
 from flota.overlay.wan.tunnels import Wan
 from flota.overlay.wireguard.encryption import Encryption
 from flota.overlay.wireguard.keys import LIFE, SETTLE
@@ -98,6 +99,7 @@ class Network:
     async def start(self) -> None:
         """Start all parts. The kernel state of an earlier worker stays unchanged until `adopt`."""
         await self._assemble()
+        self.set_local(())
         await self.wan.start(self._run_directory, self.encryption.implementation)
         self._awaiting = self._start_awaiting_interface()
         self._running = [
@@ -177,11 +179,19 @@ class Network:
         self._note_lookalikes(changes, complete)
         if self._model.apply_nodes(changes, complete) or is_first:
             self.wan.follow(self._node_id)
-        if is_first:
-            # The reconciler has done nothing so far, not even for networks that only this node has.
+        if self._note_own_mac(changes) or is_first:
+            # Before the first complete set the reconciler has done nothing, not even for networks of this node alone.
             touched |= self._wanted.in_use()
         if touched:
             self._reconciler.touch(touched)
+
+    def _note_own_mac(self, changes: Iterable[AssignmentChange]) -> bool:
+        """Take this node's MAC from its own peers. Returns whether it has changed."""
+        before = self._underlay.mac_suffix
+        for change in changes:
+            if change.action != AssignmentChange.ACTION_REMOVE and change.peer.node_id == self._node_id != "":
+                self._underlay.mac_suffix = change.peer.node_mac_suffix
+        return self._underlay.mac_suffix != before
 
     def _note_lookalikes(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
         found = frozenset(one.peer.vtep for one in changes if is_lookalike(one.peer.node_id, one.peer.vtep))
@@ -192,7 +202,7 @@ class Network:
 
     def set_local(self, networks: Iterable[NetworkObject]) -> None:
         """Replace the networks that only this node has. If there are any, call it before `adopt`."""
-        wanted = {network.id: network for network in networks}
+        wanted = {network.id: network for network in (egress.NETWORK, *networks)}
         changes = [AssignmentChange(network=network) for network in wanted.values()]
         for network_id in self._model.local - wanted.keys():
             gone = NetworkObject(id=network_id)
@@ -275,7 +285,7 @@ class Network:
 
     def attached(self) -> list[Task]:
         """The records of the tasks that have a namespace, with their networks and addresses."""
-        return list(self._tasks.values())
+        return list(map(egress.without, self._tasks.values()))
 
     def name_of(self, network_id: str) -> str:
         """A network's name; empty if this node does not know the network."""
@@ -285,7 +295,11 @@ class Network:
     def view(self) -> View:
         """The state that diagnostics need."""
         tasks = tuple(self._tasks.values())
-        return View(self._run_directory, self._node_id, self._vxlan_port, self._model, tasks, self.wan.way_to)
+        networks = filter(None, map(self._model.networks.get, self._wanted.in_use() - self._model.local))
+        ipv4_only = {one.id for one in networks if one.spec.ipv6_enabled and 6 not in versions(one, self._underlay)}
+        return View(
+            self._run_directory, self._node_id, self._vxlan_port, self._model, tasks, self.wan.way_to, ipv4_only
+        )
 
     # Membership in a cluster.
 

@@ -13,6 +13,7 @@ import os
 import re
 import socket
 import struct
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -30,6 +31,8 @@ _INNER = frozenset({"vxlan", "wireguard", "tun", "dummy", "ipvlan", "macvtap", "
 # netdevice(7): asks for an interface's first IPv4 address. The structure has the name, and room for a sockaddr_in.
 _SIOCGIFADDR = 0x8915
 _IFREQ = struct.Struct("16s4x4s16x")
+# Asks for its MTU, which is an int in the place of the sockaddr_in.
+_SIOCGIFMTU = 0x8921
 # The last label of a DNS name is not a number (RFC 1123, 2.1).
 _NAME = re.compile(r"([A-Za-z0-9_-]+\.)*[A-Za-z0-9_-]*[A-Za-z][A-Za-z0-9_-]*\.?")
 # For each of `hosts`: its flag, and the record's field for its interface.
@@ -203,6 +206,10 @@ async def _resolve(field: str, text: str, host: str, interfaces: Interfaces, uns
         address = ipaddress.ip_address(host)
     except ValueError:
         return _of_interface(field, text, host, await interfaces())
+    if isinstance(address, ipaddress.IPv6Address):
+        address = address.ipv4_mapped or address
+    if address.version == 6 and address.is_link_local:
+        raise InvalidArgument.of(field, text, "it is a link-local address; a global or unique local one is needed")
     if address.is_unspecified and not unspecified:
         raise InvalidArgument.of(field, text, "it is no address that others could use")
     if address.is_multicast:
@@ -236,6 +243,14 @@ def _first_holder(host: str) -> str:
                 if socket.inet_ntoa(_IFREQ.unpack(answer)[1]) == host:
                     return name
     return ""
+
+
+def mtu_of(interface: str) -> int:
+    """In bytes; 0 if this machine has no such interface."""
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+        answer = fcntl.ioctl(asking, _SIOCGIFMTU, _IFREQ.pack(os.fsencode(interface), b""))
+        return int.from_bytes(answer[16:20], sys.byteorder)
+    return 0
 
 
 async def interface_with(address: str, interfaces: Interfaces) -> str:

@@ -67,6 +67,8 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         record.managers.add(node_id=issued.node_id, address=record.advertise_address)
         node.record = record
         request.address_ranges[:] = await _address_ranges(node, record)
+        request.data_path_address = record.data_path_address
+        request.data_path_mtu = addresses.mtu_of(record.data_path_interface)
         node.bootstrap = BootstrapOptions(request, root_key)
         # In this order: a worker that comes too early backs off for longer than both take.
         await node.manager.start(node.manager_config)

@@ -19,6 +19,7 @@ from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_
 from flota.v1 import features
 from flota.v1.address_ranges import first_free, parsed
 from flota.v1.network_options import is_in_lan
+from flota.v1.node_reach import OWN_RANGE_IPV6
 from flota.v1.objects_pb2 import Cluster, Network
 from flota.v1.types_pb2 import IpamConfig
 
@@ -234,10 +235,11 @@ class Networks:
 
     def _next_local(self, network_id: str) -> ipaddress.IPv6Network:
         """A unique local /64 (RFC 4193) that follows from the network's id."""
+        taken = [*self._used(), ipaddress.ip_network(OWN_RANGE_IPV6)]
         for attempt in range(1000):
             digest = hashlib.sha256(f"{network_id} {attempt}".encode()).digest()[:7]
             subnet = ipaddress.IPv6Network((b"\xfd" + digest + bytes(8), 64))
-            if not any(subnet.overlaps(used) for used in self._used()):
+            if not any(map(subnet.overlaps, taken)):
                 return subnet
         raise Exhausted("no free unique local subnet of length /64")
 

@@ -24,6 +24,7 @@ from flota.v1.ca_pb2 import (
     WithdrawNodeResponse,
 )
 from flota.v1.ids import new_id
+from flota.v1.node_reach import share_an_address
 from flota.v1.objects_pb2 import Certificate, Cluster, Node
 from flota.v1.types_pb2 import NodeRole
 
@@ -44,6 +45,8 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
         """A joiner becomes a node of its token's role; a node gets the role that the store has for it."""
         caller = current_caller()
         joins, id = caller.kind == Kind.CALLER_JOINER, new_id()
+        while joins and any(share_an_address(id, node.id) for node in self._store.nodes):
+            id = new_id()
 
         def issue(tx: Transaction) -> tuple[Node, Cluster]:
             cluster = next(iter(tx.clusters), None)

@@ -23,6 +23,7 @@ from flota.manager.confirmations import is_asked
 from flota.manager.dispatcher.networks.entry_nodes import EntryNodes
 from flota.manager.dispatcher.networks.front_doors import FrontDoors
 from flota.manager.dispatcher.networks.front_doors import Key as Key
+from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.manager.dispatcher.networks.nodes_apart import NodesApart
 from flota.manager.dispatcher.networks.peers import (
     Endpoint,
@@ -110,6 +111,7 @@ class Assignments:
         self._doors = FrontDoors(self._hold, self._release)
         self._wan = WanNodes(lambda nodes, keys: touch(nodes, keys, Urgency.SPREAD))
         self._apart = NodesApart()
+        self._macs = NodeMacs()
         self._dashboard = as_service(None)
 
     def begin(self) -> Iterator[None]:
@@ -367,10 +369,19 @@ class Assignments:
         self._set_policy_support(node.id, removed or node.description.enforces_policy)
         if self._apart.set_node(node.id, None if removed else standing_of(node, self._wan.policy)):
             self._tell_again(node.id)
-        endpoint = None if removed else endpoint_of(node, self._wan.vtep_of(node))
+        vtep = "" if removed else self._wan.vtep_of(node)
+        for other_id in self._macs.set_node(node, vtep):
+            other = self._tables.nodes.get(other_id)
+            if other is not None and self._endpoints[other_id].mac_suffix != self._macs.suffix_of(other_id):
+                self._set_endpoint(other, endpoint_of(other, self._endpoints[other_id].vtep, self._macs))
+        self._set_endpoint(node, None if removed else endpoint_of(node, vtep, self._macs))
+        self._set_door(node)
+
+    def _set_endpoint(self, node: Node, endpoint: Endpoint | None) -> None:
+        """`endpoint` is None if the node was removed."""
         able = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
         moved = self._endpoints.get(node.id) != endpoint
-        unreachable = not removed and node.status.state == NodeState.NODE_STATE_DOWN
+        unreachable = endpoint is not None and node.status.state == NodeState.NODE_STATE_DOWN
         if moved or unreachable != (node.id in self._unreachable):
             (self._unreachable.add if unreachable else self._unreachable.discard)(node.id)
             if endpoint is None:
@@ -387,7 +398,6 @@ class Assignments:
             self._able ^= {node.id}
             if self._publishing:
                 (self._hold if able else self._release)(node.id, ("network", self._ingress))
-        self._set_door(node)
 
     def _set_policy_support(self, node_id: str, has_it: bool) -> None:
         if has_it == (node_id in self._without_policy):

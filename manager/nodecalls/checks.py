@@ -126,7 +126,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         """Each node of `group` tries the others of it, the ports of a neighbour, and the ways to all `targets`."""
         cluster = self._store.cluster or Cluster()
         tunnels = cluster.spec.node_tunnels
-        trial = trial_networks(group, tunnels)
+        trial = trial_networks(group, tunnels, self._store.nodes)
         trials = {node.id: as_seen_by(node, trial, group, tunnels) for node in group}
         held: dict[str, Sequence[HeldTrial]] = {}
         untried: dict[str, str] = {}

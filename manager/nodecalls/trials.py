@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network
 
 from flota.manager.allocator.networks import FIRST_VNI
+from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.manager.dispatcher.networks.peers import endpoint_of, is_ready, node_peer
 from flota.manager.dispatcher.networks.wan_nodes import vtep_of
 from flota.manager.store import ReadTables
@@ -20,9 +21,17 @@ _SUBNET = IPv4Network("192.0.2.0/24")
 
 
 def trial_networks(
-    nodes: Sequence[Node], tunnels: NodeTunnels.ValueType = NodeTunnels.NODE_TUNNELS_UNSPECIFIED
+    nodes: Sequence[Node],
+    tunnels: NodeTunnels.ValueType = NodeTunnels.NODE_TUNNELS_UNSPECIFIED,
+    swarm: Iterable[Node] = (),
 ) -> HoldTrialRequest:
-    """One network of each kind between at most 250 nodes; the encrypted one between those that have WireGuard."""
+    """One network of each kind between at most 250 nodes; the encrypted one between those that have WireGuard.
+
+    `swarm` are all nodes: their MACs depend on each other.
+    """
+    macs = NodeMacs()
+    for node in swarm:
+        macs.set_node(node, vtep_of(node, tunnels))
     request = HoldTrialRequest()
     for number, network_id in enumerate((_PLAIN, _ENCRYPTED), 1):
         network = Network(id=network_id, vni=FIRST_VNI - number)
@@ -33,7 +42,7 @@ def trial_networks(
         request.networks.append(network)
         for host, node in enumerate(nodes, 1):
             if network_id == _PLAIN or (node.description.tunnel_keys and holds_trials(node)):
-                endpoint = endpoint_of(node, vtep_of(node, tunnels))
+                endpoint = endpoint_of(node, vtep_of(node, tunnels), macs)
                 peer = node_peer(network_id, node.id, endpoint, lambda one: one == _ENCRYPTED)
                 peer.addresses.append(f"{_SUBNET[host]}/{_SUBNET.prefixlen}")
                 request.peers.append(peer)

@@ -20,6 +20,7 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from flota.specs.dashboard import host_of
+from flota.specs.networks.small_mtu import keep_ipv6
 from flota.specs.networks.subnets import subnets_of
 from flota.v1 import features
 from flota.v1.network_options import DEFAULT_NETWORK, PARENT_OPTION, apply_default, is_in_lan
@@ -42,6 +43,8 @@ def create_network(tx: Transaction, op: Operation, spec: NetworkSpec, id: str = 
     network.spec.driver.name = spec.driver.name or "overlay"
     if (cluster := next(iter(tx.clusters), None)) is not None:
         apply_default(network.spec, cluster.spec)
+        if spec.ipv6_enabled:
+            keep_ipv6(network, cluster, list(tx.nodes))
     caller = op.caller_in(tx)
     adopt(caller, "network", network.spec.annotations)
     check_annotations_change(tx, caller, "network", network.spec.annotations, None)

@@ -36,9 +36,10 @@ from flota.overlay.ingress.loader import Publisher
 from flota.overlay.ingress.namespace import Ingress
 from flota.overlay.kernel.namespaces import has_global_ipv6_address
 from flota.overlay.kernel.threads import NamespaceThreads
-from flota.overlay.vxlan.underlay import network_mtu, versions
+from flota.overlay.vxlan.underlay import network_mtu, unfragmented_mtu, versions
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import is_in_lan
+from flota.v1.objects_pb2 import Network
 from flota.v1.types_pb2 import PortConfig
 
 _log = structlog.get_logger("overlay")
@@ -263,6 +264,10 @@ class DataPathProber:
 
     # Sending.
 
+    def _probe_sizes(self, network: Network) -> dict[int, int]:
+        """By IP version. A node answers an IPv4 packet that it would have to fragment with an ICMP error."""
+        return {4: unfragmented_mtu(network, self._wanted.underlay), 6: network_mtu(network, self._wanted.underlay)}
+
     async def _probe_network(
         self, network_id: str, source: str, targets: list[_Target], balancers: list[_Balancer]
     ) -> None:
@@ -271,7 +276,7 @@ class DataPathProber:
         network = self._model.networks.get(network_id)
         if network is None or not (source or ingress):
             return
-        size = network_mtu(network, self._wanted.underlay)
+        sizes = self._probe_sizes(network)
         echoes: list[Echo] = []
         ports: dict[int, list[int]] = {4: [], 6: []}
         # The positions of each target's probes in `echoes` or `ports`. A suspect also gets one small echo.
@@ -280,7 +285,7 @@ class DataPathProber:
         for peer, version in targets:
             small, is_suspect = self._new_flow(_address(peer, version)), peer.node_id in self._paths
             large = range(len(echoes), len(echoes) + (_BURST_SIZE if is_suspect else 1))
-            echoes += [small._replace(size=size)] * len(large) + [small] * is_suspect
+            echoes += [small._replace(size=sizes[version])] * len(large) + [small] * is_suspect
             of_targets.append((large, large.stop if is_suspect else None))
         for balancer in balancers:
             number, start = self._backends(balancer), len(ports[balancer.version] if balancer.port else echoes)
@@ -288,12 +293,14 @@ class DataPathProber:
             if balancer.port:
                 ports[balancer.version] += [balancer.port] * number
             else:
-                echoes += (self._new_flow(balancer.address)._replace(size=size) for _ in range(number))
+                echoes += (
+                    self._new_flow(balancer.address)._replace(size=sizes[balancer.version]) for _ in range(number)
+                )
         namespace = ingress.namespace if ingress else task_namespace(self._run_directory, source)
         near = ingress.node_addresses if ingress else {}
         echoed, *answers = await asyncio.gather(
             send_echoes(self._threads, namespace, echoes),
-            *(send_syns(self._threads, address, ports[version], size) for version, address in near.items()),
+            *(send_syns(self._threads, address, ports[version], sizes[version]) for version, address in near.items()),
         )
         if source and not self._is_ready(network_id, source):
             return
@@ -353,7 +360,7 @@ class DataPathProber:
             return "the network was removed"
         where = f"on network {network.spec.annotations.name}"
         if suspect.history.loses_only_large_packets:
-            size = network_mtu(network, self._wanted.underlay)
+            size = self._probe_sizes(network)[suspect.target.version]
             return f"{where}, packets of {size} bytes are lost and small ones pass (MTU)"
         return f"{where}, {_share(suspect.history, suspect.target.version)} are lost"
 

@@ -5,7 +5,7 @@ The leader requests it for `network doctor`, which evaluates it (cli/doctor/netw
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Set
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -66,6 +66,8 @@ class View:
     model: Model
     tasks: tuple[Task, ...]
     way_to: WayTo = as_advertised
+    # Networks with IPv6 that have only IPv4 on this node.
+    ipv4_only: Set[str] = frozenset()
 
 
 class NetworkChecks(NetworkChecksServicer):
@@ -136,6 +138,7 @@ class Checkup:
             # After the trials, whose tunnels have had their handshakes by now.
             report.tunnels.extend(tunnels_of(await on_thread(read_tunnels, self._view.run_directory), wall_time()))
             report.address_ranges.extend(await on_thread(read_ranges))
+        report.ipv4_only_network_ids.extend(sorted(self._view.ipv4_only))
         report.now.GetCurrentTime()
         return report
 
@@ -178,8 +181,9 @@ class Checkup:
             if not (peer.ready or self._avoided((network_id, peer.task_id))) or peer.node_id == self._view.node_id:
                 continue
             for address in (one.partition("/")[0] for one in peer.addresses):
-                path = CheckedPath(network_id=network_id, node_id=peer.node_id, address=address)
-                found.setdefault((peer.node_id, version_of(address)), path)
+                if version_of(address) == 4 or network_id not in self._view.ipv4_only:
+                    path = CheckedPath(network_id=network_id, node_id=peer.node_id, address=address)
+                    found.setdefault((peer.node_id, version_of(address)), path)
         return list(found.values())
 
     def _check_task(self, task: Task, paths: list[CheckedPath]) -> tuple[CheckedName, list[CheckedPath]]:

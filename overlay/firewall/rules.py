@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable
 
 from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6, version_of
+from flota.overlay.vxlan.marks import zone_of
 from flota.overlay.wireguard.keys import PORTS
 from flota.v1.node_reach import PROBE_RANGE, TUNNEL_RANGES
 
@@ -21,6 +22,7 @@ TRANSFER_PORTS = "7946-7961"
 GATE = "flota-gate"
 # The table of ingress/allow_lists.py.
 ALLOW_LISTS = "flota-allow"
+SEGMENT_SIZES = "table bridge flota-mss"
 _MAP = re.compile(r"^\tmap (\w+) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
 
 
@@ -189,6 +191,9 @@ def network_rules() -> str:
     the connection a mark, and replies are routed by it (segment.py). Each is also a zone of connection tracking, for
     the uplink only: a client may use one source port through several nodes, and where such connections meet at one
     task the kernel then sees that they are two, and gives the second another port.
+
+    The mark is cleared after routing. The node's own routing rules would otherwise apply it to the VXLAN packet, and
+    VPNs have rules for marks: Tailscale keeps those with 0x08 as their second byte out of its tunnel.
     """
     return """
 table inet flota {
@@ -197,11 +202,13 @@ table inet flota {
     map zones { typeof ether saddr : ct zone; }
     chain zones { type filter hook prerouting priority raw; policy accept; }
     chain marks { type filter hook prerouting priority mangle; policy accept; }
+    chain routed { type filter hook postrouting priority mangle; policy accept; }
     chain prerouting { type nat hook prerouting priority dstnat; policy accept; }
     chain postrouting { type nat hook postrouting priority srcnat; policy accept; }
 }
 flush chain inet flota zones
 flush chain inet flota marks
+flush chain inet flota routed
 flush chain inet flota prerouting
 flush chain inet flota postrouting
 table inet flota {
@@ -211,6 +218,9 @@ table inet flota {
     chain marks {
         iifname "br0" ct state new ct mark set ether saddr map @entries
         iifname "br0" ct direction reply ct mark != 0 meta mark set ct mark
+    }
+    chain routed {
+        meta mark set 0
     }
     chain prerouting {
         iifname "out0" meta l4proto . th dport vmap @published
@@ -241,16 +251,33 @@ table inet flota-inner {{
 
 
 def entries(marks: dict[str, int]) -> str:
-    """Make the nodes' MACs and their marks be `marks`. A zone is the mark's lower half (it must fit into 16 bits)."""
+    """Make the nodes' MACs and their marks be `marks`."""
     lines = ["flush map inet flota entries", "flush map inet flota zones"]
     if marks:
         elements = ", ".join(f"{mac} : {mark:#x}" for mac, mark in sorted(marks.items()))
-        zones = ", ".join(f"{mac} : {mark & 0xFFFF}" for mac, mark in sorted(marks.items()))
+        zones = ", ".join(f"{mac} : {zone_of(mark)}" for mac, mark in sorted(marks.items()))
         lines += [
             f"add element inet flota entries {{ {elements} }}",
             f"add element inet flota zones {{ {zones} }}",
         ]
     return "".join(f"{line}\n" for line in lines)
+
+
+def segment_size_rules(mtu: int) -> str:
+    """For a network's namespace: TCP between nodes sends packets of at most `mtu` bytes. 0 removes the limit."""
+    removal = f"{SEGMENT_SIZES} {{}}\ndelete {SEGMENT_SIZES}\n"
+    if not mtu:
+        return removal
+    return f"""{removal}
+{SEGMENT_SIZES} {{
+    chain clamp {{
+        ether type ip tcp flags & syn == syn tcp option maxseg size set {mtu - 40}
+        ether type ip6 tcp flags & syn == syn tcp option maxseg size set {mtu - 60}
+    }}
+    chain prerouting {{ type filter hook prerouting priority filter; iifname "vxlan0" jump clamp; }}
+    chain postrouting {{ type filter hook postrouting priority filter; oifname "vxlan0" jump clamp; }}
+}}
+"""
 
 
 def remove_table(name: str = "flota") -> str:

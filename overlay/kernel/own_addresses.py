@@ -7,6 +7,8 @@ from flota.overlay.kernel.netlink import RouteSocket
 
 # What the Internet carries, whatever a cloud's own network does.
 USUAL_MTU = 1500
+# Stand for any address that only a default route leads to.
+ELSEWHERE = {4: "198.51.100.1", 6: "2001:db8:ffff::1"}
 
 
 def source_toward(address: str) -> str:

@@ -7,13 +7,13 @@ import socket
 from functools import partial
 from pathlib import Path
 
-from flota.overlay.addresses import hop_of_mark, node_hop, node_mac, node_mark
 from flota.overlay.firewall import rules as firewall
 from flota.overlay.kernel import libnftables, namespaces, netlink
 from flota.overlay.kernel.links import default_route, family, mark_rule, mark_rule_removal, table_removal
 from flota.overlay.kernel.netlink import Message, RouteSocket
 from flota.overlay.refusals import run_all
 from flota.overlay.vxlan.forwarding import Forwarding, ForwardingChange, difference
+from flota.overlay.vxlan.marks import assign, hop_of
 
 _PERMANENT, _STATIC = 0x80, 0x42  # NUD_PERMANENT; NUD_NOARP | NUD_REACHABLE
 _SELF, _MASTER = 0x02, 0x04  # NTF_SELF: VXLAN's own table; NTF_MASTER: the bridge's
@@ -34,6 +34,11 @@ class Entries:
         self._wanted: Forwarding | None = None
         # The last state that `program` applied.
         self._done: Forwarding | None = None
+        self._subnets: tuple[str, ...] = ()
+        # The marks of entry nodes, their neighbour entries, and what both were computed from.
+        self._marks: dict[int, str] = {}
+        self._hops: dict[str, str] = {}
+        self._marked: tuple[object, ...] = ()
 
     @property
     def endpoints(self) -> set[str]:
@@ -44,6 +49,13 @@ class Entries:
         """Take over the kernel's entries."""
         self._programmed = self._read()
         self._done = None
+        if not self._marked:
+            self._marks = {mark: mac for mark, mac in self._programmed.marks.items() if mac}
+
+    def avoid(self, subnets: tuple[str, ...]) -> None:
+        """From the next `program` on, have no next hop in these IPv4 subnets, which are the network's."""
+        if subnets != self._subnets:
+            self._subnets, self._done = subnets, None
 
     def repair(self) -> None:
         """Restore what other programs removed. Raises KernelRefused."""
@@ -51,41 +63,49 @@ class Entries:
             return
         self.find()
         self.program(self._wanted)
-        self._routes.send(message for vtep in self._wanted.entries for message in self._way_back(vtep))
+        self._routes.send(message for mark in self._marks for message in self._way_back(mark))
 
     def program(self, wanted: Forwarding) -> None:
         """Make the kernel's entries match `wanted`. After a refused one the rest are still applied."""
         if wanted is self._done:
             return
         self._done = None
-        self._wanted = Forwarding(dict(wanted.endpoints), dict(wanted.neighbours), wanted.entries)
-        change = difference(self._programmed, wanted)
+        self._wanted = wanted
+        target = self._with_marks(wanted)
+        change = difference(self._programmed, target)
         if not change:
             self._done = wanted
             return
         send = partial(self._routes.send, self._messages(change))
         try:
-            run_all([send, self.mark] if change.put_entries or change.drop_entries else [send])
+            run_all([send, self.mark] if change.put_marks or change.drop_marks else [send])
         except BaseException:
             self._programmed = self._read()
             # An entry node needs a route, a routing rule and a mark, but `_read` sees only the rule.
-            self._programmed.entries -= set(change.put_entries)
+            for mark in change.put_marks:
+                self._programmed.marks.pop(mark, None)
             raise
-        self._programmed = self._wanted
+        self._programmed = target
         self._done = wanted
+
+    def _with_marks(self, wanted: Forwarding) -> Forwarding:
+        if (inputs := (wanted.entries, self._subnets, self.versions)) != self._marked:
+            self._marks = assign(wanted.entries, self._marks, self._subnets)
+            self._hops = {hop_of(mark, one): mac for mark, mac in self._marks.items() for one in self.versions}
+            self._marked = inputs
+        return Forwarding(wanted.endpoints, wanted.neighbours | self._hops, marks=self._marks)
 
     def mark(self) -> None:
         """Have the rules that mark connections by the node they came in through."""
-        nodes = self._wanted.entries if self._wanted is not None else self._programmed.entries
         with namespaces.entered(self._path, self._home):
-            libnftables.load(firewall.entries({node_mac(vtep): node_mark(vtep) for vtep in nodes}))
+            libnftables.load(firewall.entries({mac: mark for mark, mac in self._marks.items()}))
 
     def _messages(self, change: ForwardingChange) -> list[Message]:
         messages = []
         for mac, vtep in change.drop_endpoints:
             messages += [self._forget_endpoint(mac, vtep, _MASTER), self._forget_endpoint(mac, vtep, _SELF)]
         messages += [self._forget_neighbour(address) for address in change.drop_neighbours]
-        for mark in map(node_mark, change.drop_entries):
+        for mark in change.drop_marks:
             for version in self.versions:
                 messages += [table_removal(mark, version), mark_rule_removal(mark, version)]
         messages += [
@@ -100,15 +120,15 @@ class Entries:
             )
             for address, mac in change.put_neighbours
         ]
-        for vtep in change.put_entries:
-            messages += self._way_back(vtep)
+        for mark in change.put_marks:
+            messages += self._way_back(mark)
         return messages
 
-    def _way_back(self, vtep: str) -> list[Message]:
+    def _way_back(self, mark: int) -> list[Message]:
         """Replies to what came in through a node are routed to it."""
-        mark, messages = node_mark(vtep), []
+        messages = []
         for version in self.versions:
-            route = default_route(self.bridge, node_hop(vtep, version), table=mark, onlink=True)
+            route = default_route(self.bridge, hop_of(mark, version), table=mark, onlink=True)
             messages += [route, mark_rule(mark, version)]
         return messages
 
@@ -130,9 +150,9 @@ class Entries:
             vtep = entry.attributes.get("NDA_DST")
             if entry.fields["ifindex"] == self.vxlan and vtep is not None:
                 found.endpoints[entry.attributes["NDA_LLADDR"]] = vtep
-        found.entries = frozenset(map(hop_of_mark, self._routes.marks()))
         for version in (socket.AF_INET, socket.AF_INET6):
             for entry in self._routes.neighbours(version):
                 if entry.fields["ifindex"] == self.bridge and entry.fields["state"] == _PERMANENT:
                     found.neighbours[entry.attributes["NDA_DST"]] = entry.attributes["NDA_LLADDR"]
+        found.marks = {mark: found.neighbours.get(hop_of(mark), "") for mark in self._routes.marks()}
         return found

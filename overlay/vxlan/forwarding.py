@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from flota.overlay.addresses import node_hop, node_mac, version_of
+from flota.overlay.addresses import node_mac, version_of
 from flota.overlay.wireguard.keys import newest, oldest, tunnel_address
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.mac_addresses import mac_of
@@ -24,11 +24,15 @@ from flota.v1.mac_addresses import mac_of
 
 @dataclass
 class Forwarding:
-    """`endpoints`: MAC → VXLAN endpoint; `neighbours`: address → MAC; `entries`: VXLAN endpoints of entry nodes."""
+    """`endpoints`: MAC → VXLAN endpoint; `neighbours`: address → MAC; `entries`: MACs of entry nodes.
+
+    `marks` (mark → MAC) take the place of `entries` in what is applied to the kernel: entries.py chooses them.
+    """
 
     endpoints: dict[str, str] = field(default_factory=dict)
     neighbours: dict[str, str] = field(default_factory=dict)
     entries: frozenset[str] = frozenset()
+    marks: dict[int, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -39,12 +43,12 @@ class ForwardingChange:
     drop_endpoints: tuple[tuple[str, str], ...]
     put_neighbours: tuple[tuple[str, str], ...]
     drop_neighbours: tuple[str, ...]
-    put_entries: tuple[str, ...] = ()
-    drop_entries: tuple[str, ...] = ()
+    put_marks: tuple[int, ...] = ()
+    drop_marks: tuple[int, ...] = ()
 
     def __bool__(self) -> bool:
-        puts = self.put_endpoints or self.put_neighbours or self.put_entries
-        return bool(puts or self.drop_endpoints or self.drop_neighbours or self.drop_entries)
+        puts = self.put_endpoints or self.put_neighbours or self.put_marks
+        return bool(puts or self.drop_endpoints or self.drop_neighbours or self.drop_marks)
 
 
 def tunnel_end(peer: NetworkPeer, keys_with_session: Set[bytes] = frozenset()) -> str:
@@ -145,15 +149,13 @@ class ForwardingTable:
             sessions = here.keys_with_session
             end = here.ways.get(peer.node_id, vtep) if sessions is None else tunnel_end(peer, sessions)
         if end:
-            yield self._endpoints, node_mac(vtep), end
+            mac = node_mac(vtep, peer.node_mac_suffix)
+            yield self._endpoints, mac, end
         if not here.ingress:
             mac = mac_of(addresses[0])
             yield self._endpoints, mac, end
         elif end:
-            mac = node_mac(vtep)
-            yield self._entries, vtep, vtep
-            for version in here.versions:
-                yield self._neighbours, node_hop(vtep, version), mac
+            yield self._entries, mac, mac
         for address in addresses:
             # The kernel refuses IPv6 neighbours where the MTU leaves this node with IPv4 only.
             if version_of(address) in here.versions:
@@ -167,6 +169,6 @@ def difference(old: Forwarding, new: Forwarding) -> ForwardingChange:
         drop_endpoints=tuple((mac, vtep) for mac, vtep in old.endpoints.items() if mac not in new.endpoints),
         put_neighbours=tuple(new.neighbours.items() - old.neighbours.items()),
         drop_neighbours=tuple(address for address in old.neighbours if address not in new.neighbours),
-        put_entries=tuple(new.entries - old.entries),
-        drop_entries=tuple(old.entries - new.entries),
+        put_marks=tuple(mark for mark, _ in new.marks.items() - old.marks.items()),
+        drop_marks=tuple(old.marks.keys() - new.marks.keys()),
     )

@@ -27,8 +27,8 @@ from typing import Any
 import structlog
 
 from flota.overlay.addresses import (
+    EGRESS_ID,
     network_namespace,
-    node_mac,
     port_name,
     uplink_addresses,
     uplink_name,
@@ -60,7 +60,7 @@ from flota.overlay.vxlan.entries import Entries
 from flota.overlay.vxlan.forwarding import Forwarding
 from flota.overlay.vxlan.refitting import set_mtu
 from flota.overlay.vxlan.renumbering import kept_gateways, prune_bridge, release_gateways, route_bridge
-from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, versions
+from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, unfragmented_mtu, versions
 from flota.overlay.wireguard.keys import SMALLEST_MTU_IPV6
 from flota.v1.network_options import is_local
 from flota.v1.objects_pb2 import Network
@@ -84,8 +84,8 @@ class Segment:
         self._routes = routes
         self._entries = Entries(path, underlay.home, routes)
         self._sources = SourceGuard(supported=underlay.checks_sources)
-        # The MAC, source address and MTU that its devices have; None if an earlier process made them.
-        self._fitted: tuple[str, str, int] | None = None
+        # The MAC, source address, MTU and unfragmented MTU that it has; None if an earlier process made it.
+        self._fitted: tuple[str, str, int, int] | None = None
 
     @classmethod
     def create(
@@ -111,7 +111,7 @@ class Segment:
         try:
             if not is_local(network.spec):
                 segment._join_underlay(network, tunnels)
-                segment._repair_sources(network)
+            segment._repair_sources(network)
             if not network.spec.internal:
                 segment._add_uplink(number)
         except BaseException:
@@ -193,18 +193,24 @@ class Segment:
 
     def bind(self, task_id: str, addresses: Sequence[str], namespace: int, *, is_router: bool) -> None:
         """Let a plugged task send only from its own addresses. The calling thread is in `namespace`, the task's."""
-        if self.identifier:
+        if self._binds_ports:
             with namespaces.entered(self._path, namespace):
                 self._sources.bind(task_id, addresses, is_router=is_router)
 
     def adopt(self, task_id: str, addresses: Sequence[str], *, is_router: bool) -> None:
         """The same for a task of an earlier process, from the next `repair_network` on."""
-        if self.identifier and addresses and self._routes.link(port_name(task_id)) is not None:
+        if self._binds_ports and addresses and self._routes.link(port_name(task_id)) is not None:
             self._sources.expect(task_id, addresses, is_router=is_router)
 
+    @property
+    def _binds_ports(self) -> bool:
+        """Other networks of this node alone behave as Docker's bridges do."""
+        return bool(self.identifier) or self.network_id == EGRESS_ID
+
     def _repair_sources(self, network: Network) -> None:
-        with namespaces.entered(self._path, self._underlay.home):
-            self._sources.repair(network)
+        if self._binds_ports:
+            with namespaces.entered(self._path, self._underlay.home):
+                self._sources.repair(network)
 
     def unplug(self, task_id: str, *, wait: bool = False) -> None:
         """Cut the task's interface off. It goes with the task's namespace, in the kernel's own time; at once if `wait`.
@@ -224,7 +230,8 @@ class Segment:
 
     def refit(self, network: Network, task_ids: Iterable[str], tunnels: Path | None) -> None:
         """Follow the node's address and the MTU between nodes, with these tasks attached. Raises KernelRefused."""
-        fit = mac, _, mtu = self._fit(network)
+        self._entries.avoid(_ipv4_subnets(network))
+        fit = mac, _, mtu, _ = self._fit(network)
         if fit == self._fitted or is_local(network.spec):
             return
         bridge = self._routes.interfaces()["br0"]
@@ -247,12 +254,15 @@ class Segment:
             mtu = max(mtu, SMALLEST_MTU_IPV6)
         if bridge.mtu != mtu:
             set_mtu(self._routes, mtu, task_ids, self._path.parent.parent, self._underlay.home)
+        with namespaces.entered(self._path, self._underlay.home):
+            self._limit_segment_size(network)
         # A new MAC empties the neighbour table.
         self._entries.find()
         self._fitted = fit
 
-    def _fit(self, network: Network) -> tuple[str, str, int]:
-        return node_mac(self._underlay.vtep), self._underlay.source, network_mtu(network, self._underlay)
+    def _fit(self, network: Network) -> tuple[str, str, int, int]:
+        underlay = self._underlay
+        return underlay.mac, underlay.source, network_mtu(network, underlay), unfragmented_mtu(network, underlay)
 
     def _source(self) -> tuple[str, str]:
         source = self._underlay.source
@@ -299,7 +309,7 @@ class Segment:
             if self._routes.link("vxlan0") is None:
                 self._join_underlay(network, tunnels)
             self._plug_vxlan()
-            self._repair_sources(network)
+        self._repair_sources(network)
         had_uplink = self.uplink_number is not None or network.spec.internal
         if not network.spec.internal:
             self.add_gateways(network)
@@ -312,6 +322,7 @@ class Segment:
         self._entries.repair()
         with namespaces.entered(self._path, self._underlay.home):
             self._set_up()
+            self._limit_segment_size(network)
             if network.spec.internal or "table inet flota\n" in libnftables.load("list tables inet"):
                 return not had_uplink
             libnftables.load(firewall.network_rules())
@@ -336,15 +347,26 @@ class Segment:
         self._set_up()
         bridge = [
             ("IFLA_IFNAME", "br0"),
-            ("IFLA_ADDRESS", node_mac(self._underlay.vtep)),
+            ("IFLA_ADDRESS", self._underlay.mac),
             ("IFLA_MTU", network_mtu(network, self._underlay)),
             kind("bridge", [("IFLA_BR_MCAST_SNOOPING", 0), ("IFLA_BR_FORWARD_DELAY", 0)]),
         ]
         self._routes.send([new_link(f"bridge of network {network.id}", bridge), link_up(1, "lo")])
         self._entries.bridge = self._routes.link("br0") or 0
+        self._entries.avoid(_ipv4_subnets(network))
+        self._limit_segment_size(network, is_new=True)
         if not network.spec.internal:
             self.add_gateways(network)
             libnftables.load(firewall.network_rules() + (ingress_isolation.rules() if network.spec.ingress else ""))
+
+    def _limit_segment_size(self, network: Network, *, is_new: bool = False) -> None:
+        """In the network's namespace: keep TCP from being fragmented. Other networks do without bridge tables."""
+        if not network.keeps_ipv6:
+            return
+        if (whole := unfragmented_mtu(network, self._underlay)) < self._routes.interfaces()["br0"].mtu:
+            libnftables.load(firewall.segment_size_rules(whole))
+        elif not is_new and f"{firewall.SEGMENT_SIZES}\n" in libnftables.load("list tables"):
+            libnftables.load(firewall.segment_size_rules(0))
 
     def _set_up(self) -> None:
         """Settings of the namespace that the calling thread is in."""
@@ -376,8 +398,7 @@ class Segment:
         """Be in no subnet that the network had before, and keep routers from using addresses of the present ones."""
         prune_bridge(self._routes, self._entries.bridge, network, self._connected(network))
         self._release_gateways(network)
-        if self.identifier:
-            self._repair_sources(network)
+        self._repair_sources(network)
 
     def _release_gateways(self, network: Network) -> None:
         if kept := kept_gateways(self._routes):
@@ -487,6 +508,10 @@ class Segment:
             namespaces.set_sysctl(setting, "1")
         if 6 in self._entries.versions and self.uplink_number is not None:
             node.send([loopback_route(index, self.uplink_number)])
+
+
+def _ipv4_subnets(network: Network) -> tuple[str, ...]:
+    return tuple(one for one in (*(one.subnet for one in network.ipam), *network.retired.subnets) if ":" not in one)
 
 
 def _of_two(address: str) -> str:

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from flota.overlay.addresses import Interface, interface, mtu_over, version_of
+from flota.overlay.addresses import Interface, interface, mtu_over, node_mac, version_of
 from flota.overlay.wireguard.keys import PREFIX, SMALLEST_MTU_IPV6, tunnel_mtu
 from flota.v1.network_options import MTU_OPTION, is_encrypted, is_in_lan, is_local
 from flota.v1.objects_pb2 import Network
@@ -36,11 +36,18 @@ class Underlay:
     alias: str = ""
     # Real addresses of other nodes that are in the range of those within tunnels; None until managers have told.
     lookalikes: frozenset[str] | None = None
+    # See NetworkPeer.node_mac_suffix.
+    mac_suffix: int = 0
 
     @property
     def vtep(self) -> str:
-        """The address that other nodes derive this node's MAC and marks from."""
+        """The address that other nodes derive this node's MAC from."""
         return self.alias or self.address
+
+    @property
+    def mac(self) -> str:
+        """That of this node's bridge on every network."""
+        return node_mac(self.vtep, self.mac_suffix)
 
     @property
     def path_mtu(self) -> int:
@@ -58,25 +65,35 @@ class Underlay:
 def network_mtu(network: Network, underlay: Underlay) -> int:
     """MTU of a network's interfaces, bytes: what fits through VXLAN, or less if its options ask for less.
 
-    A network of this node alone has what the node has, and Docker's 1500 at most; one in the LAN what it asks for.
+    A network that `keeps_ipv6` has the 1280 that IPv6 needs, if the outer packets can be fragmented: those of VXLAN
+    over IPv6 cannot. A network of this node alone has what the node has, and Docker's 1500 at most; one in the LAN what
+    it asks for.
     """
     if is_in_lan(network.spec):
         return int(network.spec.driver.options.get(MTU_OPTION, _LOCAL_MTU))
-    local = is_local(network.spec)
-    largest = min(underlay.mtu, _LOCAL_MTU) if local else mtu_over(underlay.path_mtu, underlay.address)
-    if is_encrypted(network.spec):
-        largest = mtu_over(tunnel_mtu(underlay.path_mtu, version_of(underlay.address)), PREFIX)
+    largest = min(underlay.mtu, _LOCAL_MTU) if is_local(network.spec) else _room(network, underlay)
+    if network.keeps_ipv6 and underlay.has_ipv6 and (is_encrypted(network.spec) or version_of(underlay.address) == 4):
+        largest = max(largest, SMALLEST_MTU_IPV6)
     asked = network.spec.driver.options.get(MTU_OPTION, "")
     if asked.isdigit() and _SMALLEST_MTU <= int(asked) < largest:
         return int(asked)
     return largest
 
 
-def versions(network: Network, underlay: Underlay) -> tuple[int, ...]:
-    """The IP versions that a network has on this node.
+def unfragmented_mtu(network: Network, underlay: Underlay) -> int:
+    """The largest packet of a network that crosses the underlay in one piece."""
+    mtu = network_mtu(network, underlay)
+    return min(mtu, _room(network, underlay)) if network.keeps_ipv6 else mtu
 
-    Packets of IPv6 may be too large for what is left of the underlay's MTU (1280 in many a VPN): IPv4 has to do then.
-    """
+
+def _room(network: Network, underlay: Underlay) -> int:
+    if is_encrypted(network.spec):
+        return mtu_over(tunnel_mtu(underlay.path_mtu, version_of(underlay.address)), PREFIX)
+    return mtu_over(underlay.path_mtu, underlay.address)
+
+
+def versions(network: Network, underlay: Underlay) -> tuple[int, ...]:
+    """The IP versions that a network has on this node. It has no IPv6 with an MTU that is too small for that."""
     fits = network_mtu(network, underlay) >= SMALLEST_MTU_IPV6
     return (4, 6) if network.spec.ipv6_enabled and underlay.has_ipv6 and fits else (4,)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from flota.overlay.addresses import version_of
 from flota.overlay.errors import OverlayError
-from flota.overlay.kernel.own_addresses import source_toward
+from flota.overlay.kernel.own_addresses import ELSEWHERE, source_toward
 from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.model import Model
 from flota.overlay.refusals import applying
@@ -24,8 +24,6 @@ from flota.v1.objects_pb2 import NodeReach
 
 # Seconds between polls while a new peer is about to answer.
 _SOON = 0.25
-# Stand for any address that only a default route leads to.
-_ELSEWHERE = {4: "198.51.100.1", 6: "2001:db8:ffff::1"}
 
 
 class Wan:
@@ -70,7 +68,7 @@ class Wan:
         address = self._underlay.address
         local = source_toward(address) if self._underlay.is_translated else address
         hosts = [node_address(one.rpartition(":")[0].strip("[]")) for one in managers]
-        sources = {source_toward(host or _ELSEWHERE[version_of(address)]) for host in hosts}
+        sources = {source_toward(host or ELSEWHERE[version_of(address)]) for host in hosts}
         # A link that is down for a moment takes its routes with it: the node has not moved.
         if (local and any(sources)) or self._routed[0] != address:
             self._routed = address, local, bool(local) and local in sources

@@ -22,7 +22,7 @@ from pathlib import Path
 import structlog
 
 from flota.base.wall_time import wall_time
-from flota.overlay.addresses import version_of
+from flota.overlay.addresses import VXLAN_OVERHEAD, version_of
 from flota.overlay.errors import EncryptionUnavailable, KernelRefused
 from flota.overlay.kernel import namespaces, netlink
 from flota.overlay.kernel.links import (
@@ -298,5 +298,8 @@ class Tunnels:
 
 
 def _device_mtu(address: str, underlay: int) -> int:
-    """The devices need IPv6, also over a VPN with an MTU of 1280: networks' own MTU keeps packets small enough."""
-    return max(tunnel_mtu(underlay, version_of(address)), SMALLEST_MTU_IPV6)
+    """Large enough for VXLAN with a packet of 1280 bytes, over any underlay: WireGuard's packets are fragmented then.
+
+    The MTU of other networks keeps their packets in one piece.
+    """
+    return max(tunnel_mtu(underlay, version_of(address)), SMALLEST_MTU_IPV6 + VXLAN_OVERHEAD[6])

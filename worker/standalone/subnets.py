@@ -11,6 +11,7 @@ from flota.specs.networks.local_subnets import DOCKER, Source
 from flota.specs.rules.network import Subnet, check_network
 from flota.v1.address_ranges import parsed
 from flota.v1.network_options import is_in_lan
+from flota.v1.node_reach import OWN_RANGE_IPV6
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig
 
@@ -41,7 +42,7 @@ def choose(
     for version in (4, 6) if spec.ipv6_enabled else (4,):
         if not any(subnet.version == version for subnet, _ in given):
             pool = _choices(parsed(avoided), offered) if version == 4 else _unique_local()
-            given.append((_free(pool, taken), IpamConfig()))
+            given.append((_free(pool, [*taken, ip_network(OWN_RANGE_IPV6)]), IpamConfig()))
     return [
         IpamConfig(
             subnet=str(subnet),

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from flota.manager.confirmations import is_asked
+from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.specs.networks.packet_filters import can_filter
 from flota.specs.ownership import STACK
 from flota.specs.services.task_templates import expand
@@ -48,15 +49,16 @@ def as_sent(task: Task) -> Task:
 
 
 class Endpoint(NamedTuple):
-    """Where a node's end of every network is: the address of VXLAN, and the keys of WireGuard."""
+    """Where a node's end of every network is: the address of VXLAN, the keys of WireGuard, and its MAC."""
 
     vtep: str
     keys: tuple[TunnelKey, ...] = ()
+    mac_suffix: int = 0
 
 
-def endpoint_of(node: Node, vtep: str) -> Endpoint:
+def endpoint_of(node: Node, vtep: str, macs: NodeMacs) -> Endpoint:
     """The node's."""
-    return Endpoint(vtep, tuple(node.description.tunnel_keys))
+    return Endpoint(vtep, tuple(node.description.tunnel_keys), macs.suffix_of(node.id))
 
 
 def peers_of(
@@ -78,6 +80,7 @@ def peers_of(
                 addresses=attachment.addresses,
                 node_id=task.node_id,
                 vtep=endpoint.vtep,
+                node_mac_suffix=endpoint.mac_suffix,
                 ready=ready and is_replica(task),
                 canary=ready and is_canary(task),
                 starting=starting,
@@ -90,7 +93,14 @@ def peers_of(
 def node_peer(network_id: str, node_id: str, endpoint: Endpoint, is_encrypted: Callable[[str], bool]) -> NetworkPeer:
     """A node that answers published ports: a peer without addresses, and with the node's id in the task's place."""
     keys = endpoint.keys if is_encrypted(network_id) else ()
-    return NetworkPeer(network_id=network_id, task_id=node_id, node_id=node_id, vtep=endpoint.vtep, tunnel_keys=keys)
+    return NetworkPeer(
+        network_id=network_id,
+        task_id=node_id,
+        node_id=node_id,
+        vtep=endpoint.vtep,
+        node_mac_suffix=endpoint.mac_suffix,
+        tunnel_keys=keys,
+    )
 
 
 def publishes(service: Service) -> bool:

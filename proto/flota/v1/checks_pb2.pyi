@@ -540,6 +540,7 @@ class NetworkReport(_message.Message):
     UNTRIED_FIELD_NUMBER: _builtins.int
     ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
     NODES_LEFT_OUT_FIELD_NUMBER: _builtins.int
+    IPV4_ONLY_NETWORK_IDS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     clock_ahead_seconds: _builtins.float
     """How far that is ahead of the leader's clock, in seconds; the leader fills it in."""
@@ -569,6 +570,10 @@ class NetworkReport(_message.Message):
     def address_ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in NodeDescription, but of this moment."""
 
+    @_builtins.property
+    def ipv4_only_network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Networks with IPv6 whose tasks on this node have only IPv4: the MTU is too small, or the kernel lacks IPv6."""
+
     def __init__(
         self,
         *,
@@ -585,10 +590,11 @@ class NetworkReport(_message.Message):
         untried: _builtins.str = ...,
         address_ranges: _abc.Iterable[_builtins.str] | None = ...,
         nodes_left_out: _builtins.int = ...,
+        ipv4_only_network_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "clock_ahead_seconds", b"clock_ahead_seconds", "error", b"error", "names", b"names", "node_id", b"node_id", "nodes_left_out", b"nodes_left_out", "now", b"now", "paths", b"paths", "ports", b"ports", "trials", b"trials", "tunnels", b"tunnels", "untried", b"untried", "ways", b"ways"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "clock_ahead_seconds", b"clock_ahead_seconds", "error", b"error", "ipv4_only_network_ids", b"ipv4_only_network_ids", "names", b"names", "node_id", b"node_id", "nodes_left_out", b"nodes_left_out", "now", b"now", "paths", b"paths", "ports", b"ports", "trials", b"trials", "tunnels", b"tunnels", "untried", b"untried", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

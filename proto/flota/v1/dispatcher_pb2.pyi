@@ -401,6 +401,7 @@ class NetworkPeer(_message.Message):
     STARTING_FIELD_NUMBER: _builtins.int
     CANARY_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
+    NODE_MAC_SUFFIX_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     task_id: _builtins.str
     """Also the key: one per task and network. Of a node, its id."""
@@ -423,6 +424,8 @@ class NetworkPeer(_message.Message):
     """Not ready, but the front door sends it a part of NetworkService.canary_percent."""
     stack: _builtins.str
     """The stack of its service; empty = none, or a manager before 0.3.0."""
+    node_mac_suffix: _builtins.int
+    """The last four bytes of its node's MAC, if another node has those that follow from `vtep`; otherwise 0."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -452,10 +455,11 @@ class NetworkPeer(_message.Message):
         starting: _builtins.bool = ...,
         canary: _builtins.bool = ...,
         stack: _builtins.str = ...,
+        node_mac_suffix: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "canary", b"canary", "hostname", b"hostname", "network_id", b"network_id", "node_id", b"node_id", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "stack", b"stack", "starting", b"starting", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "canary", b"canary", "hostname", b"hostname", "network_id", b"network_id", "node_id", b"node_id", "node_mac_suffix", b"node_mac_suffix", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "stack", b"stack", "starting", b"starting", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

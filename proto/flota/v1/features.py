@@ -85,6 +85,8 @@ HOOKS = Feature(5, "pre_start, post_start and pre_stop")
 LOG_ARCHIVE = Feature(5, "searching or purging logs")
 SIGN_ON_CERTIFICATES = Feature(5, "a certificate for a user of single sign-on")
 STACK_SOURCES = Feature(5, "the source of a stack's revision")
+ASSIGNED_MACS = Feature(5, "a MAC that the leader assigns to a node")
+IPV6_AT_ANY_MTU = Feature(5, "a network that has IPv6 at any MTU")
 PROBLEM_LIST = Feature(5, "the list of problems")
 
 

@@ -41,6 +41,7 @@ class InitRequest(_message.Message):
     SUBNET_LENGTH_FIELD_NUMBER: _builtins.int
     FORCE_NEW_CLUSTER_FIELD_NUMBER: _builtins.int
     ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
+    DATA_PATH_MTU_FIELD_NUMBER: _builtins.int
     advertise_address: _builtins.str
     """host[:port] or an interface's name; empty = the only address there is."""
     listen_address: _builtins.str
@@ -51,6 +52,8 @@ class InitRequest(_message.Message):
     subnet_length: _builtins.int
     force_new_cluster: _builtins.bool
     """Make a new cluster of one manager from what this one has on disk."""
+    data_path_mtu: _builtins.int
+    """The MTU of the interface with the data path address, 0 if none has it; the daemon fills in both."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ClusterSpec: ...
     @_builtins.property
@@ -72,10 +75,11 @@ class InitRequest(_message.Message):
         subnet_length: _builtins.int = ...,
         force_new_cluster: _builtins.bool = ...,
         address_ranges: _abc.Iterable[_builtins.str] | None = ...,
+        data_path_mtu: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "address_ranges", b"address_ranges", "advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "force_new_cluster", b"force_new_cluster", "listen_address", b"listen_address", "spec", b"spec", "subnet_length", b"subnet_length"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "address_ranges", b"address_ranges", "advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "data_path_mtu", b"data_path_mtu", "data_path_port", b"data_path_port", "force_new_cluster", b"force_new_cluster", "listen_address", b"listen_address", "spec", b"spec", "subnet_length", b"subnet_length"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

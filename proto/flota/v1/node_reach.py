@@ -19,6 +19,8 @@ TUNNEL_PORT = 51822
 # Nodes' addresses within these tunnels. Reserved (RFC 1112, section 4) and unique local. Some clouds do use the
 # reserved range, so only the single addresses are routed into tunnels.
 TUNNEL_RANGES = {4: "240.0.0.0/6", 6: "fd7a:f109::/96"}
+# All unique local addresses that flota uses for itself: within tunnels, on uplinks, as next hops.
+OWN_RANGE_IPV6 = "fd7a:f100::/28"
 # A second address of each node, which is never relayed.
 PROBE_RANGE = "244.0.0.0/6"
 MAX_UNREACHED = 20
@@ -64,6 +66,11 @@ def tunnel_address_of(node_id: str, version: int = 4) -> str:
 def probe_address_of(node_id: str) -> str:
     """The address that only a tunnel to the node itself leads to."""
     return _in_range(PROBE_RANGE, node_id)
+
+
+def share_an_address(node_id: str, other_id: str) -> bool:
+    """Whether two ids give the same address within tunnels. IPv4 addresses are equal if the probe addresses are."""
+    return any(_in_range(one, node_id) == _in_range(one, other_id) for one in (PROBE_RANGE, TUNNEL_RANGES[6]))
 
 
 @lru_cache(maxsize=65536)

@@ -1698,6 +1698,7 @@ class Network(_message.Message):
     LOCAL_FIELD_NUMBER: _builtins.int
     RETIRED_FIELD_NUMBER: _builtins.int
     RENUMBERING_FIELD_NUMBER: _builtins.int
+    KEEPS_IPV6_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     vni: _builtins.int
     """VXLAN network identifier."""
@@ -1705,6 +1706,10 @@ class Network(_message.Message):
     """It is of one node alone; never in the managers' store."""
     renumbering: _builtins.int
     """The Renumbering.number that it last followed."""
+    keeps_ipv6: _builtins.bool
+    """It has IPv6 also where the MTU between nodes leaves less than 1280 bytes: nodes fragment the outer packets.
+    Decided when it is created. Feature level 5.
+    """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1728,10 +1733,11 @@ class Network(_message.Message):
         local: _builtins.bool = ...,
         retired: Global___RetiredSubnets | None = ...,
         renumbering: _builtins.int = ...,
+        keeps_ipv6: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "retired", b"retired", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "ipam", b"ipam", "local", b"local", "meta", b"meta", "renumbering", b"renumbering", "retired", b"retired", "spec", b"spec", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "ipam", b"ipam", "keeps_ipv6", b"keeps_ipv6", "local", b"local", "meta", b"meta", "renumbering", b"renumbering", "retired", b"retired", "spec", b"spec", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

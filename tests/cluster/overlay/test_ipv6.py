@@ -1,5 +1,6 @@
 """IPv6: virtual addresses, published ports with the client's own address, the way out. Needs root."""
 
+import copy
 import re
 import subprocess
 import sys
@@ -22,11 +23,20 @@ from tests.cluster.overlay.dual_stack import (
     WEBS,
     Cluster,
 )
-from tests.cluster.overlay.machines import Machines, peer, removal, task, update
+from tests.cluster.overlay.machines import Machines, network, peer, removal, task, update
 from tests.cluster.overlay.programs import ASK, ASK_UDP, HOLD, READ, SEND, SERVER
 
 HOST_PORT = PortConfig(target_port=80, published_port=9090, publish_mode=PortConfig.PUBLISH_MODE_HOST)
-
+# A name server for one query over UDP and one over TCP. Without its answer a task gets SERVFAIL.
+NO_SUCH_NAME = """
+import socket
+def answer(query): return query[:2] + bytes([0x81, 0x83]) + query[4:]
+udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); udp.bind(("::", 53))
+tcp = socket.create_server(("::", 53), family=socket.AF_INET6)
+print("ready")
+query, client = udp.recvfrom(512); udp.sendto(answer(query), client)
+connection = tcp.accept()[0]; query = connection.recv(512); connection.sendall(query[:2] + answer(query[2:]))
+"""
 
 # The bridge between the machines: a client outside of the cluster.
 # The network's way in, which stands for the node's loopback.
@@ -194,6 +204,71 @@ def test_an_underlay_that_is_too_small_for_ipv6_carries_ipv4(tmp_path: Path) -> 
     finally:
         running.close()
         machines.close()
+
+
+def test_tasks_without_ipv6_leave_an_ipv6_node_by_a_network_that_keeps_them_apart(tmp_path: Path) -> None:
+    machines = Machines(tmp_path, 1, version=6)
+    try:
+        [a] = machines.nodes
+        first, second, inner = network(1, "first"), network(2, "second"), network(3, "inner", internal=True)
+        one, other = task("a", "a", 1, (first, "10.90.1.2/24")), task("b", "b", 1, (second, "10.90.2.2/24"))
+        hidden = task("c", "c", 1, (inner, "10.90.3.2/24"))
+        a.apply(*map(update, (first, second, inner)), complete=True)
+        a.attach(one, other, hidden)
+        address = a.inside(other, "ip -6 -o address show dev eth1 scope global").split()[3].partition("/")[0]
+        a.crash()
+        a.start()
+        assert a.call("adopt", tasks=[one.id, other.id, hidden.id]) == {}
+        a.apply(*map(update, (first, second, inner)), complete=True)
+        assert [a.pings(each, CLIENT) for each in (one, other, hidden)] == [True, True, False]
+        assert not a.pings(one, address)
+        a.inside(one, f"ip route add {address} via fd7a:f108:0:2::1")
+        a.inside(other, "ip route add fd7a:f108:0:2::/65 via fd7a:f108:0:2::1 dev eth1 onlink")
+        assert not a.pings(one, address), "nor through the gateway"
+        a.inside(one, "ip address add fd7a:f108:0:2:1::9/64 dev eth1 nodad")
+        assert not a.pings(one, f"-I fd7a:f108:0:2:1::9 {CLIENT}"), "only from its own address"
+    finally:
+        machines.close()
+
+
+def test_tcp_is_not_fragmented_where_a_network_keeps_ipv6_at_a_small_mtu(tmp_path: Path) -> None:
+    machines = Machines(tmp_path, 2, mtu=1280)
+    running = Running(machines)
+    try:
+        a, b = machines.nodes
+        six = copy.deepcopy(APP)
+        six.keeps_ipv6 = True
+        server = task("b", "b", 1, (six, "10.90.1.11/24", "fd00:90:1::11/64"))
+        machines.apply(*map(update, (six, peer(ASKER, a, six), peer(server, b, six))), complete=True)
+        a.attach(ASKER)
+        b.attach(server)
+        running.serve(server, b, SEND)
+        for address in ("10.90.1.11", "fd00:90:1::11"):
+            assert a.python(ASKER, READ.format(address=address).replace("8080", "80")).strip() == str(4 << 20)
+        names, values = (line.split() for line in b.sh("grep ^Ip: /proc/net/snmp").splitlines())
+        assert values[names.index("FragCreates")] == "0"
+        assert a.pings(ASKER, "-s 1232 fd00:90:1::11")
+    finally:
+        running.close()
+        machines.close()
+
+
+def test_a_name_server_with_a_link_local_address_answers_tasks(tmp_path: Path) -> None:
+    machines = Machines(tmp_path, 1, version=6)
+    [a] = machines.nodes
+    a.sh("ip link add dns0 up type bridge && ip address add fe80::53/64 dev dns0 nodad")
+    a.resolv_conf.write_text("nameserver fe80::53%dns0\n")
+    command = ["nsenter", f"--net=/run/netns/{a.name}", sys.executable, "-u", "-c", NO_SUCH_NAME]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
+        try:
+            assert server.stdout is not None
+            server.stdout.readline()
+            a.apply(update(APP), complete=True)
+            a.attach(ASKER)
+            assert [a.resolve(ASKER, "www.example.org", tcp=tcp) for tcp in (False, True)] == [["NXDOMAIN"]] * 2
+        finally:
+            server.kill()
+            machines.close()
 
 
 def test_a_node_goes_on_listening_to_its_router(tmp_path: Path) -> None:

@@ -180,7 +180,7 @@ async def step(world: World, rng: Random) -> None:
         await world.put(made_service)
     elif dice < 0.965:
         node = Node(id=rng.choice(NODES))
-        node.description.data_path_address = rng.choice(["", "10.1.0.1", "10.1.0.2"])
+        node.description.data_path_address = rng.choice(["", "10.1.0.1", "fd00::5", "fd00:0:0:4::1"])
         node.status.state = rng.choice([READY_NODE, READY_NODE, DOWN])
         if node.status.state == DOWN and rng.random() < 0.5:
             node.status.silent_since.seconds = 1

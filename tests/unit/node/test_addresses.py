@@ -66,6 +66,8 @@ async def test_an_interface_stands_for_its_address() -> None:
             r"an IP address or an interface of this machine is needed \(interfaces that are up: eth0\)",
         ),
         ("224.0.0.1", "it is a multicast address"),
+        ("::ffff:224.0.0.1", "it is a multicast address"),
+        ("fe80::1", "it is a link-local address"),
     ],
 )
 async def test_what_cannot_be_listened_on_is_named(text: str, words: str) -> None:

@@ -31,7 +31,7 @@ def test_ways_lead_to_tasks_of_other_nodes_and_on_the_ingress_network_to_nodes()
     assert not app.entries
     mesh = here.wanted.forwarding("mesh")
     assert mesh.neighbours["10.0.0.6"] == "02:66:c0:00:02:02", "its node, which routes"
-    assert mesh.entries == {"192.0.2.2", "192.0.2.3"}, "also a node without a task"
+    assert mesh.entries == {"02:66:c0:00:02:02", "02:66:c0:00:02:03"}, "also a node without a task"
     assert here.wanted.forwarding("unknown").neighbours == {}
 
 
@@ -44,10 +44,12 @@ def test_ways_are_made_once_for_many_tasks_and_anew_after_a_change() -> None:
 
 
 @pytest.mark.parametrize("ipv6", [True, False])
-def test_next_hops_are_of_the_versions_that_network_and_kernel_have(ipv6: bool) -> None:
-    here = Here(a_network("mesh", ingress=True, ipv6=True), a_peer("mesh", "n2", 2), ipv6=ipv6)
-    hops = {":" in hop for hop in here.wanted.forwarding("mesh").neighbours}
-    assert hops == ({False, True} if ipv6 else {False})
+def test_neighbours_are_of_the_versions_that_network_and_kernel_have(ipv6: bool) -> None:
+    peer = a_peer("mesh", "t2", 2, "10.0.0.6/24")
+    peer.addresses.append("fd00::6/64")
+    here = Here(a_network("mesh", ingress=True, ipv6=True), peer, ipv6=ipv6)
+    found = {":" in address for address in here.wanted.forwarding("mesh").neighbours}
+    assert found == ({False, True} if ipv6 else {False})
 
 
 def test_on_an_encrypted_network_there_is_no_way_before_the_other_node_has_told_its_key() -> None:

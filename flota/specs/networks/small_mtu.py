@@ -1,0 +1,31 @@
+"""Prepares a new network with IPv6 for nodes whose MTU leaves less than the 1280 bytes that IPv6 needs. Pure.
+
+Such nodes fragment the outer packets. Linux does that for VXLAN over IPv4 and for WireGuard, but not for VXLAN over
+IPv6, so between IPv6 nodes the network is encrypted.
+"""
+
+from collections.abc import Collection
+
+from flota.v1 import features
+from flota.v1.network_options import ENCRYPTED_OPTION, is_in_lan
+from flota.v1.node_reach import data_path_of, has_tunnels, is_inside
+from flota.v1.objects_pb2 import Cluster, Network, Node
+
+# The smallest MTUs at which VXLAN over IPv6 carries 1280 bytes: directly, and through the tunnels between nodes.
+DIRECT_MTU, TUNNELLED_MTU = 1350, 1440
+
+
+def keep_ipv6(network: Network, cluster: Cluster, nodes: Collection[Node]) -> None:
+    """Changes `network`, unless a node of an earlier release would leave its tasks there without IPv6."""
+    if not network.spec.ipv6_enabled or is_in_lan(network.spec):
+        return
+    feature = features.IPV6_AT_ANY_MTU
+    if not features.supports(cluster, feature) or not all(features.supports(node, feature) for node in nodes):
+        return
+    network.keeps_ipv6 = True
+    mtus = [node.description.reach.mtu for node in nodes if ":" in data_path_of(node)]
+    smallest = min(filter(None, mtus), default=TUNNELLED_MTU)
+    if smallest < DIRECT_MTU or (
+        smallest < TUNNELLED_MTU and has_tunnels(cluster.spec.node_tunnels) and not all(map(is_inside, nodes))
+    ):
+        network.spec.driver.options.setdefault(ENCRYPTED_OPTION, "")
