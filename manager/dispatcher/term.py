@@ -35,6 +35,7 @@ from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
+from flota.specs.networks.ip_versions import mismatch_at_join
 from flota.specs.networks.required_tunnels import cuts_at
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, SessionMessage, SessionRequest
 from flota.v1.images_pb2 import HeldImages
@@ -212,8 +213,12 @@ class Term:
 
     def _warnings_at_join(self, node_id: str) -> list[str]:
         node = self._store.nodes.get(node_id)
+        if node is None or not is_new(node, self._clock.now()):
+            return []
+        if found := mismatch_at_join(node, self._store.nodes):
+            return [f"{found.cause}; {found.remedy}"]
         # `cuts_at` reads all nodes, and many may join at once.
-        if node is None or not is_new(node, self._clock.now()) or not self._assignments.may_be_apart(node):
+        if not self._assignments.may_be_apart(node):
             return []
         tunnels = (self._store.cluster or Cluster()).spec.node_tunnels
         return [f"{cut.cause}; {cut.remedy}" for cut in cuts_at(node_id, self._store.nodes, tunnels)]

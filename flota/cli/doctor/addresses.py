@@ -1,17 +1,18 @@
-"""Checks that nodes have the addresses that they advertise."""
+"""Checks that nodes have the addresses that they advertise, and the IP versions that their networks need."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from flota.cli.doctor.finding import Finding, failure, ok
+from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.specs.networks.ip_versions import mismatch
 from flota.specs.node_names import node_name
 
 if TYPE_CHECKING:
     from flota.v1.checks_pb2 import NetworkReport
     from flota.v1.local_pb2 import InfoResponse
-    from flota.v1.objects_pb2 import Node
+    from flota.v1.objects_pb2 import Network, Node
 
 
 def own_address(info: InfoResponse) -> Iterator[Finding]:
@@ -36,4 +37,30 @@ def moved_without_word(nodes: Iterable[Node], reports: Iterable[NetworkReport]) 
                 f"{node_name(node)} advertises {told}, which does not answer, and the managers "
                 f"see it at {seen}: its flota is too old to follow a new address",
                 "upgrade flota there, or put the address back",
+            )
+
+
+def mixed_versions(nodes: Iterable[Node]) -> Iterator[Finding]:
+    """Nodes whose overlay traffic uses another IP version than that of the rest."""
+    if found := mismatch(nodes):
+        yield failure("address", found.cause, found.remedy)
+
+
+def without_ipv6(
+    nodes: Iterable[Node], networks: Iterable[Network], reports: Sequence[NetworkReport]
+) -> Iterator[Finding]:
+    """Networks with IPv6 that have only IPv4 on some nodes. Only IPv6 nodes depend on that of the ingress network."""
+    by_id = {node.id: node for node in nodes}
+    for network in networks:
+        lacking = (by_id.get(one.node_id) for one in reports if network.id in one.ipv4_only_network_ids)
+        names = sorted(
+            node_name(node)
+            for node in lacking
+            if node is not None and (not network.spec.ingress or ":" in node.description.data_path_address)
+        )
+        if names:
+            yield warning(
+                f"network {network.spec.annotations.name}",
+                f"it has no IPv6 on {', '.join(names)}: its MTU there is below 1280, or the kernel lacks IPv6",
+                "upgrade flota on all nodes, then remove the network and create it again with --ipv6",
             )

@@ -81,7 +81,7 @@ def _clock_is_synchronised() -> bool:
 def checks(machine: Machine) -> list[Finding]:
     """All checks, in the order of the report."""
     found: list[Finding] = []
-    for check in (versions, kernel, control_groups, disk, memory, clock, ipv4, ports):
+    for check in (versions, kernel, control_groups, disk, memory, clock, ports):
         found += check(machine)
     return found
 
@@ -262,21 +262,6 @@ def clock(machine: Machine) -> Iterator[Finding]:
         yield ok("clock", f"{now}, synchronized")
     else:
         yield warning("clock", f"{now}, not synchronized", "apt-get install chrony, or timedatectl set-ntp true")
-
-
-def ipv4(machine: Machine) -> Iterator[Finding]:
-    """Networks have only IPv4 by default, so their tasks cannot reach the outside from an IPv6-only machine."""
-    # Both files have one route on each line, with hexadecimal fields. The IPv4 file begins with a heading.
-    routes = [line.split() for line in machine.read("/proc/self/net/route").splitlines()[1:]]
-    routes6 = [line.split() for line in machine.read("/proc/self/net/ipv6_route").splitlines()]
-    has_default = any(destination == "00000000" for _, destination, *_ in routes)
-    # The kernel lists a default route on lo that rejects all packets.
-    if not has_default and any(length == "00" and device != "lo" for _, length, *_, device in routes6):
-        yield warning(
-            "network",
-            "this machine has a default route only for IPv6: tasks reach the outside only from networks with IPv6",
-            "flota network create --ipv6 NAME, and give services --network NAME (in a Compose file: enable_ipv6: true)",
-        )
 
 
 def ports(machine: Machine) -> Iterator[Finding]:

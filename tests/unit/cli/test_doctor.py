@@ -47,18 +47,6 @@ def wrong(findings: Sequence[Finding]) -> list[tuple[str, str, str]]:
     return [(each.verdict, each.area, each.what) for each in findings if each.verdict != "ok"]
 
 
-@pytest.mark.parametrize(
-    ("destination", "device", "warns"),
-    [("0002A8C0", "eth0", True), ("00000000", "eth0", False), ("0002A8C0", "lo", False)],
-)
-def test_a_machine_with_a_default_route_only_for_ipv6_gets_a_warning(tmp_path, destination, device, warns):
-    tables, zeros = tmp_path / "proc/self/net", "0" * 32
-    tables.mkdir(parents=True)
-    (tables / "route").write_text(f"Iface\tDestination\tGateway\neth0\t{destination}\t00000000\n")
-    (tables / "ipv6_route").write_text(f"{zeros} 00 {zeros} 00 {zeros} 00000400 00000001 00000000 00000003 {device}\n")
-    assert ["--ipv6" in found.advice for found in machine.ipv4(Machine(tmp_path))] == [True] * warns
-
-
 def test_a_machine_on_which_all_is_well(tmp_path: Path) -> None:
     found = [each for each in machine.checks(made_up(tmp_path)) if each.area != "disk"]
     assert wrong(found) == []
