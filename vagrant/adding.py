@@ -58,21 +58,26 @@ def with_user(machine: Machine, key: str, user: str = "root") -> str:
     return f"{user}@{machine.address}"
 
 
-def bare_laptop(machines: Machines, binds: dict[Path, str] | None = None) -> tuple[Machine, str]:
+def bare_laptop(
+    machines: Machines, binds: dict[Path, str] | None = None, name: str = "laptop", architecture: str = "amd64"
+) -> tuple[Machine, str]:
     """A machine with uv and ssh, and the public key of its user ann, who cannot become root.
 
-    Her package index is a folder, and flota's repository is at URL.
+    Her package index is a folder with wheels for machines of `architecture`, and flota's repository is at URL.
     """
     sources = sources_in_git(machines.where / "sources")
-    shown = {(ROOT / ".cache/uv/bin/uv").resolve(): "/usr/local/bin/uv", package_index(): "/index", sources: "/sources"}
-    laptop = machines.boot("laptop", minimal_tree("laptop", LAPTOP), shown | (binds or {}))
+    uv, index = (ROOT / ".cache/uv/bin/uv").resolve(), package_index(architecture)
+    shown = {uv: "/usr/local/bin/uv", index: "/index", sources: "/sources"}
+    laptop = machines.boot(name, minimal_tree("laptop", LAPTOP), shown | (binds or {}))
     laptop.inside("sh", "-ec", "useradd --create-home ann; cp -r /sources /srv/flota; chown -R ann /srv/flota")
     return laptop, laptop.inside("su", "-", "ann", "-c", HOME)
 
 
-def laptop_with_key(machines: Machines, binds: dict[Path, str] | None = None) -> tuple[Machine, str]:
+def laptop_with_key(
+    machines: Machines, binds: dict[Path, str] | None = None, name: str = "laptop", architecture: str = "amd64"
+) -> tuple[Machine, str]:
     """The same with flota."""
-    laptop, key = bare_laptop(machines, binds)
+    laptop, key = bare_laptop(machines, binds, name, architecture)
     laptop.inside("su", "-", "ann", "-c", f"uv tool install --quiet git+{URL}")
     return laptop, key
 

@@ -22,6 +22,8 @@ BASE = ("systemd", "systemd-sysv", "dbus", "ca-certificates", "procps", "kmod", 
         "git", "openssh-server", "sudo")  # fmt: skip
 # A user's computer. It has uv too, which would fetch a Python by itself; git is for `uv tool install git+URL`.
 LAPTOP = ("systemd", "systemd-sysv", "dbus", "python3", "openssh-client", "git", "curl")
+# The versions of the C library that wheels for Debian 12 may ask for.
+MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 16, -1)), "2014")
 # Number of cached packages, for the latest versions of the sources.
 KEPT = 6
 # The releases from which machines are upgraded: pip installed the first, the second came as a package.
@@ -105,6 +107,13 @@ def minimal_tree(name: str, included: Iterable[str], suite: str = "bookworm", op
     return files
 
 
+def unpacked_tree(name: str, included: Iterable[str], architecture: str, suite: str = "bookworm") -> Path:
+    """The files of another architecture's packages, made once. None of their programs has run."""
+    merged = 'for name in bin lib sbin; do mkdir -p "$1/usr/$name"; ln -s "usr/$name" "$1/$name"; done'
+    options = ("--variant=extract", f"--architectures={architecture}", f"--setup-hook={merged}")
+    return minimal_tree(name, included, suite, options)
+
+
 def package(version: str = "") -> Path:
     """flota's package from these sources, made once for each state of them; `version` if not the released one."""
     folder = CACHE / "packages" / (run(str(ROOT / "tools/deb/build"), "--digest").strip() + version)
@@ -145,9 +154,11 @@ def sources_in_git(folder: Path) -> Path:
     return folder
 
 
-def package_index() -> Path:
-    """What a laptop would fetch from a package index: wheels to build flota, to run it and to make its package."""
-    folder = CACHE / f"index-{hashlib.sha256((ROOT / 'uv.lock').read_bytes()).hexdigest()[:16]}"
+def package_index(architecture: str = "amd64") -> Path:
+    """What a laptop would fetch from a package index: wheels to build flota, to run it and to make its package, for
+    this machine and for `architecture`.
+    """
+    folder = CACHE / f"index-{architecture}-{hashlib.sha256((ROOT / 'uv.lock').read_bytes()).hexdigest()[:16]}"
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
             ask = "from flota.cli.packaging.libraries import *; print(*PYTHONS); print(requirements())"
@@ -157,9 +168,10 @@ def package_index() -> Path:
             download = (f"{scratch}/pip/bin/pip", "download", "--quiet", "--no-deps", "--dest", f"{scratch}/wheels")
             run(*download, "setuptools")
             for python in pythons.split():
-                run(
-                    *download, "--only-binary=:all:", f"--python-version={python}", "--requirement", f"{scratch}/wanted"
-                )
+                locked = ("--only-binary=:all:", f"--python-version={python}", "--requirement", f"{scratch}/wanted")
+                run(*download, *locked)
+                if architecture == "arm64":
+                    run(*download, *locked, *(f"--platform=manylinux{tag}_aarch64" for tag in MANYLINUX))
             Path(scratch, "wheels").rename(folder)
     return folder
 

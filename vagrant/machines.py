@@ -220,14 +220,19 @@ class Client:
                     ["busybox", "httpd", "-f", "-p", "80", "-h", "/bin"],
                     ["python3", "-m", "http.server", "--directory", str(repository)],
                 ):
-                    server = subprocess.Popen(
-                        [*self._enter, *command], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-                    )
-                    servers.enter_context(server)
-                    servers.callback(server.kill)
+                    servers.enter_context(self.serving(command))
                 yield self
         finally:
             run("ip", "netns", "del", self.namespace)
+
+    @contextmanager
+    def serving(self, command: Sequence[str]) -> Iterator[None]:
+        """Run a server at the client's address during the block."""
+        with subprocess.Popen([*self._enter, *command], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
+            try:
+                yield
+            finally:
+                server.kill()
 
     def reaches(self, url: str) -> bool:
         """Whether an address answers within two seconds."""
@@ -284,7 +289,7 @@ class Machines:
         """Boot a machine with its own files over the base's; `binds` are mounted in it."""
         self._count += 1
         address = f"{SUBNET}.{10 + self._count}"
-        tree = self._stack.enter_context(_disk(name, address, base, self.where))
+        tree = self._stack.enter_context(disk(name, address, base, self.where))
         machine = Machine(name, address, tree, binds or {})
         self._stack.callback(machine.cut)
         machine.boot()
@@ -318,7 +323,7 @@ def _bridge() -> Iterator[None]:
 
 
 @contextmanager
-def _disk(name: str, address: str, base: Path, where: Path) -> Iterator[Path]:
+def disk(name: str, address: str, base: Path, where: Path) -> Iterator[Path]:
     """An overlay of a machine's own files over the base's, and separate directories for state."""
     upper, work, merged = (where / name / part for part in ("upper", "work", "merged"))
     for folder in (upper, work, merged, *(where / name / state for state in STATES)):

@@ -1,0 +1,214 @@
+"""The story `arm64`: a command on amd64 adds an emulated arm64 machine to a swarm of amd64 nodes.
+
+Every page names the node that serves it, the processor that its image was made for, and the one that it runs on.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from adding import expect, laptop_with_key, with_user
+from debian import Transcript, Wrong, debian_tree, need, run, wait
+from emulated import arm64_files, emulated
+from machines import SUBNET, Client, Machine, Machines, Typing
+
+ARM = f"{SUBNET}.64"
+REGISTRY, REPOSITORY = f"{Client.address}:5000", f"git://{Client.address}/site"
+PROCESSORS = {"amd64": "x86_64", "arm64": "aarch64"}
+EVERYWHERE = {"amd1 x86_64 x86_64", "amd2 x86_64 x86_64", "arm1 aarch64 aarch64"}
+# Seconds for anything that the emulated machine has to do.
+LIMIT = 900
+# Each takes a page of memory, however small it is.
+SECRETS = 8
+SERVE = """#!/bin/sh
+echo "$NODE $(cat /made-for) $(uname -m)" | tee /bin/index.html
+exec httpd -f -h /bin
+"""
+APPLETS = ("cat", "grep", "httpd", "nslookup", "seq", "sh", "tee", "uname", "unshare", "wget")
+STORAGE = "{{version: 0.1, http: {{addr: ':5000'}}, storage: {{filesystem: {{rootdirectory: '{}'}}}}}}"
+MANIFESTS = "application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json"
+INDEX = "application/vnd.oci.image.index.v1+json"
+SERVICE = """
+  {name}:
+    build:
+      dockerfile_inline: |
+        FROM {registry}/pages
+        RUN {step}
+    command: [/bin/serve]
+    environment: {{NODE: "{{{{.Node.Hostname}}}}"}}
+    ports: ["{port}:80"]
+    deploy: {{mode: global}}
+"""
+STEP = "uname -m > /made-for"
+
+
+@dataclass
+class Scene:
+    """The running machines, and a user on her laptop."""
+
+    typed: Typing
+    laptop: Machine
+    addresses: list[str]
+    where: Path
+
+    def ann(self, line: str) -> str:
+        """Type a command."""
+        return self.typed(self.laptop, line, user="ann")
+
+    def quietly(self, line: str) -> str:
+        """Run a command that is not in the transcript."""
+        return self.laptop.inside("su", "-", "ann", "-c", line)
+
+    def serves(self, port: int, pages: set[str]) -> None:
+        """Wait until exactly these pages come through each node."""
+        for address in self.addresses:
+            fetch = f"for n in $(seq 30); do curl -fsS -m 30 http://{address}:{port} || exit; done"
+            wait(f"the pages through {address}", lambda: lines(self.quietly(fetch)) == pages, LIMIT)  # noqa: B023
+        self.typed.say(f"  port {port} of each node answers with: {'; '.join(sorted(pages))}")
+
+
+def lines(text: str) -> set[str]:
+    return set(text.strip().splitlines())
+
+
+def arm64(transcript: Transcript) -> None:
+    """Raises Wrong."""
+    start = time.monotonic()
+    with scene(Typing(transcript)) as here:
+        for part in PARTS:
+            part(here)
+    transcript.say(f"\n# arm64: {time.monotonic() - start:.0f} s")
+
+
+@contextmanager
+def scene(typed: Typing) -> Iterator[Scene]:
+    """A laptop, two amd64 machines and an arm64 one with only sshd, a registry and a git server."""
+    need({"docker-registry": "/usr/bin/docker-registry"})
+    with Machines([]) as machines, ExitStack() as stack:
+        shared = machines.where / "shared"
+        shared.mkdir()
+        (shared / "registry.yml").write_text(STORAGE.format(machines.where / "registry"))
+        laptop, key = laptop_with_key(machines, {shared: "/shared"}, name="amd0", architecture="arm64")
+        console = stack.enter_context(emulated("arm1", ARM, key, machines.where))
+        nodes = [machines.boot(name, debian_tree("bookworm")) for name in ("amd1", "amd2")]
+        for node in nodes:
+            with_user(node, key)
+        for server in (
+            ["docker-registry", "serve", f"{shared}/registry.yml"],
+            [run("git", "--exec-path").strip() + "/git-daemon", "--export-all", f"--base-path={shared}"],
+        ):
+            stack.enter_context(machines.client.serving(server))
+        here = Scene(typed, laptop, [*(node.address for node in nodes), ARM], shared)
+        try:
+            wait("arm1 boots", lambda: bool(here.quietly(f"ssh root@{ARM} uname")), LIMIT)
+            yield here
+        except Wrong as wrong:
+            show = f"ssh -o ConnectTimeout=60 root@{ARM} journalctl --no-pager --unit=flota --lines=40 --output=cat"
+            log = subprocess.run([*laptop.enter(), "su", "-", "ann", "-c", show], capture_output=True, text=True).stdout
+            raise Wrong(f"{wrong}\narm1:\n{console.read_text(errors='replace')[-2000:]}\n{log}") from None
+
+
+def add(here: Scene) -> None:
+    here.typed.say("\n# A laptop with amd64 makes a swarm of two amd64 machines, and adds an arm64 one.")
+    first, second, _ = here.addresses
+    expect(here.ann(f"ssh root@{ARM} 'uname -rm; getconf PAGESIZE'"), "aarch64", "16384")
+    here.ann(f"flota node add --init root@{first} root@{second}")
+    # An emulated processor on a busy machine can be silent for longer than a real one.
+    here.ann(f"flota swarm update --dispatcher-heartbeat 30s --insecure-registry {REGISTRY}")
+    expect(here.ann(f"flota node add root@{ARM}"), "arm1 is a worker, and Ready", "network between all 3 nodes works")
+    expect(here.ann("flota node inspect --format '{{.Description.Platform.Architecture}}' arm1"), "aarch64")
+
+
+def push(here: Scene) -> None:
+    """Put the image `pages` into the registry, for both architectures."""
+    url, entries = f"http://{REGISTRY}/v2/pages/manifests", []
+    for architecture, files in (("amd64", debian_tree("bookworm")), ("arm64", arm64_files())):
+        root, name = here.where / architecture, f"{REGISTRY}/pages:{architecture}"
+        (root / "bin").mkdir(parents=True)
+        shutil.copy(files / "bin/busybox", root / "bin")
+        for applet in APPLETS:
+            (root / "bin" / applet).symlink_to("busybox")
+        (root / "bin/serve").write_text(SERVE)
+        (root / "bin/serve").chmod(0o755)
+        (root / "made-for").write_text(PROCESSORS[architecture])
+        here.quietly(
+            f"tar -C /shared/{architecture} -c . | flota image import --platform linux/{architecture} - {name}"
+            f" && flota image push {name} && flota image rm {name}"
+        )
+        shown = here.quietly(f"curl -fsSI -H 'Accept: {MANIFESTS}' {url}/{architecture}")
+        headers = dict(re.findall(r"^(\S+): (\S+)", shown.lower(), re.MULTILINE))
+        entries.append({
+            "mediaType": headers["content-type"], "size": int(headers["content-length"]),
+            "digest": headers["docker-content-digest"], "platform": {"os": "linux", "architecture": architecture},
+        })  # fmt: skip
+    index = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries})
+    here.quietly(f"curl -fsS -X PUT -H 'Content-Type: {INDEX}' --data '{index}' {url}/latest")
+
+
+def overlay(here: Scene) -> None:
+    here.typed.say("\n# Each node runs its own variant of a multi-platform image, on an encrypted overlay network.")
+    here.quietly(f"for n in $(seq {SECRETS}); do echo -n $n | flota secret create s$n -; done")
+    secrets = " ".join(f"--secret s{number}" for number in range(1, SECRETS + 1))
+    here.ann("flota network create --driver overlay --opt encrypted inner")
+    here.ann(
+        "flota service create --quiet --name web --mode global --network inner -p 8080:80 "
+        f"--env NODE={{{{.Node.Hostname}}}} {secrets} {REGISTRY}/pages /bin/serve"
+    )
+    here.serves(8080, EVERYWHERE)
+    expect(here.ann("flota service logs --raw web"), *EVERYWHERE)
+
+
+def inside(here: Scene) -> None:
+    here.typed.say("\n# In the task on arm1: secrets, DNS, the virtual address, large packets and seccomp.")
+    task = here.quietly("flota service ps -q --filter node=arm1 --filter desired-state=running web").strip()
+
+    def there(line: str) -> str:
+        return here.ann(f"flota exec {task} sh -c '{line}'")
+
+    expect(there("uname -m; cat /run/secrets/*"), "aarch64", "12345678")
+    addresses = set(re.findall(r"^Address: (\S+)$", there("nslookup -type=a tasks.web."), re.MULTILINE))
+    if len(addresses) != len(EVERYWHERE):
+        raise Wrong("tasks.web was to have an address for each task")
+    if lines(there("for n in $(seq 30); do wget -qO- web; done | busybox sort -u")) != EVERYWHERE:
+        raise Wrong("the virtual address was to lead to every task")
+    sizes = {str((here.where / architecture / "bin/busybox").stat().st_size) for architecture in PROCESSORS}
+    if lines(there(f"for one in {' '.join(sorted(addresses))}; do wget -qO- $one/busybox | busybox wc -c; done")) != sizes:
+        raise Wrong("each task was to send its whole program")
+    # The kernel lets every user make a user namespace: only the filter refuses it.
+    here.ann(f"ssh root@{ARM} setpriv --reuid=65534 unshare --user true")
+    expect(there("grep Seccomp: /proc/self/status; ! unshare -U true"), "Seccomp:\t2", "Operation not permitted")
+
+
+def compose_file(folder: Path, *services: tuple[str, int, str]) -> None:
+    """Write a stack of services that are built, each from its name, published port and build step."""
+    folder.mkdir(exist_ok=True)
+    texts = (SERVICE.format(name=name, port=port, step=step, registry=REGISTRY) for name, port, step in services)
+    (folder / "compose.yml").write_text("services:" + "".join(texts))
+
+
+def build(here: Scene) -> None:
+    here.typed.say("\n# A stack is built for both architectures. A service that cannot be stays on amd64, and says so.")
+    compose_file(here.where / "shop", ("both", 8081, STEP), ("intel", 8082, "uname -m | grep x86_64"))
+    deploy = "cd /shared/shop && flota stack deploy --quiet -c compose.yml"
+    expect(here.ann(f"{deploy} --build shop"), "service shop_intel runs only on amd64: its build for arm64 failed")
+    here.serves(8081, EVERYWHERE)
+    here.serves(8082, {page for page in EVERYWHERE if page.startswith("amd")})
+
+
+def follow(here: Scene) -> None:
+    here.typed.say("\n# So is a stack that follows a repository.")
+    compose_file(here.where / "site", ("both", 8083, STEP))
+    commit = "git init -qb main; git add .; git -c user.name=test -c user.email=test@localhost commit -qm site"
+    run("env", "-C", str(here.where / "site"), "sh", "-ec", commit)
+    here.ann(f"flota stack follow --branch main site {REPOSITORY}")
+    here.serves(8083, EVERYWHERE)
+    here.ann("flota service ls")
+
+
+PARTS: tuple[Callable[[Scene], None], ...] = (add, push, overlay, inside, build, follow)
