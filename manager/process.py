@@ -175,8 +175,8 @@ class Manager:
         transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
         self._moves = Moves(self.store, clock, transfers, rng)
         state, run = Path(config.raft_directory).parent, Path(config.socket).parent
-        builders = Builders(self.store, self._node_calls, self._dispatcher.image_holders, config.node_id)
-        repositories = Repositories(state / "checkouts", run / "checkouts", builders)
+        self._builders = Builders(self.store, self._node_calls, self._dispatcher.image_holders, config.node_id)
+        repositories = Repositories(state / "checkouts", run / "checkouts", self._builders)
         self._followed = self._control.followed = FollowedStacks(
             self._operations, repositories, self._control.followers, self._dispatcher.is_image_lost
         )
@@ -288,7 +288,9 @@ class Manager:
         users_pb2_grpc.add_UsersServicer_to_server(users, server)
         sessions = Sessions(self.store, note=self._audit.note, managers=addresses)
         sessions_pb2_grpc.add_SessionsServicer_to_server(sessions, server)
-        disks_pb2_grpc.add_NodeDisksServicer_to_server(DiskCalls(self.store, self._node_calls), server)
+        disks_pb2_grpc.add_NodeDisksServicer_to_server(
+            DiskCalls(self.store, self._node_calls, self._builders.build), server
+        )
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
         add_VolumeMovesServicer_to_server(VolumeMoves(self._operations, self._moves), server)
         checks_pb2_grpc.add_NetworkChecksServicer_to_server(NetworkCheckCalls(self.store, self._node_calls), server)

@@ -16,13 +16,14 @@ from typing import Any, NamedTuple
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from flota.specs.defaults import mode_of, with_defaults
+from flota.specs.services.task_images import variants_of
 from flota.stacks.translation.names import IMAGE
 from flota.v1.specs_pb2 import ServiceSpec
 
 Tree = dict[str, Any]
 Fields = Mapping[str, Collection[str]]
 
-# One field for the name in the file, the digest that it resolved to, and the platforms of that digest.
+# One field for the name in the file, the digest that it resolved to, its variants, and their platforms.
 _IMAGE = "image"
 
 
@@ -152,7 +153,8 @@ def changed_fields(old: ServiceSpec, new: ServiceSpec) -> frozenset[str]:
     """The fields that differ between two revisions. A new digest under the same image name is no change."""
     fields = differing_fields(old, new)
     is_same_name = old.annotations.labels.get(IMAGE) == new.annotations.labels.get(IMAGE)
-    return fields - {_IMAGE} if is_same_name else fields
+    has_same_variants = old.task.container.image_variants == new.task.container.image_variants
+    return fields - {_IMAGE} if is_same_name and has_same_variants else fields
 
 
 def differing_fields(first: ServiceSpec, second: ServiceSpec) -> frozenset[str]:
@@ -234,7 +236,9 @@ def _value(tree: Any, path: str) -> Any:
 def _tree(given: ServiceSpec) -> Tree:
     """A spec as nested mappings, without the values that no file declares."""
     spec = with_defaults(given)
-    image = (spec.annotations.labels.pop(IMAGE, None), spec.task.container.image)
+    variants = copy.deepcopy(variants_of(spec.task))
+    image = (spec.annotations.labels.pop(IMAGE, None), spec.task.container.image, variants)
+    spec.task.container.ClearField("image_variants")
     spec.task.force_update = 0
     spec.task.container.image = spec.task.container.registry_auth = ""
     spec.task.placement.ClearField("platforms")
@@ -256,7 +260,7 @@ def _tree(given: ServiceSpec) -> Tree:
 def _spec(tree: Tree, live: ServiceSpec) -> ServiceSpec:
     """The inverse of `_tree`; changes `tree`. An empty group is present only if it is in `live`."""
     original = MessageToDict(live, preserving_proto_field_name=True)
-    name, image = tree.pop(_IMAGE)
+    name, image, variants = tree.pop(_IMAGE)
     for path in _ITEM_KEYS:
         parent, key = _parent(tree, path)
         if items := list(parent.pop(key).values()):
@@ -268,6 +272,7 @@ def _spec(tree: Tree, live: ServiceSpec) -> ServiceSpec:
             del parent[key]
     spec = ParseDict(tree, ServiceSpec())
     spec.task.container.image = image
+    spec.task.container.image_variants.extend(variants)
     if name is not None:
         spec.annotations.labels[IMAGE] = name
     return spec

@@ -178,7 +178,10 @@ def inside(here: Scene) -> None:
     if lines(there("for n in $(seq 30); do wget -qO- web; done | busybox sort -u")) != EVERYWHERE:
         raise Wrong("the virtual address was to lead to every task")
     sizes = {str((here.where / architecture / "bin/busybox").stat().st_size) for architecture in PROCESSORS}
-    if lines(there(f"for one in {' '.join(sorted(addresses))}; do wget -qO- $one/busybox | busybox wc -c; done")) != sizes:
+    if (
+        lines(there(f"for one in {' '.join(sorted(addresses))}; do wget -qO- $one/busybox | busybox wc -c; done"))
+        != sizes
+    ):
         raise Wrong("each task was to send its whole program")
     # The kernel lets every user make a user namespace: only the filter refuses it.
     here.ann(f"ssh root@{ARM} setpriv --reuid=65534 unshare --user true")

@@ -3,7 +3,6 @@
 import asyncio
 import hashlib
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from flota.checkout.fetching import Checkout
@@ -11,15 +10,23 @@ from flota.checkout.output import BuildOutput
 from flota.client.build_context import digest_of
 from flota.client.building import Options, build, default_dockerfile, is_address
 from flota.client.session import Session
-from flota.client.stacks.building import dockerfile_of, images_read_by, run_builds, text_of, use_images
+from flota.client.stacks.building import (
+    check_architecture,
+    dockerfile_of,
+    images_read_by,
+    references_of,
+    run_builds,
+    text_of,
+    use_images,
+)
 from flota.specs.image_ownership import namespace_of
+from flota.stacks.build_architectures import Swarm
 from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack
 from flota.stacks.translation.builds import Build
 from flota.stacks.translation.names import IMAGE
 from flota.v1.following_pb2 import ReadCommitRequest
-from flota.v1.image_references import ImageReference
-from flota.v1.platforms import normal_architecture
+from flota.v1.platforms import architecture_in, normal_architecture
 
 
 class NeedsBuild(Exception):
@@ -41,7 +48,10 @@ async def build_all(
         _check(one, checkout, request.is_admin)
         output.hide(*one.secrets.values())
     built: dict[str, str] = {}
-    base_images = _base_images(stack, request)
+    swarm = Swarm(normal_architecture(os.uname().machine), request.nodes, request.placements, request.has_variants)
+    # With the stack's earlier images, which are the bases that need no new build.
+    named = (image for one in stack.builds for image in images_read_by(one, swarm))
+    base_images = references_of([*named, *request.built.values()])
     session = Session(f"unix://{request.socket}")
 
     async def run(one: Build, options: Options) -> str:
@@ -54,24 +64,15 @@ async def build_all(
         built[key] = request.built.get(key) or await _build(session, stack.name, one, options, output)
         return built[key]
 
-    use_images(stack, await run_builds(stack, run))
+    warnings = use_images(stack, await run_builds(stack, run, swarm), swarm)
+    stack.warnings += (output.redacted(text.replace(f"{checkout.top}/", "").encode()) for text in warnings)
     for spec in stack.services:
         if stack.build_of(spec) is not None:
             spec.annotations.labels[IMAGE] = spec.task.container.image
-            del spec.task.placement.platforms[:]
-            spec.task.placement.platforms.add(os="linux", architecture=normal_architecture(os.uname().machine))
+            if not swarm.nodes:
+                del spec.task.placement.platforms[:]
+                spec.task.placement.platforms.add(os="linux", architecture=swarm.own)
     return built
-
-
-def _base_images(stack: Stack, request: ReadCommitRequest) -> set[str]:
-    """What the builds name, and the stack's earlier images, which are the bases that need no new build."""
-    found = set()
-    for image in (*(image for one in stack.builds for image in images_read_by(one)), *request.built.values()):
-        # The node refuses invalid names.
-        with suppress(ValueError):
-            name = ImageReference.parse(image).tagged()
-            found.add(name.digest or str(name))
-    return found
 
 
 async def _build(session: Session, stack: str, one: Build, options: Options, output: BuildOutput) -> str:
@@ -82,6 +83,7 @@ async def _build(session: Session, stack: str, one: Build, options: Options, out
     own = BuildOutput()
     try:
         image = await build(session, Path(one.context), _dockerfile(one), options, text=text_of(one), on_output=own.add)
+        check_architecture(image, options)
     except Exception:
         output.take(own)
         raise
@@ -129,7 +131,8 @@ def _digest(one: Build, options: Options, top: Path) -> str:
 
     Files have the time of the checkout, so a changed file is newer than anything that an earlier build made of it.
     """
-    settings = repr((one, sorted(options.image_ids.items()), sorted(options.contexts.items())))
+    architecture = architecture_in(options.platform) or normal_architecture(os.uname().machine)
+    settings = repr((one, architecture, sorted(options.image_ids.items()), sorted(options.contexts.items())))
     digest = hashlib.sha256(settings.replace(str(top), "").encode(errors="replace"))
     dockerfile = _dockerfile(one)
     if dockerfile.is_file():

@@ -6,11 +6,19 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import click
+
 from flota.cli.failures import CommandFailed
 from flota.client.building import Options, build
-from flota.client.stacks.building import dockerfile_of, run_builds, text_of, use_images
+from flota.client.stacks.building import check_architecture, dockerfile_of, run_builds, text_of, use_images
+from flota.client.stacks.inventory import services_of
+from flota.stacks.build_architectures import Swarm
 from flota.stacks.errors import ComposeError
+from flota.v1 import features
+from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 from flota.v1.image_references import ImageReference
+from flota.v1.local_pb2 import AgentStatusRequest
+from flota.v1.platforms import architecture_in, is_mixed, normal_architecture
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -20,12 +28,18 @@ if TYPE_CHECKING:
 
 
 async def build_stack(session: Session, stack: Stack, *, quiet: bool = False) -> None:
-    """Build the stack's images on the connected node, and set them in its services. Raises ClientError."""
+    """Build the stack's images and set them in its services. Raises ClientError.
+
+    The connected node builds for its own architecture.
+    """
+    swarm = await _swarm(session, stack.name)
     platforms: dict[str, Platform] = {}
 
     async def run(one: Build, options: Options) -> str:
-        print_output(f"Building {one.names[0]}\n".encode())
-        output = _PrefixedOutput(one.service) if len(stack.builds) > 1 else print_output
+        architecture = architecture_in(options.platform) if swarm.nodes else ""
+        suffix, is_alone = architecture and f" for {architecture}", len(stack.builds) == 1 and not swarm.nodes
+        print_output(f"Building {one.names[0]}{suffix}\n".encode())
+        output = print_output if is_alone else _PrefixedOutput(one.service + suffix)
         try:
             image = await build(
                 session,
@@ -35,23 +49,39 @@ async def build_stack(session: Session, stack: Stack, *, quiet: bool = False) ->
                 text=text_of(one),
                 on_output=None if quiet else output,
                 keep_files=True,
+                on_other_node=architecture not in ("", swarm.own),
             )
+            check_architecture(image, options)
         except Exception:
-            if len(stack.builds) > 1:
-                print_output(f"Building {one.names[0]} failed\n".encode())
+            if not is_alone:
+                print_output(f"Building {one.names[0]}{suffix} failed\n".encode())
             raise
         reference = f"{ImageReference.parse(one.names[0]).tagged().familiar}@{image.id}"
         platforms[reference] = image.platform
         return reference
 
     try:
-        use_images(stack, await run_builds(stack, run))
+        warnings = use_images(stack, await run_builds(stack, run, swarm), swarm, first=swarm.own)
     except ComposeError as error:
         raise CommandFailed(str(error)) from None
+    stack.warnings += warnings
+    for warning in warnings:
+        click.echo(f"Warning: {warning}", err=True)
     for spec in stack.services:
         platform = platforms.get(spec.task.container.image)
         if platform is not None and platform.os and not spec.task.placement.platforms:
             spec.task.placement.platforms.append(platform)
+
+
+async def _swarm(session: Session, stack: str) -> Swarm:
+    described = (await session.agent.Status(AgentStatusRequest())).description
+    own = normal_architecture(described.platform.architecture)
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    if not is_mixed(nodes):
+        return Swarm(own)
+    placements = {one.spec.annotations.name: one.spec.task.placement for one in await services_of(session, stack)}
+    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+    return Swarm(own, nodes, placements, features.supports(cluster, features.IMAGE_VARIANTS))
 
 
 def print_output(output: bytes) -> None:

@@ -41,13 +41,17 @@ async def build(
     text: bytes | None = None,
     on_output: Callable[[bytes], None] | None = None,
     keep_files: bool = False,
+    on_other_node: bool = False,
 ) -> Image:
     """Build an image and return it. The build's output goes to `on_output`.
 
     `text` replaces the Dockerfile. The values of `options.contexts` may be paths of directories; an empty one of
     `options.ssh_agents` is the agent of this shell. With `keep_files` the node keeps the files, and the next build of
-    this directory sends only those that have changed. Raises ClientError.
+    this directory sends only those that have changed. With `on_other_node`, the leader chooses a node for
+    `options.platform`. Raises ClientError.
     """
+    if on_other_node and options.ssh_agents:
+        raise ClientError("a build on another node cannot reach an SSH agent of this one")
     if text is None:
         dockerfile = dockerfile or default_dockerfile(directory)
         inside, text = _found(directory, dockerfile)
@@ -62,7 +66,7 @@ async def build(
         if not path.is_dir():
             raise ClientError(f"cannot read the build context {name}: {path} is not a directory")
         options.contexts[name] = ""
-    options.files_on_request = (await session.agent.Status(AgentStatusRequest())).asks_for_build_files
+    options.files_on_request = on_other_node or (await session.agent.Status(AgentStatusRequest())).asks_for_build_files
     if keep_files:
         identity = (os.uname().nodename, str(Path.cwd() / directory), inside or str(dockerfile), options.target)
         options.context_key = hashlib.sha256(ascii(identity).encode()).hexdigest()
@@ -100,8 +104,9 @@ async def build(
                 yield request
 
     image = Image()
+    call = session.disks.BuildImage if on_other_node else session.agent.BuildImage
     try:
-        async with aclosing(exchange(session.agent.BuildImage, requests())) as messages:
+        async with aclosing(exchange(call, requests())) as messages:
             async for message in messages:
                 if message.HasField("image"):
                     image = message.image
@@ -116,12 +121,13 @@ async def build(
 
 def images_used(dockerfile: bytes, options: Options) -> list[str]:
     """Return the images that a build reads, except those that ONBUILD instructions of its bases name."""
-    from flota.v1.platforms import normal_architecture
+    from flota.v1.platforms import architecture_in, normal_architecture
 
     names = [
         value.removeprefix(IMAGE_CONTEXT) for value in options.contexts.values() if value.startswith(IMAGE_CONTEXT)
     ]
-    automatic = platform_arguments("linux", normal_architecture(os.uname().machine), "")
+    architecture = architecture_in(options.platform) or normal_architecture(os.uname().machine)
+    automatic = platform_arguments("linux", architecture, "")
     # The node reports errors in the file.
     with suppress(DockerfileError, NoSuchTarget):
         file = parse(dockerfile.decode(errors="replace"))

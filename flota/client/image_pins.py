@@ -89,11 +89,13 @@ async def pin_all(
     leads to a node's image that is older than the service's, or another stack's, or one of several builds with an
     `ambiguous` name. A service that is new to the name then gets the image of one that keeps it.
     """
+    from flota.specs.services.task_images import variants_of
     from flota.stacks.translation.names import IMAGE
 
     wanted: dict[str, list[ServiceSpec]] = {}
     # By service name.
     running: dict[str, _Pinned] = {}
+    with_variants = {one.spec.task.container.image for one in there.values() if variants_of(one.spec.task)}
     for spec in specs:
         stored = there.get(spec.annotations.name)
         image = spec.task.container.image
@@ -118,7 +120,13 @@ async def pin_all(
             warnings = [found.warning]
             for spec in wanted[image]:
                 current = running.get(spec.annotations.name, fallback)
-                if why := await _why_kept(session, spec, current.image, found, image in ambiguous):
+                if current.image in with_variants and "@" not in found.image:
+                    _set(spec, current)
+                    warnings.append(
+                        f"service {spec.annotations.name} keeps its images for several architectures "
+                        "(to replace them: --build)"
+                    )
+                elif why := await _why_kept(session, spec, current.image, found, image in ambiguous):
                     _set(spec, current)
                     warnings.append(f"service {spec.annotations.name} {why} (to run that one: image: {found.image})")
                 else:

@@ -21,7 +21,7 @@ from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
-from flota.specs.services.task_images import images_of
+from flota.specs.services.task_images import images_of, images_on
 from flota.v1.local_pb2 import PrefetchImagesRequest, PrefetchImagesResponse
 from flota.v1.objects_pb2 import Node, Service, Task
 
@@ -128,7 +128,12 @@ class Prefetcher(KeyedController[_Key]):
     async def _fetch(self, key: _Key) -> None:
         fetches = self._fetches.get(key.service_id)
         if fetches is not None and fetches.answers.get(key.node_id, "") is None:
-            fetches.answers[key.node_id] = await self._ask(key.node_id, fetches.request)
+            spec = (self._store.services.get(key.service_id) or Service()).spec.task
+            request = fetches.request
+            if spec.container.image_variants:
+                images = images_on(spec, self._store.nodes.get(key.node_id))
+                request = PrefetchImagesRequest(references=images, registry_auth=request.registry_auth)
+            fetches.answers[key.node_id] = await self._ask(key.node_id, request)
             self.enqueue(_Key(key.service_id))
 
     async def _ask(self, node_id: str, request: PrefetchImagesRequest) -> str:

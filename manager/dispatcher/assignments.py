@@ -41,6 +41,7 @@ from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.store import Event, ReadTables
 from flota.specs.dashboard import as_service
 from flota.specs.networks.required_tunnels import standing_of
+from flota.specs.services.task_images import for_node
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
@@ -166,7 +167,7 @@ class Assignments:
             peers = self._peers.get(network_id, {}).values()
             yield from (self._apart.visible_to(node_id, one) for one in peers) if is_apart else peers
         for task in tasks:
-            yield AssignmentChange(action=_UPDATE, task=as_sent(task))
+            yield AssignmentChange(action=_UPDATE, task=for_node(as_sent(task), self._tables.nodes.get(node_id)))
 
     def senders(self, task_id: str) -> dict[str, list[Key]]:
         """Node → the keys under which it knows the task as a peer: all nodes that may send to it, its own too."""
@@ -202,7 +203,7 @@ class Assignments:
         if kind == "task":
             task = self._tables.tasks.get(id)
             if task is not None and task.node_id == node_id and _is_assigned(task):
-                yield AssignmentChange(action=_UPDATE, task=as_sent(task))
+                yield AssignmentChange(action=_UPDATE, task=for_node(as_sent(task), self._tables.nodes.get(node_id)))
         elif kind == "wan_node":
             yield from self._wan.update(node_id, id)
         elif node_id not in self._holders.get(key if len(key) == 2 else ("network", id), ()):

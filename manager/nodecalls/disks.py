@@ -1,5 +1,7 @@
 """The NodeDisks service on the leader: the node that is named answers, or all nodes for a purge of logs."""
 
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing
 from typing import Any, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
@@ -12,19 +14,34 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.v1 import disks_pb2_grpc
 from flota.v1.disks_pb2 import NodeDiskRequest, PruneNodeImagesRequest
-from flota.v1.local_pb2 import GetDiskUsageResponse, ListImagesResponse, PruneBuildCacheResponse, PruneImagesResponse
+from flota.v1.local_pb2 import (
+    BuildImageMessage,
+    BuildImageRequest,
+    GetDiskUsageResponse,
+    ListImagesResponse,
+    PruneBuildCacheResponse,
+    PruneImagesResponse,
+)
 from flota.v1.logs_pb2 import PurgeLogsRequest, PurgeLogsResponse
 
 M = TypeVar("M", bound=Message)
+Build = Callable[[AsyncIterator[BuildImageRequest]], AsyncGenerator[BuildImageMessage, None]]
 
 
 class DiskCalls(disks_pb2_grpc.NodeDisksServicer):
     """Register it on a manager's servers. All calls raise InvalidArgument, NotFound and Unavailable (the node), and
     what the node's worker raises."""
 
-    def __init__(self, store: Store, nodes: NodeCalls) -> None:
-        self._store = store
-        self._nodes = nodes
+    def __init__(self, store: Store, nodes: NodeCalls, build: Build) -> None:
+        self._store, self._nodes, self._build = store, nodes, build
+
+    async def BuildImage(
+        self, requests: AsyncIterator[BuildImageRequest], context: Any
+    ) -> AsyncIterator[BuildImageMessage]:
+        """On a node that the leader chooses. Also raises ResourceExhausted."""
+        async with aclosing(self._build(requests)) as messages:
+            async for message in messages:
+                yield message
 
     async def ListImages(self, request: NodeDiskRequest, context: Any) -> ListImagesResponse:
         """The images of that node."""

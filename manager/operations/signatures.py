@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.specs.rules.images import comes_from, same_registry
-from flota.specs.services.task_images import images_of
+from flota.specs.services.task_images import images_of, reference_of, variants_of
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetSignaturesResponse
 from flota.v1.specs_pb2 import ClusterSpec, RequiredSignature, ServiceSpec
@@ -78,6 +78,10 @@ def check_signed(tx: Transaction, spec: ServiceSpec, proofs: Proofs, before: Ser
     for step in container.pre_start:
         if step.image and step.image not in of_steps:
             step.image = signed(step.image)
+    known = images_of(before.task) if before is not None else ()
+    for variant in map(reference_of, variants_of(spec.task)):
+        if variant not in known:
+            signed(variant)
 
 
 def needing_signatures(tx: Transaction, spec: ServiceSpec, before: ServiceSpec) -> list[Wanted]:

@@ -11,8 +11,8 @@ from google.protobuf.message import Message
 
 from flota.specs.image_ownership import image_key
 from flota.specs.ownership import HOOK, HOOK_USER
+from flota.specs.services.task_images import images_of
 from flota.v1.stack_records import RECORD
-from flota.v1.types_pb2 import Mount
 
 INDEX = "reference"
 SECRET, CONFIG, NETWORK, IMAGE, USER = "secret", "config", "network", "image", "user"
@@ -75,7 +75,7 @@ def _values(value: Any, path: list[str]) -> list[str]:
 def _derived(word: str, thing: Any) -> Iterator[tuple[str, str]]:
     """References in fields whose meaning depends on another field."""
     if word == "service":
-        yield from ((IMAGE, one.source) for one in thing.spec.task.container.mounts if one.type == Mount.TYPE_IMAGE)
+        yield from ((IMAGE, image) for image in images_of(thing.spec.task)[1:])
     elif word == "config":
         labels = thing.spec.annotations.labels
         if labels.get(RECORD) == HOOK and labels.get(HOOK_USER):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 
+from flota.specs.services.task_images import variants_of
 from flota.stacks.translation.back import own_labels
 from flota.stacks.translation.names import IMAGE
 from flota.v1.network_options import ENCRYPTED_OPTION
@@ -25,6 +26,13 @@ def adapted(asked: ServiceSpec, stored: ServiceSpec, resolve_image: str) -> Serv
     if same_image and not spec.task.placement.platforms:
         # The image's platforms.
         spec.task.placement.platforms.extend(stored.task.placement.platforms)
+    if not spec.task.container.image_variants:
+        # No file has them: they stay with the image that they were built with, on the platforms that it still has.
+        spec.task.container.image_variants.extend(stored.task.container.image_variants)
+        allowed = {one.architecture for one in spec.task.placement.platforms}
+        kept = [one for one in variants_of(spec.task) if not allowed or one.architecture in allowed]
+        spec.task.container.ClearField("image_variants")
+        spec.task.container.image_variants.extend(kept)
     return spec
 
 

@@ -14,6 +14,7 @@ from flota.stacks.compose.finishing import name_built_images
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, Spot, copy
 from flota.stacks.translation.objects import data_of
+from flota.v1.platforms import architecture_in
 
 # Keys that are passed to the builder.
 _KNOWN = frozenset(
@@ -70,6 +71,8 @@ class Build:
     service_contexts: Mapping[str, str] = field(default_factory=dict)
     # The services with built images that `depends_on` leads to, directly or through other services.
     depends_on: tuple[str, ...] = ()
+    # Those of `platforms`; none = any.
+    architectures: tuple[str, ...] = ()
 
 
 def take_builds(project: Project, stack: str, *, building: bool, preview: bool) -> tuple[Project, list[Build]]:
@@ -172,7 +175,6 @@ def _build(group: list[str], spot: Spot, project: Project, built: set[str]) -> B
         given.get("dockerfile", ""),
         given.get("dockerfile_inline", ""),
         given.get("target", ""),
-        # Of several platforms, `docker compose up` also builds only the machine's own.
         platforms[0] if len(platforms) == 1 else "",
         given.get("pull", False),
         given.get("no_cache", False),
@@ -189,6 +191,7 @@ def _build(group: list[str], spot: Spot, project: Project, built: set[str]) -> B
         services=tuple(group),
         service_contexts=service_contexts,
         depends_on=tuple(sorted(_dependencies(services, group[0]) & built)),
+        architectures=tuple(filter(None, map(architecture_in, platforms))),
     )
 
 

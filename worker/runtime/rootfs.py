@@ -32,7 +32,8 @@ from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.users import Account
 
 _FILES_SLACK = 64 << 10
-_PAGE = 4096
+# A file in a tmpfs takes whole pages, which have 4, 16 or 64 KiB on arm64.
+_PAGE = os.sysconf("SC_PAGE_SIZE")
 _NETWORK = "network"
 _FILES = "files"
 # Most bytes that a container can add to its /etc/hosts, hostname and resolv.conf.

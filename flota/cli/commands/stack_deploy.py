@@ -33,7 +33,7 @@ from flota.cli.stack.project import file_options, load_stack
 @click.option("--plan", is_flag=True, help="Show the changes without making them; exit status 2 if there are any.")
 @click.option("--format", "form", type=click.Choice(["json", "yaml"]), help="Print the plan as JSON or YAML.")
 @click.option("--with-registry-auth", is_flag=True, help="Send your registry credentials to the workers.")
-@click.option("--build", "building", is_flag=True, help="First build the images of services with build:, on this node.")
+@click.option("--build", "building", is_flag=True, help="First build the images of services with build:.")
 @click.option(
     "--on-failure",
     type=click.Choice(["rollback", "hold"]),

@@ -7,74 +7,169 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import grpc
+
 from flota.base.background import TaskGroup
 from flota.client.building import Options, images_used, read_dockerfile
+from flota.client.errors import ClientError
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
 from flota.specs.image_ownership import BUILT_FOR
+from flota.stacks.build_architectures import Swarm, architectures_for, bases, targets
 from flota.stacks.build_order import prerequisites, providers
+from flota.stacks.errors import one_line
 from flota.stacks.translation.builds import Build
 from flota.stacks.translation.ordering import in_order
-from flota.v1.types_pb2 import Mount
+from flota.v1.image_references import ImageReference
+from flota.v1.local_pb2 import Image
+from flota.v1.platforms import ALSO, architecture_in, architecture_of, normal_architecture
+from flota.v1.specs_pb2 import ContainerSpec, ImageVariant, ServiceSpec
+from flota.v1.types_pb2 import Mount, Platform
 
 if TYPE_CHECKING:
     from flota.stacks.model import Stack
 
+# For each architecture.
 _MAX_PARALLEL_BUILDS = 4
 
-# Runs one build with the given options, and returns its image as NAME@ID.
+# Runs one build with the given options, and returns its image as NAME@ID. The options' platform says where.
 Runner = Callable[[Build, Options], Awaitable[str]]
 
 
-async def run_builds(stack: Stack, run: Runner) -> dict[str, str]:
-    """Run each build after those that it needs, and independent ones in parallel. Returns NAME@ID by `Build.service`.
+@dataclass
+class Built:
+    """The results of a stack's builds, by `Build.service` and architecture."""
 
-    The first failure cancels the other builds and is raised. Also raises ComposeError, ClientError.
+    # NAME@ID
+    images: defaultdict[str, dict[str, str]] = field(default_factory=lambda: defaultdict(dict))
+    # Why a build that the deploy can do without has failed.
+    failures: defaultdict[str, dict[str, str]] = field(default_factory=lambda: defaultdict(dict))
+
+
+async def run_builds(stack: Stack, run: Runner, swarm: Swarm) -> Built:
+    """Run each build for its architectures: after those that it needs, and independent ones in parallel.
+
+    The first failure of a required build cancels the others and is raised. Also raises ComposeError, ClientError.
     """
-    builds, group_id = stack.builds, secrets.token_hex()
-    needs = prerequisites(builds, {one.service: images_read_by(one) for one in builds})
+    builds, group_id, built = stack.builds, secrets.token_hex(), Built()
+    read = {one.service: images_read_by(one, swarm) for one in builds}
+    needs, built_on, wanted = prerequisites(builds, read), bases(builds, read), targets(stack, swarm, read)
     by_service = {service: one for one in builds for service in one.services}
-    tasks: dict[str, asyncio.Task[str]] = {}
-    slots = asyncio.Semaphore(_MAX_PARALLEL_BUILDS)
+    tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
+    slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(_MAX_PARALLEL_BUILDS))
 
-    async def run_when_ready(one: Build) -> str:
-        built = {service: await tasks[service] for service in in_order(needs[one.service], needs)}
+    async def run_when_ready(one: Build, architecture: str) -> None:
+        earlier = [service for service in in_order(needs[one.service], needs) if architecture in wanted[service]]
+        for service in earlier:
+            await tasks[service, architecture]
+        ready = {service: image for service in earlier if (image := built.images[service].get(architecture))}
+        if missing := [service for service in built_on[one.service] if service not in ready]:
+            built.failures[one.service][architecture] = f"it is built on the image of {missing[0]}, which has failed"
+            return
         options = options_of(one)
+        if swarm.nodes and architecture_in(options.platform) != architecture:
+            options.platform = f"linux/{architecture}"
         options.labels[BUILT_FOR] = stack.name
         options.series, options.group = f"{stack.name}/{one.service}", group_id
-        for name, provider in providers(each for each in builds if each.service in built).items():
+        for name, provider in providers(each for each in builds if each.service in ready).items():
             if name not in map(context_name, one.names):
-                options.image_ids[name] = built[provider.service].rpartition("@")[2]
+                options.image_ids[name] = ready[provider.service].rpartition("@")[2]
         for name, service in one.service_contexts.items():
-            options.contexts[name] = IMAGE_CONTEXT + built[by_service[service].service]
-        async with slots:
-            return await run(one, options)
+            options.contexts[name] = IMAGE_CONTEXT + ready[by_service[service].service]
+        options.base_images.extend(sorted(references_of([*read[one.service], *ready.values()])))
+        try:
+            async with slots[architecture]:
+                built.images[one.service][architecture] = await run(one, options)
+        except (ClientError, grpc.aio.AioRpcError) as error:
+            if wanted[one.service][architecture]:
+                raise
+            reason = str(error) if isinstance(error, ClientError) else error.details() or error.code().name
+            built.failures[one.service][architecture] = reason.removeprefix("the build failed: ")
 
     try:
         async with TaskGroup() as group:
             for service in needs:
-                tasks[service] = group.create_task(run_when_ready(by_service[service]), name=f"build of {service}")
+                for architecture in wanted[service]:
+                    work = run_when_ready(by_service[service], architecture)
+                    tasks[service, architecture] = group.create_task(work, name=f"build of {service}")
     except BaseExceptionGroup as errors:
         raise errors.exceptions[0] from None
-    return {service: task.result() for service, task in tasks.items()}
+    return built
 
 
-def use_images(stack: Stack, built: Mapping[str, str]) -> None:
-    """Replace the names of built images in the stack's services by NAME@ID. `built` is the result of `run_builds`."""
-    by_image = providers(stack.builds)
+def use_images(stack: Stack, built: Built, swarm: Swarm, first: str = "") -> list[str]:
+    """Replace the names of built images in the stack's services by NAME@ID. Returns warnings.
+
+    Of several architectures, the spec names the image for `first`, and has the others as variants.
+    """
+    by_image, warnings = providers(stack.builds), []
+
+    def use(one: Build, container: ContainerSpec) -> str:
+        images = built.images[one.service]
+        main, *others = sorted(images, key=lambda architecture: (architecture != first, architecture))
+        for architecture in others:
+            image_id = images[architecture].rpartition("@")[2]
+            variant = ImageVariant(image=images[main], architecture=architecture, id=image_id)
+            if variant not in container.image_variants:
+                container.image_variants.append(variant)
+        return images[main]
+
     for spec in stack.services:
         container = spec.task.container
         if (one := stack.build_of(spec)) is not None:
-            container.image = built[one.service]
+            container.image = use(one, container)
+            if swarm.nodes:
+                warnings += _keep_on_architectures(spec, one, built, swarm)
         for mount in container.mounts:
             if mount.type == Mount.TYPE_IMAGE and (one := by_image.get(context_name(mount.source))) is not None:
-                mount.source = built[one.service]
+                mount.source = use(one, container)
         for step in container.pre_start:
             if step.image and (one := by_image.get(context_name(step.image))) is not None:
-                step.image = built[one.service]
+                step.image = use(one, container)
+    return warnings
+
+
+def _keep_on_architectures(spec: ServiceSpec, one: Build, built: Built, swarm: Swarm) -> list[str]:
+    """Let the service run only where its image does. Returns a warning for each architecture that this rules out."""
+    allowed, has = architectures_for(spec, swarm), set(built.images[one.service])
+    # Another service may need the image for more architectures than this one's `platform` allows.
+    kept = sorted((allowed & has or has) if spec.task.placement.platforms else has)
+    del spec.task.placement.platforms[:]
+    spec.task.placement.platforms.extend(Platform(os="linux", architecture=architecture) for architecture in kept)
+    failures, start = built.failures[one.service], f"service {spec.annotations.name} runs only on {', '.join(kept)}"
+    warnings = []
+    for architecture in sorted(allowed - has):
+        if architecture in failures:
+            warnings.append(f"{start}: its build for {architecture} failed: {one_line(failures[architecture])}")
+        elif not swarm.has_variants:
+            warnings.append(f"{start}: to build it for {architecture} too, upgrade flota on all managers")
+        else:
+            warnings.append(f"{start}: the platforms of its build do not include {architecture}")
+    return warnings
+
+
+def check_architecture(image: Image, options: Options) -> None:
+    """An image has the architecture of its base, whichever node builds it. Raises ClientError."""
+    asked, has = architecture_in(options.platform), normal_architecture(image.platform.architecture)
+    if asked and has not in ("", asked, *ALSO.get(asked, ())):
+        raise ClientError(f"the base image is for {has}, not for {asked}")
+
+
+def references_of(images: Iterable[str]) -> set[str]:
+    """Each image as the leader knows it: by its digest, or else by its full name with the tag."""
+    found = set()
+    for image in images:
+        # The node refuses invalid names.
+        with suppress(ValueError):
+            name = ImageReference.parse(image).tagged()
+            found.add(name.digest or str(name))
+    return found
 
 
 def options_of(one: Build) -> Options:
@@ -108,9 +203,13 @@ def text_of(one: Build) -> bytes | None:
     return one.inline.encode() if one.inline else None
 
 
-def images_read_by(one: Build) -> list[str]:
-    """Return the images that the build names, as they are written."""
+def images_read_by(one: Build, swarm: Swarm) -> list[str]:
+    """Return the images that the build names, as they are written, on any of the swarm's architectures."""
     options = options_of(one)
     # These names replace images, so they are no dependencies of their own.
     options.contexts.update(dict.fromkeys(one.service_contexts, ""))
-    return images_used(text_of(one) or read_dockerfile(Path(one.context), dockerfile_of(one)), options)
+    text, found = text_of(one) or read_dockerfile(Path(one.context), dockerfile_of(one)), []
+    for architecture in sorted({swarm.own, *map(architecture_of, swarm.nodes)}):
+        options.platform = f"linux/{architecture}"
+        found += images_used(text, options)
+    return list(dict.fromkeys(found))

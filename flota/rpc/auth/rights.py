@@ -45,7 +45,7 @@ Control/CreateNotifier Control/ListNotifiers Control/RemoveNotifier Control/Test
 VolumeCopies/PromoteVolume
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
 Control/RebootNodes Control/CancelReboots
-NodeDisks/PruneImages NodeDisks/PruneBuildCache
+NodeDisks/PruneImages NodeDisks/PruneBuildCache NodeDisks/BuildImage
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume
 Recoveries/PlanRecovery Recoveries/RecoverVolume Recoveries/StartRecoveredServices
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade

@@ -19,7 +19,7 @@ from flota.specs.services.health_checks import parse_http_target
 from flota.specs.services.secret_variables import find_secret, secrets_in
 from flota.specs.words import check_word
 from flota.v1.host_lines import HOST_GATEWAY
-from flota.v1.specs_pb2 import ContainerSpec
+from flota.v1.specs_pb2 import ContainerSpec, ImageVariant
 from flota.v1.types_pb2 import ConfigChange, Device, DnsConfig, FileTarget, HealthConfig, Ulimit
 
 # With '_', which DNS does not allow, but Docker always has.
@@ -32,13 +32,22 @@ _SIGNALS = {one.name.removeprefix("SIG") for one in signal.Signals}
 _SHORTEST_HEALTH_TIME = 0.001
 # Characters; Docker's own has 12,000.
 LARGEST_PROFILE = 256 << 10
+_IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
 _APPARMOR = re.compile(r"[\w./:+@{}-]{1,255}")
+
+
+def _check_variant(variant: ImageVariant) -> None:
+    if not _IMAGE_ID.fullmatch(variant.id):
+        raise SpecError.of("id", "id of an image variant", variant.id, "sha256: and 64 hexadecimal digits are needed")
+    if not _IMAGE_ID.fullmatch(variant.image.partition("@")[2]):
+        raise SpecError.of("image", "image with variants", variant.image, "NAME@ID is needed")
 
 
 def check_container(container: ContainerSpec) -> None:
     """Everything but references to secrets, configs and networks, which need the store."""
     with within("image"):
         check_image(container.image)
+    check_each("image_variants", container.image_variants, _check_variant)
     with within("labels"):
         check_labels("container label", container.labels)
     _check_texts(container)

@@ -1,15 +1,58 @@
 """The images that a task needs, and the nodes that may have them."""
 
+import copy
+
 from flota.specs.constraints import node_fits
 from flota.v1.image_references import ImageReference
-from flota.v1.objects_pb2 import Node, Service
-from flota.v1.platforms import platform_fits
-from flota.v1.specs_pb2 import TaskSpec
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.platforms import architecture_of, platform_fits
+from flota.v1.specs_pb2 import ImageVariant, TaskSpec
 from flota.v1.types_pb2 import Mount
 
 
 def images_of(spec: TaskSpec) -> list[str]:
-    """The container's image, then those that it mounts, and those of its steps."""
+    """The container's image, those of its mounts and steps, and their variants for other architectures."""
+    return [*_named(spec), *map(reference_of, variants_of(spec))]
+
+
+def images_on(spec: TaskSpec, node: Node | None) -> list[str]:
+    """The container's image, then those of its mounts and steps, as the node gets them."""
+    own = _replacements(spec, node)
+    return [own.get(image, image) for image in _named(spec)]
+
+
+def for_node(task: Task, node: Node | None) -> Task:
+    """The task with the images for the node's architecture. Workers know nothing of variants."""
+    if not task.spec.container.image_variants:
+        return task
+    changed = copy.deepcopy(task)
+    container, own = changed.spec.container, _replacements(task.spec, node)
+    container.image = own.get(container.image, container.image)
+    for mount in container.mounts:
+        if mount.type == Mount.TYPE_IMAGE:
+            mount.source = own.get(mount.source, mount.source)
+    for step in container.pre_start:
+        step.image = own.get(step.image, step.image)
+    container.ClearField("image_variants")
+    return changed
+
+
+def variants_of(spec: TaskSpec) -> list[ImageVariant]:
+    """The variants that have an effect: a change of the image leaves the others behind."""
+    return [one for one in spec.container.image_variants if one.image in _named(spec)]
+
+
+def reference_of(variant: ImageVariant) -> str:
+    """NAME@ID."""
+    return f"{variant.image.partition('@')[0]}@{variant.id}"
+
+
+def _replacements(spec: TaskSpec, node: Node | None) -> dict[str, str]:
+    architecture = architecture_of(node) if node is not None else ""
+    return {one.image: reference_of(one) for one in spec.container.image_variants if one.architecture == architecture}
+
+
+def _named(spec: TaskSpec) -> list[str]:
     container = spec.container
     mounted = (mount.source for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)
     return [container.image, *mounted, *(step.image for step in container.pre_start if step.image)]

@@ -310,6 +310,7 @@ ACCUMULATING = (
 _WITHOUT_FLAG = (
     Setting("task.force_update", help="Counts the uses of `service update --force`."),
     Setting("task.container.registry_auth", help="The client's credentials, with --with-registry-auth."),
+    Setting("task.container.image_variants", help="Set by a stack's builds for several architectures."),
     Setting("task.container.secrets.secret_id", help="Resolved from the secret's name."),
     Setting("task.container.configs.config_id", help="Resolved from the config's name."),
     Setting("task.placement.platforms", help="Taken from the image.", custom_key="platform"),

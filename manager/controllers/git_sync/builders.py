@@ -7,7 +7,7 @@ socket and relays its calls.
 import asyncio
 import hashlib
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -19,11 +19,12 @@ from flota.manager.nodecalls import NodeCalls
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.scheduler.nodes import NodeInfo
 from flota.manager.store import Store
+from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.rpc.servers import local_server
 from flota.specs.node_names import node_name
 from flota.v1 import features, local_pb2_grpc
 from flota.v1.local_pb2 import AgentStatusRequest, AgentStatusResponse, BuildImageMessage, BuildImageRequest
-from flota.v1.platforms import normal_architecture
+from flota.v1.platforms import architecture_in, architecture_of
 from flota.v1.types_pb2 import NodeRole, ResourceRequirements
 
 # Bytes of unreserved memory that a build needs, and beyond which more does not make a node a better choice.
@@ -33,24 +34,24 @@ _ONE_CPU, _MAX_PROCESSES = 10**9, 4096
 _SEARCH_PAUSE, _SEARCH_LIMIT = 5.0, 600.0
 
 
-def choose(nodes: Iterable[NodeInfo], leader: NodeInfo, stack: str, running: Mapping[str, int]) -> NodeInfo | None:
+def choose(
+    nodes: Iterable[NodeInfo], leader: NodeInfo, stack: str, running: Mapping[str, int], architecture: str = ""
+) -> NodeInfo | None:
     """The best of `nodes` for a build of `stack`; None if none has room. `running` counts builds by node id. Pure.
 
     A leader that takes no tasks, or is reserved, is the last resort. Among equal nodes a stack keeps its node, which
-    has its cache.
+    has its cache. `architecture` is the leader's unless it is given.
     """
-
-    def architecture(info: NodeInfo) -> str:
-        return normal_architecture(info.node.description.platform.architecture)
+    wanted = architecture or architecture_of(leader.node)
 
     def takes_any_task(info: NodeInfo) -> bool:
         return info.available and not info.node.spec.reserved_for
 
     def can_build(info: NodeInfo) -> bool:
-        if info.memory < _MIN_MEMORY or info.node.description.pressures:
+        if info.memory < _MIN_MEMORY or info.node.description.pressures or architecture_of(info.node) != wanted:
             return False
         is_compatible = features.supports(info.node, features.REMOTE_BUILDS)
-        return info is leader or (takes_any_task(info) and is_compatible and architecture(info) == architecture(leader))
+        return info is leader or (takes_any_task(info) and is_compatible)
 
     def rank(info: NodeInfo) -> tuple[bool, int, bool, bool, bytes]:
         share = min(info.memory // (running.get(info.id, 0) + 1), _AMPLE_MEMORY)
@@ -80,13 +81,14 @@ class Builders:
     async def serving(
         self, stack: str, base_images: Iterable[str], socket: Path, on_wait: Callable[[], None]
     ) -> AsyncIterator[str]:
-        """During the block, builds at `socket` run on one node. Gives its name. Raises GitError, OSError.
+        """During the block, builds at `socket` for the leader's architecture run on one node. Gives its name.
 
         The node may fetch `base_images` from other nodes meanwhile. `on_wait` is called if no node has room yet.
+        Raises GitError, OSError.
         """
         info = await self._find(stack, on_wait)
         server = local_server(socket)
-        relay = _Relay(self._calls, info.id, limits_on(info))  # type: ignore[abstract]
+        relay = _Relay(self, self._calls, info)  # type: ignore[abstract]
         local_pb2_grpc.add_AgentServicer_to_server(relay, server)
         self._running[info.id] += 1
         try:
@@ -98,12 +100,49 @@ class Builders:
             self._running -= {info.id: 1}
             await to_the_end(server.stop(None))
 
+    async def build(
+        self, requests: AsyncIterator[BuildImageRequest], usual: NodeInfo | None = None
+    ) -> AsyncGenerator[BuildImageMessage, None]:
+        """Run one build on a node with the architecture of its platform, which is `usual` if that has it.
+
+        Raises InvalidArgument, ResourceExhausted (no node can build), and what NodeCalls does.
+        """
+        parts = aiter(requests)
+        first = await anext(parts, None)
+        if first is None or not first.HasField("options"):
+            raise InvalidArgument("options are missing: they come first, then the context")
+        options, architecture = first.options, architecture_in(first.options.platform)
+        info = usual
+        if info is None or architecture not in ("", architecture_of(info.node)):
+            # Whatever else is being built: the builds of a stack use each other's images and steps.
+            info = await self._choose(options.series.partition("/")[0], {}, architecture)
+        if info is None:
+            raise ResourceExhausted(
+                f"no node can build for {architecture}: an active node of that architecture is needed that is not "
+                f"reserved, has release 0.3.0 or later, and has {_MIN_MEMORY >> 20} MiB of unreserved memory"
+            )
+        options.resources.CopyFrom(limits_on(info))
+
+        async def serialized() -> AsyncIterator[bytes]:
+            yield first.SerializeToString()
+            async for request in parts:
+                yield request.SerializeToString()
+
+        holders = self._holders()
+        with holders.building_on(info.id, options.base_images) if holders is not None else nullcontext():
+            async with aclosing(self._calls.call(info.id, "/flota.v1.Agent/BuildImage", serialized())) as answers:
+                async for answer in answers:
+                    yield BuildImageMessage.FromString(answer)
+
+    async def _choose(self, stack: str, running: Mapping[str, int], architecture: str = "") -> NodeInfo | None:
+        nodes = (await snapshot_of(self._store)).nodes.nodes
+        reachable = [info for info in nodes.values() if self._calls.listens(info.id)]
+        return choose(reachable, nodes[self._own_id], stack, running, architecture) if self._own_id in nodes else None
+
     async def _find(self, stack: str, on_wait: Callable[[], None]) -> NodeInfo:
         deadline = asyncio.get_running_loop().time() + _SEARCH_LIMIT
         while asyncio.get_running_loop().time() < deadline:
-            nodes = (await snapshot_of(self._store)).nodes.nodes
-            reachable = [info for info in nodes.values() if self._calls.listens(info.id)]
-            if self._own_id in nodes and (info := choose(reachable, nodes[self._own_id], stack, self._running)):
+            if info := await self._choose(stack, self._running):
                 return info
             on_wait()
             await asyncio.sleep(_SEARCH_PAUSE)
@@ -116,24 +155,17 @@ class Builders:
 class _Relay(local_pb2_grpc.AgentServicer):
     """The calls that a build makes, answered by a node. The other calls of the service are unimplemented."""
 
-    def __init__(self, calls: NodeCalls, node_id: str, resources: ResourceRequirements) -> None:
-        self._calls, self._node_id, self._resources = calls, node_id, resources
+    def __init__(self, builders: Builders, calls: NodeCalls, usual: NodeInfo) -> None:
+        self._builders, self._calls, self._usual = builders, calls, usual
 
     async def Status(self, request: AgentStatusRequest, context: Any) -> AgentStatusResponse:
         """Raises what NodeCalls does."""
-        return await self._calls.ask(self._node_id, "/flota.v1.Agent/Status", request, AgentStatusResponse)
+        return await self._calls.ask(self._usual.id, "/flota.v1.Agent/Status", request, AgentStatusResponse)
 
     async def BuildImage(
         self, requests: AsyncIterator[BuildImageRequest], context: Any
     ) -> AsyncIterator[BuildImageMessage]:
-        """Raises what NodeCalls does."""
-
-        async def limited() -> AsyncIterator[bytes]:
-            async for request in requests:
-                if request.HasField("options"):
-                    request.options.resources.CopyFrom(self._resources)
-                yield request.SerializeToString()
-
-        async with aclosing(self._calls.call(self._node_id, "/flota.v1.Agent/BuildImage", limited())) as answers:
-            async for answer in answers:
-                yield BuildImageMessage.FromString(answer)
+        """Raises what `Builders.build` does."""
+        async with aclosing(self._builders.build(requests, self._usual)) as messages:
+            async for message in messages:
+                yield message

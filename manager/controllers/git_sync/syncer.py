@@ -32,6 +32,7 @@ from flota.specs.git_sync import short
 from flota.stacks.difference import Baseline
 from flota.v1 import features
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
+from flota.v1.platforms import is_mixed
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput, RunOptions, StackRun, StackSpec
 
 _log = structlog.get_logger("following")
@@ -195,6 +196,11 @@ class StackSyncer:
             tx.cluster, self._store.nodes, self._store.secrets.by("stack", stack.name)
         )
         request.allowed_unset.extend(status.unset_variables)
+        if is_mixed(self._store.nodes):
+            request.nodes.extend(self._store.nodes)
+            request.has_variants = features.supports(tx.cluster, features.IMAGE_VARIANTS)
+            for service in self._store.services.by("stack", stack.name):
+                request.placements[service.spec.annotations.name].CopyFrom(service.spec.task.placement)
         if self._stored(stack).status.suspended:
             raise _Superseded
         self._reading_for = stack

@@ -25,6 +25,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailab
 from flota.specs.node_names import node_name
 from flota.specs.services.convergence import DEFAULT_MONITOR
 from flota.specs.services.replicas import replicas_of
+from flota.specs.services.task_images import for_node
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.writers import lasting_volumes
@@ -190,7 +191,10 @@ class RestoreTests:
     async def _run(
         self, node: Node, request: RunTestRequest, on_data_read: Callable[[], Awaitable[None]] | None = None
     ) -> RunTestMessage:
-        async with aclosing(self._jobs.nodes.call(node.id, _RUN_TEST, only(request))) as answers:
+        sent = RunTestRequest()
+        sent.CopyFrom(request)
+        sent.task.CopyFrom(for_node(request.task, node))
+        async with aclosing(self._jobs.nodes.call(node.id, _RUN_TEST, only(sent))) as answers:
             async for answer in answers:
                 if (message := RunTestMessage.FromString(answer)).HasField("outcome"):
                     return message

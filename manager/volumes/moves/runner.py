@@ -21,6 +21,7 @@ from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.nodes import Pass, TransferNodes, images_of
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
+from flota.specs.services.task_images import for_node
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
 from flota.v1.volume_moves import MOVE_SERIALS, recorded_serial
 from flota.v1.volume_transfers_pb2 import (
@@ -120,9 +121,10 @@ class Runner:
     async def _fetch_images(self, group: Group) -> None:
         # On the way back, a registry that is unreachable must not keep the volumes from the node where they worked.
         tasks = () if self._move.returning else group.future
+        target = self._store.nodes.get(self._move.target_id)
         for images, task in {images_of(task): task for task in tasks if task.id}.items():
             try:
-                await self._nodes.fetch_image(self._move.target_id, task)
+                await self._nodes.fetch_image(self._move.target_id, for_node(task, target))
             except FlotaError as error:
                 raise Unavailable(f"{self._target_name()} cannot get image {' or '.join(images)}: {error}") from None
 

@@ -27,7 +27,7 @@ from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
 from flota.v1 import logs_pb2 as flota_dot_v1_dot_logs__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/disks.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/local.proto\x1a\x13\x66lota/v1/logs.proto\"\"\n\x0fNodeDiskRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"X\n\x16PruneNodeImagesRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12-\n\x07request\x18\x02 \x01(\x0b\x32\x1c.flota.v1.PruneImagesRequest2\xc0\x03\n\tNodeDisks\x12Q\n\nListImages\x12\x19.flota.v1.NodeDiskRequest\x1a\x1c.flota.v1.ListImagesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12Z\n\x0bPruneImages\x12 .flota.v1.PruneNodeImagesRequest\x1a\x1d.flota.v1.PruneImagesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12[\n\x0fPruneBuildCache\x12\x19.flota.v1.NodeDiskRequest\x1a!.flota.v1.PruneBuildCacheResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12U\n\x0cGetDiskUsage\x12\x19.flota.v1.NodeDiskRequest\x1a\x1e.flota.v1.GetDiskUsageResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tPurgeLogs\x12\x1a.flota.v1.PurgeLogsRequest\x1a\x1b.flota.v1.PurgeLogsResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/disks.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/local.proto\x1a\x13\x66lota/v1/logs.proto\"\"\n\x0fNodeDiskRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"X\n\x16PruneNodeImagesRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12-\n\x07request\x18\x02 \x01(\x0b\x32\x1c.flota.v1.PruneImagesRequest2\x98\x04\n\tNodeDisks\x12Q\n\nListImages\x12\x19.flota.v1.NodeDiskRequest\x1a\x1c.flota.v1.ListImagesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12Z\n\x0bPruneImages\x12 .flota.v1.PruneNodeImagesRequest\x1a\x1d.flota.v1.PruneImagesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12[\n\x0fPruneBuildCache\x12\x19.flota.v1.NodeDiskRequest\x1a!.flota.v1.PruneBuildCacheResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12V\n\nBuildImage\x12\x1b.flota.v1.BuildImageRequest\x1a\x1b.flota.v1.BuildImageMessage\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01(\x01\x30\x01\x12U\n\x0cGetDiskUsage\x12\x19.flota.v1.NodeDiskRequest\x1a\x1e.flota.v1.GetDiskUsageResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tPurgeLogs\x12\x1a.flota.v1.PurgeLogsRequest\x1a\x1b.flota.v1.PurgeLogsResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,6 +40,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NODEDISKS'].methods_by_name['PruneImages']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_NODEDISKS'].methods_by_name['PruneBuildCache']._loaded_options = None
   _globals['_NODEDISKS'].methods_by_name['PruneBuildCache']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
+  _globals['_NODEDISKS'].methods_by_name['BuildImage']._loaded_options = None
+  _globals['_NODEDISKS'].methods_by_name['BuildImage']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_NODEDISKS'].methods_by_name['GetDiskUsage']._loaded_options = None
   _globals['_NODEDISKS'].methods_by_name['GetDiskUsage']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_NODEDISKS'].methods_by_name['PurgeLogs']._loaded_options = None
@@ -49,5 +51,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PRUNENODEIMAGESREQUEST']._serialized_start=134
   _globals['_PRUNENODEIMAGESREQUEST']._serialized_end=222
   _globals['_NODEDISKS']._serialized_start=225
-  _globals['_NODEDISKS']._serialized_end=673
+  _globals['_NODEDISKS']._serialized_end=761
 # @@protoc_insertion_point(module_scope)

@@ -51,6 +51,11 @@ class NodeDisksStub:
                 request_serializer=flota_dot_v1_dot_disks__pb2.NodeDiskRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.PruneBuildCacheResponse.FromString,
                 _registered_method=True)
+        self.BuildImage = channel.stream_stream(
+                '/flota.v1.NodeDisks/BuildImage',
+                request_serializer=flota_dot_v1_dot_local__pb2.BuildImageRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_local__pb2.BuildImageMessage.FromString,
+                _registered_method=True)
         self.GetDiskUsage = channel.unary_unary(
                 '/flota.v1.NodeDisks/GetDiskUsage',
                 request_serializer=flota_dot_v1_dot_disks__pb2.NodeDiskRequest.SerializeToString,
@@ -80,6 +85,13 @@ class NodeDisksServicer:
 
     def PruneBuildCache(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def BuildImage(self, request_iterator, context):
+        """The leader chooses a node with the architecture of the options' `platform`. RESOURCE_EXHAUSTED if none can build.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -114,6 +126,11 @@ def add_NodeDisksServicer_to_server(servicer, server):
                     servicer.PruneBuildCache,
                     request_deserializer=flota_dot_v1_dot_disks__pb2.NodeDiskRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.PruneBuildCacheResponse.SerializeToString,
+            ),
+            'BuildImage': grpc.stream_stream_rpc_method_handler(
+                    servicer.BuildImage,
+                    request_deserializer=flota_dot_v1_dot_local__pb2.BuildImageRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_local__pb2.BuildImageMessage.SerializeToString,
             ),
             'GetDiskUsage': grpc.unary_unary_rpc_method_handler(
                     servicer.GetDiskUsage,
@@ -207,6 +224,33 @@ class NodeDisks:
             '/flota.v1.NodeDisks/PruneBuildCache',
             flota_dot_v1_dot_disks__pb2.NodeDiskRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.PruneBuildCacheResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BuildImage(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/flota.v1.NodeDisks/BuildImage',
+            flota_dot_v1_dot_local__pb2.BuildImageRequest.SerializeToString,
+            flota_dot_v1_dot_local__pb2.BuildImageMessage.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,6 +38,8 @@ class NodeDisksStub:
     ListImages: _grpc.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.ListImagesResponse]
     PruneImages: _grpc.UnaryUnaryMultiCallable[_disks_pb2.PruneNodeImagesRequest, _local_pb2.PruneImagesResponse]
     PruneBuildCache: _grpc.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.PruneBuildCacheResponse]
+    BuildImage: _grpc.StreamStreamMultiCallable[_local_pb2.BuildImageRequest, _local_pb2.BuildImageMessage]
+    """The leader chooses a node with the architecture of the options' `platform`. RESOURCE_EXHAUSTED if none can build."""
     GetDiskUsage: _grpc.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.GetDiskUsageResponse]
     PurgeLogs: _grpc.UnaryUnaryMultiCallable[_logs_pb2.PurgeLogsRequest, _logs_pb2.PurgeLogsResponse]
     """Deletes archived logs on all nodes."""
@@ -48,6 +50,8 @@ class NodeDisksAsyncStub(NodeDisksStub):
     ListImages: _aio.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.ListImagesResponse]  # type: ignore[assignment]
     PruneImages: _aio.UnaryUnaryMultiCallable[_disks_pb2.PruneNodeImagesRequest, _local_pb2.PruneImagesResponse]  # type: ignore[assignment]
     PruneBuildCache: _aio.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.PruneBuildCacheResponse]  # type: ignore[assignment]
+    BuildImage: _aio.StreamStreamMultiCallable[_local_pb2.BuildImageRequest, _local_pb2.BuildImageMessage]  # type: ignore[assignment]
+    """The leader chooses a node with the architecture of the options' `platform`. RESOURCE_EXHAUSTED if none can build."""
     GetDiskUsage: _aio.UnaryUnaryMultiCallable[_disks_pb2.NodeDiskRequest, _local_pb2.GetDiskUsageResponse]  # type: ignore[assignment]
     PurgeLogs: _aio.UnaryUnaryMultiCallable[_logs_pb2.PurgeLogsRequest, _logs_pb2.PurgeLogsResponse]  # type: ignore[assignment]
     """Deletes archived logs on all nodes."""
@@ -73,6 +77,14 @@ class NodeDisksServicer(metaclass=_abc_1.ABCMeta):
         request: _disks_pb2.NodeDiskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.PruneBuildCacheResponse, _abc.Awaitable[_local_pb2.PruneBuildCacheResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def BuildImage(
+        self,
+        request_iterator: _MaybeAsyncIterator[_local_pb2.BuildImageRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_local_pb2.BuildImageMessage], _abc.AsyncIterator[_local_pb2.BuildImageMessage]]:
+        """The leader chooses a node with the architecture of the options' `platform`. RESOURCE_EXHAUSTED if none can build."""
 
     @_abc_1.abstractmethod
     def GetDiskUsage(

@@ -4,6 +4,7 @@ isort:skip_file
 Stacks that follow a git repository, and services that follow an image's tag (docs/reference/git.md)."""
 
 from collections import abc as _abc
+from flota.v1 import objects_pb2 as _objects_pb2
 from flota.v1 import stack_pb2 as _stack_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from flota.v1 import users_pb2 as _users_pb2
@@ -797,6 +798,27 @@ class ReadCommitRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class PlacementsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _types_pb2.Placement: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _types_pb2.Placement | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     GIT_CREDENTIALS_FIELD_NUMBER: _builtins.int
@@ -814,6 +836,9 @@ class ReadCommitRequest(_message.Message):
     ALLOWED_UNSET_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     KEEPS_PLAIN_VARIABLES_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    PLACEMENTS_FIELD_NUMBER: _builtins.int
+    HAS_VARIANTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     git_credentials: _builtins.bytes
     """The contents of the spec's secrets."""
@@ -834,6 +859,7 @@ class ReadCommitRequest(_message.Message):
     """The commit to read. Empty = the branch's newest."""
     keeps_plain_variables: _builtins.bool
     """Values of encrypted files stay in the services' variables, because a node is too old to take them from secrets."""
+    has_variants: _builtins.bool
     @_builtins.property
     def spec(self) -> Global___FollowSpec: ...
     @_builtins.property
@@ -846,6 +872,14 @@ class ReadCommitRequest(_message.Message):
     def shared_images(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def allowed_unset(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Node]:
+        """Only if the nodes differ in architecture: all of them, the placements of the stack's services by name, and whether
+        all managers know ContainerSpec.image_variants.
+        """
+
+    @_builtins.property
+    def placements(self) -> _containers.MessageMap[_builtins.str, _types_pb2.Placement]: ...
     def __init__(
         self,
         *,
@@ -866,10 +900,13 @@ class ReadCommitRequest(_message.Message):
         allowed_unset: _abc.Iterable[_builtins.str] | None = ...,
         commit: _builtins.str = ...,
         keeps_plain_variables: _builtins.bool = ...,
+        nodes: _abc.Iterable[_objects_pb2.Node] | None = ...,
+        placements: _abc.Mapping[_builtins.str, _types_pb2.Placement] | None = ...,
+        has_variants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "folder", b"folder", "git_credentials", b"git_credentials", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "private_folder", b"private_folder", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "folder", b"folder", "git_credentials", b"git_credentials", "has_variants", b"has_variants", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "nodes", b"nodes", "placements", b"placements", "private_folder", b"private_folder", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

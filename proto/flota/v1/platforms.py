@@ -18,6 +18,21 @@ def normal_architecture(name: str) -> str:
     return _ARCHITECTURES.get(name.lower(), name.lower())
 
 
+def architecture_of(node: Node) -> str:
+    """The node's architecture; empty until it has described itself."""
+    return normal_architecture(node.description.platform.architecture)
+
+
+def architecture_in(platform: str) -> str:
+    """The architecture in OS[/ARCHITECTURE[/VARIANT]]; empty if it has none."""
+    return normal_architecture(platform.partition("/")[2].partition("/")[0])
+
+
+def is_mixed(nodes: Iterable[Node]) -> bool:
+    """Whether the nodes differ in architecture."""
+    return len(set(map(architecture_of, nodes)) - {""}) > 1
+
+
 def platform_fits(platforms: Iterable[tuple[str, str]], node: Node) -> bool:
     """Whether one of the platforms (os, architecture) is the node's; empty words match anything, and so do none."""
     own = node.description.platform

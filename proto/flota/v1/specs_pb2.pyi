@@ -144,6 +144,7 @@ class ContainerSpec(_message.Message):
     PRE_START_FIELD_NUMBER: _builtins.int
     POST_START_FIELD_NUMBER: _builtins.int
     PRE_STOP_FIELD_NUMBER: _builtins.int
+    IMAGE_VARIANTS_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """What the user wrote: busybox:latest, registry:5000/app@sha256:…"""
     hostname: _builtins.str
@@ -236,6 +237,10 @@ class ContainerSpec(_message.Message):
 
     @_builtins.property
     def pre_stop(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hook]: ...
+    @_builtins.property
+    def image_variants(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImageVariant]:
+        """What nodes of other architectures get in place of an image that was built for a stack."""
+
     def __init__(
         self,
         *,
@@ -281,10 +286,11 @@ class ContainerSpec(_message.Message):
         pre_start: _abc.Iterable[Global___Hook] | None = ...,
         post_start: _abc.Iterable[Global___Hook] | None = ...,
         pre_stop: _abc.Iterable[Global___Hook] | None = ...,
+        image_variants: _abc.Iterable[Global___ImageVariant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "healthcheck", b"healthcheck", "stop_grace_period", b"stop_grace_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["apparmor", b"apparmor", "args", b"args", "capability_add", b"capability_add", "capability_drop", b"capability_drop", "command", b"command", "configs", b"configs", "devices", b"devices", "dir", b"dir", "dns", b"dns", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "init", b"init", "ipc", b"ipc", "labels", b"labels", "mounts", b"mounts", "no_new_privileges", b"no_new_privileges", "on_config_change", b"on_config_change", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "pid", b"pid", "post_start", b"post_start", "pre_start", b"pre_start", "pre_stop", b"pre_stop", "privileged", b"privileged", "read_only", b"read_only", "registry_auth", b"registry_auth", "seccomp_profile", b"seccomp_profile", "seccomp_unconfined", b"seccomp_unconfined", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "userns", b"userns", "uts", b"uts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apparmor", b"apparmor", "args", b"args", "capability_add", b"capability_add", "capability_drop", b"capability_drop", "command", b"command", "configs", b"configs", "devices", b"devices", "dir", b"dir", "dns", b"dns", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_variants", b"image_variants", "init", b"init", "ipc", b"ipc", "labels", b"labels", "mounts", b"mounts", "no_new_privileges", b"no_new_privileges", "on_config_change", b"on_config_change", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "pid", b"pid", "post_start", b"post_start", "pre_start", b"pre_start", "pre_stop", b"pre_stop", "privileged", b"privileged", "read_only", b"read_only", "registry_auth", b"registry_auth", "seccomp_profile", b"seccomp_profile", "seccomp_unconfined", b"seccomp_unconfined", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "userns", b"userns", "uts", b"uts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -336,6 +342,36 @@ class Hook(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Hook: _TypeAlias = Hook  # noqa: Y015
+
+@_typing.final
+class ImageVariant(_message.Message):
+    """ImageVariant has no effect while its container does not use `image`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMAGE_FIELD_NUMBER: _builtins.int
+    ARCHITECTURE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    image: _builtins.str
+    """NAME@ID, as the container has it."""
+    architecture: _builtins.str
+    """amd64, arm64, …"""
+    id: _builtins.str
+    """The id of the image with that name for this architecture: sha256:…"""
+    def __init__(
+        self,
+        *,
+        image: _builtins.str = ...,
+        architecture: _builtins.str = ...,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "id", b"id", "image", b"image"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageVariant: _TypeAlias = ImageVariant  # noqa: Y015
 
 @_typing.final
 class TaskSpec(_message.Message):

@@ -6,11 +6,13 @@ import pytest
 
 from flota.client.image_pins import keep_mounts_pinned
 from flota.client.stacks.building import run_builds, use_images
+from flota.stacks.build_architectures import Swarm
 from flota.stacks.errors import ComposeError
 from flota.stacks.translation.stack import translate
 from flota.v1.objects_pb2 import Service
 from tests.unit.stacks.help import project
 
+AMD64 = Swarm("amd64")
 BUILT = "sha256:" + "ab" * 32
 
 
@@ -32,7 +34,7 @@ async def run_all(stack):
         finished[one.service] = options
         return f"{one.names[0]}@id-of-{one.service}"
 
-    use_images(stack, await run_builds(stack, run))
+    use_images(stack, await run_builds(stack, run, AMD64), AMD64)
     return finished
 
 
@@ -107,7 +109,7 @@ async def test_independent_builds_run_in_parallel_and_a_failure_cancels_the_othe
 
     stack = stack_of(a=inline("FROM x"), b=inline("FROM x"), c=inline("FROM shop-a"))
     with pytest.raises(OSError, match="a fails"):
-        await asyncio.wait_for(run_builds(stack, run), 60)
+        await asyncio.wait_for(run_builds(stack, run, AMD64), 60)
     assert cancelled == ["b"]
 
 

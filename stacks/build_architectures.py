@@ -1,0 +1,88 @@
+"""Decides for which architectures each of a stack's images is built, and which of those builds may fail. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from flota.specs.constraints import service_fits
+from flota.specs.dockerfile.stages import context_name
+from flota.stacks.build_order import prerequisites, providers
+from flota.stacks.model import Stack
+from flota.stacks.translation.builds import Build
+from flota.v1.objects_pb2 import Node
+from flota.v1.platforms import architecture_of, normal_architecture, platform_fits
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, Placement
+
+
+@dataclass(frozen=True)
+class Swarm:
+    """What the decision needs to know of a swarm."""
+
+    # The architecture of the node that builds unless another one is needed.
+    own: str
+    # Empty if they all have one architecture.
+    nodes: Sequence[Node] = ()
+    # Of the stack's existing services, by name.
+    placements: Mapping[str, Placement] = field(default_factory=dict)
+    # Whether all managers know ContainerSpec.image_variants.
+    has_variants: bool = True
+
+
+def architectures_for(spec: ServiceSpec, swarm: Swarm, *, only_active: bool = False) -> set[str]:
+    """The architectures of the nodes that the service's constraints and `platform` allow."""
+    platforms = [(one.os, one.architecture) for one in spec.task.placement.platforms]
+    return {
+        architecture_of(node)
+        for node in swarm.nodes
+        if service_fits(spec, node) and platform_fits(platforms, node) and (not only_active or _is_active(node))
+    }
+
+
+def targets(stack: Stack, swarm: Swarm, images: Mapping[str, Iterable[str]]) -> dict[str, dict[str, bool]]:
+    """By `Build.service`: the architectures to build for, each with whether a failure there fails the deploy.
+
+    `images` are the images that each build's Dockerfile uses. Raises ComposeError if builds need each other.
+    """
+    if not swarm.nodes or not swarm.has_variants:
+        return {one.service: {swarm.own: True} for one in stack.builds}
+    found: dict[str, dict[str, bool]] = {one.service: {} for one in stack.builds}
+
+    def add(service: str, more: Mapping[str, bool]) -> None:
+        for architecture, is_required in more.items():
+            found[service][architecture] = found[service].get(architecture, False) or is_required
+
+    by_image = providers(stack.builds)
+    for spec in stack.services:
+        mounted = (one.source for one in spec.task.container.mounts if one.type == Mount.TYPE_IMAGE)
+        for one in filter(None, (stack.build_of(spec), *(by_image.get(context_name(name)) for name in mounted))):
+            add(one.service, _targets_of(spec, one, swarm))
+    # Dependents come first, so that each base has the architectures of all that is built on it.
+    for service, needed in reversed(bases(stack.builds, images).items()):
+        found[service] = found[service] or {swarm.own: True}
+        for base in needed:
+            add(base, found[service])
+    return found
+
+
+def bases(builds: Sequence[Build], images: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
+    """Like `prerequisites`, but only the builds whose images each build uses."""
+    return prerequisites([replace(one, depends_on=()) for one in builds], images)
+
+
+def _targets_of(spec: ServiceSpec, one: Build, swarm: Swarm) -> dict[str, bool]:
+    allowed, listed = architectures_for(spec, swarm), set(one.architectures)
+    wanted = (allowed & listed if listed else allowed) or (listed if len(listed) == 1 else {swarm.own})
+    before = swarm.placements.get(spec.annotations.name, Placement())
+    # A failed build must not take a service off the nodes on which it runs.
+    promised = listed | {normal_architecture(platform.architecture) for platform in before.platforms}
+    active = wanted & architectures_for(spec, swarm, only_active=True)
+    usable = active or wanted
+    required = promised & active or {swarm.own if swarm.own in usable else min(usable)}
+    return {architecture: architecture in required for architecture in sorted(wanted)}
+
+
+def _is_active(node: Node) -> bool:
+    is_drained = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
+    return node.status.state != NodeState.NODE_STATE_DOWN and not is_drained
