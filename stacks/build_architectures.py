@@ -31,13 +31,21 @@ class Swarm:
 
 
 def architectures_for(spec: ServiceSpec, swarm: Swarm, *, only_active: bool = False) -> set[str]:
-    """The architectures of the nodes that the service's constraints and `platform` allow."""
+    """The architectures of the nodes that the service's constraints and `platform` allow.
+
+    Constraints that no node meets yet do not count: any node may get the missing label.
+    """
     platforms = [(one.os, one.architecture) for one in spec.task.placement.platforms]
-    return {
-        architecture_of(node)
-        for node in swarm.nodes
-        if service_fits(spec, node) and platform_fits(platforms, node) and (not only_active or _is_active(node))
-    }
+    nodes = [node for node in swarm.nodes if architecture_of(node) and platform_fits(platforms, node)]
+    nodes = [node for node in nodes if service_fits(spec, node)] or nodes
+    return {architecture_of(node) for node in nodes if not only_active or _is_active(node)}
+
+
+def builds_used_by(spec: ServiceSpec, stack: Stack) -> list[Build]:
+    """The builds whose images the service runs or mounts. Call it while the spec still has their names."""
+    by_image = providers(stack.builds)
+    mounted = (one.source for one in spec.task.container.mounts if one.type == Mount.TYPE_IMAGE)
+    return list(filter(None, (stack.build_of(spec), *(by_image.get(context_name(name)) for name in mounted))))
 
 
 def targets(stack: Stack, swarm: Swarm, images: Mapping[str, Iterable[str]]) -> dict[str, dict[str, bool]]:
@@ -53,10 +61,8 @@ def targets(stack: Stack, swarm: Swarm, images: Mapping[str, Iterable[str]]) -> 
         for architecture, is_required in more.items():
             found[service][architecture] = found[service].get(architecture, False) or is_required
 
-    by_image = providers(stack.builds)
     for spec in stack.services:
-        mounted = (one.source for one in spec.task.container.mounts if one.type == Mount.TYPE_IMAGE)
-        for one in filter(None, (stack.build_of(spec), *(by_image.get(context_name(name)) for name in mounted))):
+        for one in builds_used_by(spec, stack):
             add(one.service, _targets_of(spec, one, swarm))
     # Dependents come first, so that each base has the architectures of all that is built on it.
     for service, needed in reversed(bases(stack.builds, images).items()):

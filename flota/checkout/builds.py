@@ -65,7 +65,8 @@ async def build_all(
         return built[key]
 
     warnings = use_images(stack, await run_builds(stack, run, swarm), swarm)
-    stack.warnings += (output.redacted(text.replace(f"{checkout.top}/", "").encode()) for text in warnings)
+    for text in warnings:
+        stack.warnings.append(output.redacted(text.replace(f"{checkout.top}/", "").encode(errors="replace")))
     for spec in stack.services:
         if stack.build_of(spec) is not None:
             spec.annotations.labels[IMAGE] = spec.task.container.image

@@ -120,7 +120,8 @@ async def pin_all(
             warnings = [found.warning]
             for spec in wanted[image]:
                 current = running.get(spec.annotations.name, fallback)
-                if current.image in with_variants and "@" not in found.image:
+                # An image that only nodes have is for one architecture.
+                if current.image in with_variants and (found.named_at or "@" not in found.image):
                     _set(spec, current)
                     warnings.append(
                         f"service {spec.annotations.name} keeps its images for several architectures "

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from flota.specs.services.hooks import HOOKS
+from flota.specs.services.task_images import variants_of
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.devices import format_device
@@ -78,6 +79,8 @@ def unsupported(spec: ServiceSpec) -> list[str]:
         found.append(f"it does not take {', '.join(without)} from its image")
     if spec.task.force_update:
         found.append("it was updated with --force")
+    if others := sorted({one.architecture for one in variants_of(spec.task)}):
+        found.append(f"it has other images for {', '.join(others)}")
     return found
 
 

@@ -21,11 +21,12 @@ from flota.client.building import Options, images_used, read_dockerfile
 from flota.client.errors import ClientError
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
 from flota.specs.image_ownership import BUILT_FOR
-from flota.stacks.build_architectures import Swarm, architectures_for, bases, targets
+from flota.stacks.build_architectures import Swarm, architectures_for, bases, builds_used_by, targets
 from flota.stacks.build_order import prerequisites, providers
 from flota.stacks.errors import one_line
 from flota.stacks.translation.builds import Build
 from flota.stacks.translation.ordering import in_order
+from flota.v1 import features
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image
 from flota.v1.platforms import ALSO, architecture_in, architecture_of, normal_architecture
@@ -106,7 +107,8 @@ async def run_builds(stack: Stack, run: Runner, swarm: Swarm) -> Built:
 def use_images(stack: Stack, built: Built, swarm: Swarm, first: str = "") -> list[str]:
     """Replace the names of built images in the stack's services by NAME@ID. Returns warnings.
 
-    Of several architectures, the spec names the image for `first`, and has the others as variants.
+    Of several architectures, the spec names the image for `first`, and has the others as variants. Raises
+    ClientError.
     """
     by_image, warnings = providers(stack.builds), []
 
@@ -122,10 +124,10 @@ def use_images(stack: Stack, built: Built, swarm: Swarm, first: str = "") -> lis
 
     for spec in stack.services:
         container = spec.task.container
+        if swarm.nodes:
+            warnings += _keep_on_architectures(spec, stack, built, swarm)
         if (one := stack.build_of(spec)) is not None:
             container.image = use(one, container)
-            if swarm.nodes:
-                warnings += _keep_on_architectures(spec, one, built, swarm)
         for mount in container.mounts:
             if mount.type == Mount.TYPE_IMAGE and (one := by_image.get(context_name(mount.source))) is not None:
                 mount.source = use(one, container)
@@ -135,23 +137,33 @@ def use_images(stack: Stack, built: Built, swarm: Swarm, first: str = "") -> lis
     return warnings
 
 
-def _keep_on_architectures(spec: ServiceSpec, one: Build, built: Built, swarm: Swarm) -> list[str]:
-    """Let the service run only where its image does. Returns a warning for each architecture that this rules out."""
-    allowed, has = architectures_for(spec, swarm), set(built.images[one.service])
+def _keep_on_architectures(spec: ServiceSpec, stack: Stack, built: Built, swarm: Swarm) -> list[str]:
+    """Let the service run only where its built images do. Returns a warning for each architecture that it loses."""
+    used, allowed = builds_used_by(spec, stack), architectures_for(spec, swarm)
+    if not used or not allowed:
+        return []
+    name, placement = spec.annotations.name, spec.task.placement
+    has = set.intersection(*(set(built.images[one.service]) for one in used))
+    if allowed <= has and stack.build_of(spec) is None:
+        # It only mounts built images: its own image decides.
+        return []
     # Another service may need the image for more architectures than this one's `platform` allows.
-    kept = sorted((allowed & has or has) if spec.task.placement.platforms else has)
-    del spec.task.placement.platforms[:]
-    spec.task.placement.platforms.extend(Platform(os="linux", architecture=architecture) for architecture in kept)
-    failures, start = built.failures[one.service], f"service {spec.annotations.name} runs only on {', '.join(kept)}"
-    warnings = []
-    for architecture in sorted(allowed - has):
-        if architecture in failures:
-            warnings.append(f"{start}: its build for {architecture} failed: {one_line(failures[architecture])}")
-        elif not swarm.has_variants:
-            warnings.append(f"{start}: to build it for {architecture} too, upgrade flota on all managers")
-        else:
-            warnings.append(f"{start}: the platforms of its build do not include {architecture}")
-    return warnings
+    kept = sorted(allowed & has if placement.platforms else has)
+    reasons = [_why_missing(architecture, used, built, swarm) for architecture in sorted(allowed - has)]
+    if not kept:
+        raise ClientError(f"service {name} has no image for the nodes on which it may run: {reasons[0]}")
+    del placement.platforms[:]
+    placement.platforms.extend(Platform(os="linux", architecture=architecture) for architecture in kept)
+    return [f"service {name} runs only on {', '.join(kept)}: {reason}" for reason in reasons]
+
+
+def _why_missing(architecture: str, used: Iterable[Build], built: Built, swarm: Swarm) -> str:
+    one = next(one for one in used if architecture not in built.images[one.service])
+    if failure := built.failures[one.service].get(architecture):
+        return f"its build for {architecture} failed: {one_line(failure)}"
+    if not swarm.has_variants:
+        return f"a build for {architecture} needs feature level {features.IMAGE_VARIANTS.level}: upgrade all managers"
+    return f"the platforms of its build do not include {architecture}"
 
 
 def check_architecture(image: Image, options: Options) -> None:
@@ -209,7 +221,7 @@ def images_read_by(one: Build, swarm: Swarm) -> list[str]:
     # These names replace images, so they are no dependencies of their own.
     options.contexts.update(dict.fromkeys(one.service_contexts, ""))
     text, found = text_of(one) or read_dockerfile(Path(one.context), dockerfile_of(one)), []
-    for architecture in sorted({swarm.own, *map(architecture_of, swarm.nodes)}):
+    for architecture in sorted({swarm.own, *filter(None, map(architecture_of, swarm.nodes))}):
         options.platform = f"linux/{architecture}"
         found += images_used(text, options)
     return list(dict.fromkeys(found))
