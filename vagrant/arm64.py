@@ -198,8 +198,8 @@ def compose_file(folder: Path, *services: tuple[str, int, str]) -> None:
 def build(here: Scene) -> None:
     here.typed.say("\n# A stack is built for both architectures. A service that cannot be stays on amd64, and says so.")
     compose_file(here.where / "shop", ("both", 8081, STEP), ("intel", 8082, "uname -m | grep x86_64"))
-    deploy = "cd /shared/shop && flota stack deploy --quiet -c compose.yml"
-    expect(here.ann(f"{deploy} --build shop"), "service shop_intel runs only on amd64: its build for arm64 failed")
+    deployed = here.ann("cd /shared/shop && flota stack deploy --quiet --build -c compose.yml shop")
+    expect(deployed, "service shop_intel runs only on amd64: its build for arm64 failed")
     here.serves(8081, EVERYWHERE)
     here.serves(8082, {page for page in EVERYWHERE if page.startswith("amd")})
 
@@ -209,7 +209,7 @@ def follow(here: Scene) -> None:
     compose_file(here.where / "site", ("both", 8083, STEP))
     commit = "git init -qb main; git add .; git -c user.name=test -c user.email=test@localhost commit -qm site"
     run("env", "-C", str(here.where / "site"), "sh", "-ec", commit)
-    here.ann(f"flota stack follow --branch main site {REPOSITORY}")
+    here.ann(f"flota stack follow --git {REPOSITORY} --branch main site")
     here.serves(8083, EVERYWHERE)
     here.ann("flota service ls")
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from flota.v1.image_references import ImageReference
     from flota.v1.local_pb2 import ResolveImageRequest, ResolveImageResponse
     from flota.v1.objects_pb2 import Service
-    from flota.v1.specs_pb2 import ServiceSpec
+    from flota.v1.specs_pb2 import ImageVariant, ServiceSpec
     from flota.v1.types_pb2 import Platform
 
 # Seconds for one registry.
@@ -41,6 +41,8 @@ class _Pinned(NamedTuple):
     named_at: int = 0
     # For such an image: the stack that it was built for, if any.
     built_for: str = ""
+    # Of a service that has the image.
+    variants: tuple[ImageVariant, ...] = ()
 
 
 class _NotPinned(Exception):
@@ -73,6 +75,7 @@ def _set(spec: ServiceSpec, found: _Pinned) -> None:
     spec.task.container.image = found.image
     if not spec.task.placement.platforms:
         spec.task.placement.platforms.extend(found.platforms)
+    spec.task.container.image_variants.extend(found.variants)
 
 
 async def pin_all(
@@ -95,7 +98,6 @@ async def pin_all(
     wanted: dict[str, list[ServiceSpec]] = {}
     # By service name.
     running: dict[str, _Pinned] = {}
-    with_variants = {one.spec.task.container.image for one in there.values() if variants_of(one.spec.task)}
     for spec in specs:
         stored = there.get(spec.annotations.name)
         image = spec.task.container.image
@@ -104,7 +106,8 @@ async def pin_all(
             wanted.setdefault(image, []).append(spec)
             if same and stored is not None:
                 task = stored.spec.task
-                running[spec.annotations.name] = _Pinned(task.container.image, tuple(task.placement.platforms))
+                platforms, variants = tuple(task.placement.platforms), tuple(variants_of(task))
+                running[spec.annotations.name] = _Pinned(task.container.image, platforms, variants=variants)
     turns = asyncio.Semaphore(_AT_ONCE)
 
     async def one(image: str) -> list[str]:
@@ -121,7 +124,8 @@ async def pin_all(
             for spec in wanted[image]:
                 current = running.get(spec.annotations.name, fallback)
                 # An image that only nodes have is for one architecture.
-                if current.image in with_variants and (found.named_at or "@" not in found.image):
+                is_of_nodes = found.named_at or "@" not in found.image
+                if is_of_nodes and any(variant.image == current.image for variant in current.variants):
                     _set(spec, current)
                     warnings.append(
                         f"service {spec.annotations.name} keeps its images for several architectures "

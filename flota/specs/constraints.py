@@ -18,7 +18,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from flota.specs.errors import SpecError
-from flota.v1.platforms import normal_architecture
+from flota.v1.platforms import normal_architecture, platform_fits
 from flota.v1.types_pb2 import NodeRole
 
 if TYPE_CHECKING:
@@ -192,7 +192,10 @@ def task_fits(task: Task, node: Node) -> bool:
 
 
 def service_fits(spec: ServiceSpec, node: Node) -> bool:
-    """Likewise, for the tasks of a service's spec."""
-    expressions = spec.task.placement.constraints
+    """Likewise for the tasks of a service's spec, and whether the node has one of its platforms."""
+    placement = spec.task.placement
+    if not platform_fits([(one.os, one.architecture) for one in placement.platforms], node):
+        return False
+    expressions = placement.constraints
     is_global = spec.HasField("global") or spec.HasField("global_job")
     return node_fits(expressions, node) and is_admitted(expressions, node, is_global=is_global)

@@ -21,6 +21,7 @@ from flota.specs.rules.task import OVER_NODES, unknown_keys
 from flota.specs.schedules import schedule_warnings
 from flota.specs.services.replicas import replicas_of, scale_refusal
 from flota.specs.services.secret_variables import unexpanded_reference
+from flota.specs.services.task_images import platform_warnings
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     CreateServiceResponse,
@@ -147,6 +148,7 @@ class Services(ControlBase):
             *_warnings(service.spec),
             *schedule_warnings(service),
             *too_small(self._store, service),
+            *platform_warnings(service.spec, self._store.nodes),
             *route_warnings(self._door_nodes(), on_proxy_ports(self._store), service.spec),
         ]
 

@@ -9,7 +9,6 @@ alone whatever becomes of what it depends on: restarts and more replicas do not 
 from flota.manager.orchestrator.rollout.gate_status import is_at_barrier
 from flota.manager.orchestrator.tasks import is_gone, must_leave
 from flota.manager.store import ReadTables
-from flota.specs.constraints import node_fits
 from flota.specs.ownership import STACK
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
@@ -21,6 +20,7 @@ from flota.specs.services.service_tasks import (
     is_scheduled,
     without_one_offs,
 )
+from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import is_replica, is_terminal
@@ -106,11 +106,7 @@ def _is_met(other: Service, condition: "Dependency.Condition.ValueType", tables:
         return len(there) >= other.spec.replicated_job.total_completions
     if mode == "replicated":
         return len(there) >= replicas_of(other)
-    wanted = {
-        node.id
-        for node in tables.nodes
-        if not must_leave(node) and node_fits(other.spec.task.placement.constraints, node)
-    }
+    wanted = {node.id for node in tables.nodes if not must_leave(node) and may_run_on(other.spec.task, node)}
     return bool(wanted) and wanted <= there
 
 

@@ -1,7 +1,8 @@
-"""Global services: one task on every node that fulfils the constraints and takes tasks.
+"""Global services: one task on every node that fulfils the constraints, has one of the platforms and takes tasks.
 
 Pure: given a service, its tasks and all nodes, what is to be written. A task's node is fixed when it is made; the
-scheduler only checks that it fits. Semantics: SwarmKit's manager/orchestrator/global.
+scheduler only checks that it fits. Semantics: SwarmKit's manager/orchestrator/global, which ignores platforms and
+so leaves a pending task on each node of another one.
 """
 
 from flota.manager.availability import availability
@@ -9,8 +10,8 @@ from flota.manager.orchestrator.own_spec import awaits_update, version_for_new_s
 from flota.manager.orchestrator.slots import Decision, World, by_slot, drop, end_trials, fill, give_up, reconcile
 from flota.manager.orchestrator.tasks import must_leave
 from flota.manager.orchestrator.update import updater
-from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
+from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 
@@ -20,11 +21,10 @@ def decide(service: Service, world: World) -> Decision:
     decision = Decision()
     slots = by_slot(service, world.tables.tasks.by("service", service.id), per_node=True)
     live, at_rest = [], []
-    constraints = service.spec.task.placement.constraints
     version = version_for_new_slots(service, world.tables)
     for node in world.tables.nodes:
         slot = slots.pop(node.id, None)
-        fits = node_fits(constraints, node) or (slot is not None and awaits_update(service, slot.live, node))
+        fits = may_run_on(service.spec.task, node) or (slot is not None and awaits_update(service, slot.live, node))
         if must_leave(node) or not fits:
             if slot is not None:
                 why = "its node does not take the service's tasks any longer"
@@ -39,7 +39,7 @@ def decide(service: Service, world: World) -> Decision:
                 reconcile(service, slot, world, decision)
             continue
         if slot is None or not slot.live:
-            if version is not None and node_fits(version.spec.task.placement.constraints, node):
+            if version is not None and may_run_on(version.spec.task, node):
                 why = f"{node_name(node)} takes tasks and fulfils the constraints"
                 decision.groups.append(fill(version, node.id, world, node.id, why))
             continue

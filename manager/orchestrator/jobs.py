@@ -20,9 +20,9 @@ from flota.manager.orchestrator.slots import (
     reconcile,
 )
 from flota.manager.orchestrator.tasks import must_leave
-from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_scheduled
+from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import NodeAvailability, TaskState
@@ -50,14 +50,14 @@ def decide_replicated(service: Service, world: World) -> Decision:
 
 
 def decide_global(service: Service, world: World) -> Decision:
-    """Run once on every node that takes tasks and fulfils the constraints."""
+    """Run once on every node that takes tasks, fulfils the constraints and has one of the platforms."""
     decision = Decision()
     slots = _slots(service, world, decision, per_node=True)
     for node in world.tables.nodes:
         slot = slots.pop(node.id, None)
         if (slot is not None and _is_complete(slot)) or node.id in world.undecided:
             continue
-        if must_leave(node) or not node_fits(service.spec.task.placement.constraints, node):
+        if must_leave(node) or not may_run_on(service.spec.task, node):
             if slot is not None:
                 give_up(service, slot.live, world, decision, "")
         elif slot is not None and slot.live:

@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterable
 from flota.specs.constraints import service_fits
 from flota.specs.order import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.platforms import platform_fits
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.task_states import is_one_off, is_replica
 from flota.v1.types_pb2 import ConfigChange, ConfigReference, RestartPolicy, TaskState
@@ -43,8 +42,7 @@ def is_outdated(service: Service, task: Task, node: Node | None) -> bool:
     if not task.node_id and task.spec.placement != placement:
         # It would be placed by its own.
         return True
-    platforms = [(one.os, one.architecture) for one in placement.platforms]
-    fits = node is None or (service_fits(service.spec, node) and platform_fits(platforms, node))
+    fits = node is None or service_fits(service.spec, node)
     return not fits or is_another(task.spec, wanted)
 
 

@@ -1,12 +1,13 @@
 """The images that a task needs, and the nodes that may have them."""
 
 import copy
+from collections.abc import Iterable
 
 from flota.specs.constraints import node_fits
 from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import architecture_of, platform_fits
-from flota.v1.specs_pb2 import ImageVariant, TaskSpec
+from flota.v1.specs_pb2 import ImageVariant, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import Mount
 
 
@@ -70,6 +71,18 @@ def may_run_on(spec: TaskSpec, node: Node) -> bool:
     """Whether the spec's constraints and platforms allow the node."""
     platforms = [(one.os, one.architecture) for one in spec.placement.platforms]
     return node_fits(spec.placement.constraints, node) and platform_fits(platforms, node)
+
+
+def platform_warnings(spec: ServiceSpec, nodes: Iterable[Node]) -> list[str]:
+    """A line if only its platforms keep a global service or job off some nodes."""
+    placement = spec.task.placement
+    if not placement.platforms or spec.WhichOneof("mode") not in ("global", "global_job"):
+        return []
+    skipped = (node for node in nodes if node_fits(placement.constraints, node) and not may_run_on(spec.task, node))
+    if not (others := sorted(set(map(architecture_of, skipped)) - {""})):
+        return []
+    platforms = ", ".join(f"{one.os or 'any'}/{one.architecture or 'any'}" for one in placement.platforms)
+    return [f"service {spec.annotations.name} gets no task on {', '.join(others)} nodes: it is for {platforms}"]
 
 
 def only_copy_warnings(service: Service) -> list[str]:

@@ -10,10 +10,10 @@ from flota.manager.orchestrator.tasks import is_heard, serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import WAITED, is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
-from flota.specs.constraints import node_fits
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import without_one_offs
+from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
@@ -28,9 +28,9 @@ class Stall:
 
 
 def is_excluded(service: Service, slot: Slot, world: World) -> bool:
-    """Whether it is a global service's slot on a node that the service's present constraints exclude."""
+    """Whether it is a global service's slot on a node that the service's present constraints or platforms exclude."""
     node = world.node(slot.key) if isinstance(slot.key, str) else None
-    return node is not None and not node_fits(service.spec.task.placement.constraints, node)
+    return node is not None and not may_run_on(service.spec.task, node)
 
 
 def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, world: World) -> Stall | None:

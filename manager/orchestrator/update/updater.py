@@ -227,7 +227,7 @@ class _Step:
                 free -= not gone or not self._has_passed(stopped_at(task) + self.plan.delay)
         if any(one.outcome is Outcome.WATCHED for one in self.verdicts.values()):
             return
-        why = "its node does not fulfil the service's new constraints"
+        why = "its node does not fulfil the service's new constraints or platforms"
         for slot in [slot for slot in slots if slot.key in self.resting][: max(0, free)]:
             self.decision.groups += drop(service, slot.live, _SHUTDOWN, world, why, UPDATE)
 

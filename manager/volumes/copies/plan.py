@@ -12,7 +12,6 @@ from flota.specs.constraints import service_fits
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import every, is_copied
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
-from flota.v1.platforms import platform_fits
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
 # Seconds for which a node that is down keeps its place: a new copy elsewhere is a transfer of the whole volume.
@@ -91,12 +90,7 @@ def reports(node: Node, name: str) -> bool:
 
 def may_run(service: Service, node: Node) -> bool:
     """Whether the service's task could go on from a copy on the node."""
-    placement = service.spec.task.placement
-    return (
-        node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-        and service_fits(service.spec, node)
-        and platform_fits([(one.os, one.architecture) for one in placement.platforms], node)
-    )
+    return node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE and service_fits(service.spec, node)
 
 
 def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collection[str] = ()) -> list[Node]:
