@@ -234,13 +234,13 @@ def _reason(error: object) -> str:
 def keep_mounts_pinned(specs: Sequence[ServiceSpec], there: Mapping[str, Service]) -> None:
     """Where a build has pinned a mount or step to a service's image, give it the image that this service gets now."""
     from flota.specs.image_ownership import image_key
-    from flota.specs.services.task_images import images_of
+    from flota.specs.services.task_images import images_on
     from flota.stacks.translation.names import IMAGE
 
     images = {image_key(spec.annotations.labels.get(IMAGE, "")): spec.task.container.image for spec in specs}
     for spec in specs:
         stored = there.get(spec.annotations.name)
-        former = images_of(stored.spec.task)[1:] if stored is not None else ()
+        former = images_on(stored.spec.task, None)[1:] if stored is not None else ()
         pinned = {image_key(one.partition("@")[0]): one for one in former if "@" in one}
         current = {key: images[key] if "@" in images[key] else pinned[key] for key in pinned.keys() & images.keys()}
         for mount in spec.task.container.mounts:

@@ -160,9 +160,12 @@ class Agent(local_pb2_grpc.AgentServicer):
         self.resolved: list[local_pb2.ResolveImageRequest] = []
         # What every image of a registry is for.
         self.platforms: list[Platform] = []
+        # When the node's images got their names, in seconds since 1970.
+        self.named_at = 0
+        self.description = local_pb2.AgentStatusResponse().description
 
     async def Status(self, request: Any, context: Any) -> local_pb2.AgentStatusResponse:
-        return local_pb2.AgentStatusResponse()
+        return local_pb2.AgentStatusResponse(description=self.description)
 
     async def ListImages(self, request: Any, context: Any) -> local_pb2.ListImagesResponse:
         return local_pb2.ListImagesResponse(images=self.images)
@@ -187,7 +190,7 @@ class Agent(local_pb2_grpc.AgentServicer):
                 self.built = request.options
             self.received += request.data
         yield local_pb2.BuildImageMessage(output=b"STEP 1/1: FROM busybox\n")
-        yield local_pb2.BuildImageMessage(image=Image(id="sha256:" + "ab" * 32))
+        yield local_pb2.BuildImageMessage(image=Image(id="sha256:" + "ab" * 32, platform=self.description.platform))
 
     async def PullImage(self, request: Any, context: Any) -> AsyncIterator[local_pb2.PullImageMessage]:
         self.pulled = request
@@ -219,7 +222,9 @@ class Agent(local_pb2_grpc.AgentServicer):
         self.resolved.append(request)
         for image in self.images:
             if request.reference in image.references and not image.digests:
-                return local_pb2.ResolveImageResponse(digest=image.id, platforms=self.platforms)
+                answer = local_pb2.ResolveImageResponse(digest=image.id, platforms=self.platforms)
+                answer.named_at.FromSeconds(self.named_at)
+                return answer
         if request.reference not in self.registry:
             raise Unavailable("registry docker.io cannot be reached: no such host")
         return local_pb2.ResolveImageResponse(digest=self.registry[request.reference], platforms=self.platforms)
@@ -300,6 +305,11 @@ class NodeDisks(disks_pb2_grpc.NodeDisksServicer):
 
     def __init__(self) -> None:
         self.images: dict[str, list[Image]] = {}
+        self.built = Image()
+
+    async def BuildImage(self, requests: Any, context: Any) -> AsyncIterator[local_pb2.BuildImageMessage]:
+        await anext(requests)
+        yield local_pb2.BuildImageMessage(image=self.built)
 
     async def ListImages(self, request: Any, context: Any) -> local_pb2.ListImagesResponse:
         return local_pb2.ListImagesResponse(images=self.images.get(request.node_id))

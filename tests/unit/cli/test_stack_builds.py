@@ -8,21 +8,10 @@ from flota.client.image_pins import keep_mounts_pinned
 from flota.client.stacks.building import run_builds, use_images
 from flota.stacks.build_architectures import Swarm
 from flota.stacks.errors import ComposeError
-from flota.stacks.translation.stack import translate
 from flota.v1.objects_pb2 import Service
-from tests.unit.stacks.help import project
+from tests.unit.cli.built_stacks import BUILT, inline, stack_of
 
 AMD64 = Swarm("amd64")
-BUILT = "sha256:" + "ab" * 32
-
-
-def stack_of(**services):
-    text = "services:\n" + "".join(f"  {name}: {{{keys}}}\n" for name, keys in services.items())
-    return translate(project(text), "shop", building=True)
-
-
-def inline(dockerfile, more=""):
-    return f'build: {{dockerfile_inline: "{dockerfile}", {more}}}'
 
 
 async def run_all(stack):

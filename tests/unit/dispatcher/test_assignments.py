@@ -115,6 +115,16 @@ def comparable(held: Held) -> dict[tuple[str, ...], Any]:
     return result
 
 
+async def test_a_node_is_told_the_image_for_its_architecture() -> None:
+    world, arm, made = World(), Node(id="w1"), task("t1", "w1")
+    arm.description.platform.architecture = "aarch64"
+    made.spec.container.image = "app@sha256:1"
+    made.spec.container.image_variants.add(image="app@sha256:1", architecture="arm64", id="sha256:2")
+    await world.put(arm, made)
+    for held in (world.tell("w1"), world.anew("w1")):
+        assert held["task", "t1"].spec.container.image == "app@sha256:2"
+
+
 def ingress() -> Network:
     """The ingress network, with its subnet."""
     made = network("n0")

@@ -127,6 +127,12 @@ def test_a_build_goes_to_a_node_with_room_and_by_preference_not_to_the_leader(no
     assert (found and found.id) == chosen
 
 
+def test_a_build_for_another_architecture_goes_to_a_node_that_has_it_and_can_build():
+    nodes = [node("m1"), node("w1", architecture="aarch64", version="0.2.0"), node("w2", architecture="aarch64")]
+    assert choose(nodes, nodes[0], "shop", {}, "arm64").id == "w2"
+    assert choose(nodes[:2], nodes[0], "shop", {}, "arm64") is None
+
+
 def test_a_reserved_node_builds_only_if_it_leads_and_no_other_can():
     nodes = [node("m1"), node("m2"), node("w1")]
     for reserved, chosen in ((nodes[2], "m2"), (nodes[1], "m1"), (nodes[0], "m1")):

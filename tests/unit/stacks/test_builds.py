@@ -68,6 +68,7 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
         inline="FROM x",
         target="t",
         platform="linux/amd64",
+        architectures=("amd64",),
         pull=True,
         no_cache=True,
         arguments={"A": "1", "HERE": "yes"},
@@ -112,9 +113,7 @@ def test_load_names_built_images_on_request() -> None:
     assert loaded.tree["services"]["Web"]["image"] == "shop-web"
 
 
-@pytest.mark.parametrize(
-    "keys", ["platforms: [linux/arm64, linux/amd64]", "dockerfile: ''", "provenance: '', sbom: ''"]
-)
+@pytest.mark.parametrize("keys", ["platforms: []", "dockerfile: ''", "provenance: '', sbom: ''"])
 def test_keys_that_ask_for_no_more_than_the_default(keys: str) -> None:
     text = "services: {{web: {{build: {{dockerfile_inline: FROM x, {}}}}}}}"
     assert built(text.format(keys)).builds == built(text.format("")).builds

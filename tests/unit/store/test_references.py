@@ -18,6 +18,7 @@ NOT_INDEXED = {
         Service.image_limits Task.image_limits
     """,
     "hooks that cannot have an image": "ContainerSpec.post_start ContainerSpec.pre_stop",
+    "indexed with the images that a task needs": "ContainerSpec.image_variants",
     "repeats an id that is indexed": "SecretReference.secret_name ConfigReference.config_name",
     "a record of the past": """
         Decision.by TaskStatus.applied_by StackRun.started_by Acknowledgement.by Renumbering.network_ids

@@ -1,0 +1,190 @@
+"""Stacks with `build:` in a swarm of amd64 and arm64 nodes: what is built where, and what each node gets."""
+
+import copy
+
+import pytest
+
+from flota.client.errors import ClientError
+from flota.client.stacks.building import run_builds, use_images
+from flota.specs.services.task_images import for_node, images_of
+from flota.stacks.build_architectures import Swarm
+from flota.v1.local_pb2 import Image
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.types_pb2 import NodeState, Placement, Platform
+from tests.unit.cli.built_stacks import BUILT, inline, stack_of
+
+BUILD, BOTH = inline("FROM x"), ["amd64", "arm64"]
+FOR_ARM = "sha256:" + "cd" * 32
+
+
+def node(architecture, state=NodeState.NODE_STATE_READY):
+    made = Node(id=architecture)
+    made.status.state = state
+    if architecture:
+        made.description.platform.os, made.description.platform.architecture = "linux", architecture
+    return made
+
+
+AMD, ARM = node("x86_64"), node("aarch64")
+# The last node has not described itself yet.
+MIXED = Swarm("amd64", [AMD, ARM, node("")])
+
+
+def constrained(constraint):
+    return f"{BUILD}, deploy: {{placement: {{constraints: [{constraint}]}}}}"
+
+
+def architectures(spec):
+    return [one.architecture for one in spec.task.placement.platforms]
+
+
+async def build(stack, swarm=MIXED, fails=()):
+    """Return the options by service and architecture, and the warnings."""
+    ran = {}
+
+    async def run(one, options):
+        architecture = options.platform.split("/")[1]
+        assert (one.service, architecture) not in ran
+        ran[one.service, architecture] = options
+        if (one.service, architecture) in fails:
+            raise ClientError("it broke")
+        return f"{one.names[0]}@{one.service}-{architecture}"
+
+    return ran, use_images(stack, await run_builds(stack, run, swarm), swarm)
+
+
+@pytest.mark.parametrize(
+    ("service", "wanted"),
+    [
+        (BUILD, BOTH),
+        (constrained("node.platform.arch==arm64"), ["arm64"]),
+        (constrained("node.platform.arch==aarch64"), ["arm64"]),
+        (constrained("node.labels.not==yet"), BOTH),
+        (f"{BUILD}, platform: linux/arm64/v8", ["arm64"]),
+        (f"{BUILD}, platform: linux/x86_64", ["amd64"]),
+        (inline("FROM x", "platforms: [linux/amd64, linux/arm64/v8, linux/riscv64]"), BOTH),
+    ],
+)
+async def test_an_image_is_built_once_for_each_architecture_on_which_its_service_may_run(service, wanted):
+    stack = stack_of(web=service)
+    ran, warnings = await build(stack)
+    assert (sorted(ran), warnings) == ([("web", one) for one in wanted], [])
+    assert architectures(stack.services[0]) == wanted
+
+
+async def test_a_platform_that_no_node_has_is_not_replaced():
+    stack = stack_of(web=f"{BUILD}, platform: linux/riscv64")
+    await build(stack)
+    assert architectures(stack.services[0]) == ["riscv64"]
+
+
+async def test_a_node_gets_its_own_images_and_no_variants():
+    stack = stack_of(web=BUILD + ", volumes: [{type: image, source: shop-data, target: /data}]", data=inline("FROM y"))
+    await build(stack)
+    task = Task(spec=next(one.task for one in stack.services if one.annotations.name == "shop_web"))
+    task.spec.container.pre_start.add(image=task.spec.container.image)
+    for one, name in ((AMD, "amd64"), (ARM, "arm64")):
+        web, data = f"shop-web@web-{name}", f"shop-data@data-{name}"
+        assert images_of(for_node(task, one).spec) == [web, data, web]
+        assert not for_node(task, one).spec.container.image_variants
+
+
+async def test_a_base_is_built_for_the_architectures_of_what_is_built_on_it():
+    ran, _ = await build(stack_of(api=inline("FROM shop-core"), core=f"{BUILD}, platform: linux/amd64"))
+    assert [ran["api", one].image_ids["shop-core"] for one in BOTH] == ["core-amd64", "core-arm64"]
+
+
+async def test_services_stay_on_the_architecture_that_their_images_have_and_say_so():
+    mounts = "image: nginx, volumes: [{type: image, source: shop-core, target: /data}]"
+    stack = stack_of(api=inline("FROM shop-core"), core=BUILD, front=mounts)
+    _, warnings = await build(stack, fails={("core", "arm64")})
+    assert [architectures(spec) for spec in stack.services] == [["amd64"]] * 3
+    start = "runs only on amd64: its build for arm64 failed"
+    assert sorted(warnings) == [
+        f"service shop_api {start}: it is built on the image of core, which has failed",
+        f"service shop_core {start}: it broke",
+        f"service shop_front {start}: it broke",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("service", "swarm", "reason"),
+    [
+        (inline("FROM x", "platforms: [linux/amd64]"), MIXED, "the platforms of its build do not include arm64"),
+        (BUILD, Swarm("amd64", [AMD, ARM], has_variants=False), "a build for arm64 needs feature level 5"),
+    ],
+)
+async def test_an_architecture_that_is_not_built_is_named(service, swarm, reason):
+    ran, [warning] = await build(stack_of(web=service), swarm)
+    assert list(ran) == [("web", "amd64")]
+    assert warning.startswith(f"service shop_web runs only on amd64: {reason}")
+
+
+async def test_a_failed_build_takes_no_service_off_its_active_nodes():
+    before = {"shop_web": Placement(platforms=[Platform(os="linux", architecture=one) for one in BOTH])}
+    with pytest.raises(ClientError, match="it broke"):
+        await build(stack_of(web=BUILD), Swarm("amd64", [AMD, ARM], before), fails={("web", "arm64")})
+    swarm = Swarm("amd64", [AMD, node("aarch64", NodeState.NODE_STATE_DOWN)], before)
+    assert (await build(stack_of(web=BUILD), swarm, fails={("web", "arm64")}))[1]
+
+
+async def test_a_service_is_not_moved_off_its_platform():
+    stack = stack_of(web=f"{BUILD}, platform: linux/arm64")
+    with pytest.raises(ClientError, match="shop_web has no image for the nodes on which it may run"):
+        await build(stack, Swarm("amd64", [AMD, ARM], has_variants=False))
+
+
+@pytest.fixture
+def deploy(swarm, flota, tmp_path):
+    """Deploys a stack of services that share one image."""
+    swarm.agent.description.platform.CopyFrom(Platform(os="linux", architecture="amd64"))
+    (tmp_path / "Dockerfile").write_text("FROM busybox")
+
+    def run(*flags, services=("web",)):
+        texts = (f"  {name}: {{image: app, build: ., deploy: {{replicas: 0}}}}\n" for name in services)
+        (tmp_path / "compose.yml").write_text("services:\n" + "".join(texts))
+        done = flota("stack", "deploy", "-d", *flags, "-c", str(tmp_path / "compose.yml"), "shop")
+        assert done.status == 0, done.err
+        return done
+
+    return run
+
+
+def add_arm(swarm):
+    swarm.run(swarm.cluster.add_node("arm1"))
+    added = copy.deepcopy(swarm.cluster.node("arm1"))
+    added.description.platform.architecture = "aarch64"
+    swarm.run(swarm.cluster.put(added))
+    swarm.disks.built = Image(id=FOR_ARM)
+
+
+def deployed(swarm, name="shop_web"):
+    spec = swarm.cluster.service(name).spec
+    return architectures(spec), [image.partition("@")[2] for image in images_of(spec.task)]
+
+
+def test_the_next_build_includes_a_new_architecture_and_a_rollback_takes_it_away(swarm, flota, deploy):
+    deploy("--build")
+    add_arm(swarm)
+    deploy("--build")
+    assert deployed(swarm) == (BOTH, [BUILT, FOR_ARM])
+    assert "it has other images for arm64" in flota("stack", "export", "shop").err
+    assert flota("stack", "rollback", "-d", "shop").status == 0
+    assert deployed(swarm) == (["amd64"], [BUILT])
+
+
+def test_a_deploy_without_builds_keeps_the_images_of_all_architectures(swarm, deploy):
+    add_arm(swarm)
+    deploy("--build")
+    # As when the arm64 node is down: the name leads only to this node's image.
+    swarm.agent.registry, swarm.agent.images = {}, [Image(id=BUILT, references=["app"])]
+    swarm.agent.platforms, swarm.agent.named_at = [Platform(os="linux", architecture="amd64")], 1
+    assert "shop_web keeps its images for several architectures" in deploy(services=("web", "new")).err
+    assert deployed(swarm) == deployed(swarm, "shop_new") == (BOTH, [BUILT, FOR_ARM])
+
+
+def test_a_global_service_says_which_nodes_it_skips(swarm, flota):
+    add_arm(swarm)
+    swarm.agent.registry, swarm.agent.platforms = {"app": BUILT}, [Platform(os="linux", architecture="amd64")]
+    done = flota("service", "create", "-d", "--name", "web", "--mode", "global", "app")
+    assert "service web gets no task on arm64 nodes: it is for linux/amd64" in done.err
