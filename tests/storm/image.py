@@ -152,7 +152,7 @@ def _layer(debian: Path, image: Image, root: Path) -> Path:
     shutil.copy(busybox.executable(), root / "bin/busybox")
     subprocess.run(["chroot", root, "/bin/busybox", "--install", "-s", "/bin"], check=True)
     if image.finish:
-        subprocess.run([shutil.which("chroot"), root, *image.finish], check=True, env={"PATH": "/usr/bin:/bin"})
+        subprocess.run(["chroot", root, *image.finish], check=True, env={"PATH": "/usr/sbin:/usr/bin:/bin"})
     layer = root.with_suffix(".tar")
     subprocess.run(["tar", "--numeric-owner", "-C", root, "-cf", layer, "."], check=True)
     return layer
