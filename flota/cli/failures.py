@@ -21,6 +21,8 @@ _OUT_OF_RANGE = "Value out of range: "
 FAILED = 1
 USAGE = 125
 INTERRUPTED = 130
+# What a shell reports for SIGPIPE.
+OUTPUT_CLOSED = 141
 
 
 class CommandFailed(ClientError):
@@ -36,6 +38,11 @@ class BadFlag(CommandFailed, InvalidInput):
 
     def __init__(self, message: str) -> None:
         super().__init__(message, USAGE)
+
+
+def discard_output() -> None:
+    """After the reader of the output (head, less) has closed the pipe, so that the flush at exit does not fail."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def report(error: BaseException) -> int:

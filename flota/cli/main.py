@@ -13,7 +13,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.variables import COMPLETE_VARIABLE
-from flota.cli.failures import report
+from flota.cli.failures import discard_output, report
 from flota.cli.groups import Group, Lazy
 from flota.cli.output.screen import guarded
 from flota.client.addresses import DEFAULT_HOST
@@ -138,8 +138,7 @@ def _run(argv: list[str] | None) -> int:
             root.invoke(ctx)
         sys.stdout.flush()
     except BrokenPipeError:
-        # The reader of the output (head, less) has closed the pipe.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        discard_output()
         return 0
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.ctx.get_help())

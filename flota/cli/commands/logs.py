@@ -46,13 +46,16 @@ async def logs(session: Session, /, name: str, grep: str | None, purge: bool, **
     if grep or purge:
         await _require_archive(session)
     found, names = await _resolve(session, name)
+    is_search = bool(grep) or flags["since"] is not None
     if purge:
         await _purge(session, name, names)
     elif isinstance(found, Task):
-        await show_logs(session, task_ids=[found.id], largest=found.slot, grep=grep or "", **flags)
+        # What is searched for in a slot is often in an earlier task, such as the first run of a crash loop.
+        earlier = names if is_search and found.slot and "." in name else None
+        await show_logs(session, task_ids=[found.id], largest=found.slot, archived=earlier, grep=grep or "", **flags)
     elif found:
         # The last lines of each of a week's tasks would bury those of the present ones.
-        only_newest = flags["tail"] != "all" and not grep and flags["since"] is None
+        only_newest = flags["tail"] != "all" and not is_search
         await show_logs(
             session,
             service_ids=[service.id for service in found],

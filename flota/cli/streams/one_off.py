@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import grpc
 
-from flota.cli.failures import FAILED, INTERRUPTED, CommandFailed
+from flota.cli.failures import FAILED, INTERRUPTED, OUTPUT_CLOSED, CommandFailed, discard_output
 from flota.cli.streams.exec_session import Conversation
 from flota.client.reconnect import until_true
 from flota.client.session import Session
@@ -119,6 +119,11 @@ class _Client:
         conversation = Conversation(self._session.tasks.Attach(), start, b"", interrupts=True)
         try:
             await conversation.hold()
+        except BrokenPipeError:
+            # Other commands then exit with 0, which here would say that the program has succeeded.
+            discard_output()
+            self.given_up = OUTPUT_CLOSED
+            return True
         except grpc.aio.AioRpcError as error:
             if error.code() in _NOT_RUNNING:
                 self.refusal = error.details() or ""

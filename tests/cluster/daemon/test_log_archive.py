@@ -24,6 +24,8 @@ def test_each_line_once_after_updates_removal_and_a_reboot(make_lab: Callable[..
         if number:
             m1.flota("service", "update", "-d", "--update-monitor=0s", f"--env-add=N={number}", "shop_web")
         wait_until(lambda number=number: search() == lines[: number + 1], f"line {number}", step=0.3)
+    assert search("shop_web.1") == lines
+    assert m1.flota("logs", "--raw", "shop_web.1").splitlines() == [lines[-1], "noise"]
     m1.flota("service", "scale", "-d", "shop_web=0")
     wait_until(lambda: not list(w1.disk.glob("flota/tasks/*")), "all tasks are removed")
     assert search("shop_web") == search("shop_web.1") == lines

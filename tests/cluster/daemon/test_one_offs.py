@@ -95,6 +95,9 @@ def test_run_has_the_services_settings_and_gives_all_output_and_the_exit_status(
     assert "hidden" not in scene.root("logs", "shop_web")
     unread = scene.ann("run", "-i", "shop_web", "head", "-n1", input="line\n" * 1_000_000)
     assert (unread.returncode, unread.stdout, unread.stderr) == (0, "line\n", "")
+    cut_off = 'flota -c ann run shop_web seq 200000 | head -n1; echo "${PIPESTATUS[0]}"'
+    piped = scene.laptop.node.run([*scene.laptop.env, "bash", "-c", cut_off], "", 180)
+    assert (piped.stdout, piped.stderr) == ("1\n141\n", "")
     assert "options go before the service" in scene.ann("run", "shop_web", "-it", "sh").stderr
     missing = scene.ann("run", "shop_web", "--", "nonesuch")
     assert missing.returncode == 1
