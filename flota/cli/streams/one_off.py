@@ -23,6 +23,8 @@ from flota.v1.types_pb2 import TaskState
 _REPORT_TIMEOUT = 60.0
 # gRPC reports INTERNAL when a write notices the break first.
 _BROKEN = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL)
+# The beginning of an error that says no more than the exit status.
+_OWN_EXIT = "task: non-zero exit"
 _NOT_RUNNING = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
 
 
@@ -51,11 +53,11 @@ async def follow(session: Session, task: Task) -> int:
     except TimeoutError:
         raise CommandFailed(client.refusal or f"the node has not reported how task {task_name(task)} ended") from None
     status = exit_status(task)
+    if why := kill_reason(task):
+        session.warn(why)
     if not client.has_all_output and not task.spec.container.tty:
         problem = "the connection to it was interrupted: a part of its input or output may be missing"
         raise CommandFailed(f"the command ended with status {status}, but {problem}", status or FAILED)
-    if task.status.container.oom_killed:
-        session.warn(task.status.error)
     return status
 
 
@@ -71,6 +73,13 @@ def exit_status(task: Task) -> int:
     decided = task.decisions[-1].text if task.interrupted and task.decisions else ""
     reason = ": ".join(dict.fromkeys(filter(None, (decided, status.error)))) or "its node stopped it"
     raise CommandFailed(f"task {task_name(task)} did not complete: {reason}")
+
+
+def kill_reason(task: Task) -> str:
+    """Why the node killed a program that has an exit status: memory, a full disk or a lease. Else empty."""
+    status = task.status
+    is_own_exit = status.error.startswith(_OWN_EXIT) and not status.container.oom_killed
+    return status.error if status.state == TaskState.TASK_STATE_FAILED and not is_own_exit else ""
 
 
 def _is_over(task: Task) -> bool:

@@ -74,3 +74,4 @@ def files_are_the_services_own(m1: LabNode) -> None:
     wait_until(lambda: len(said()) == 7, "it sees the new content", 60)
     seen = ["0 400 /run/secrets/key", "1000 440 /page", "0 755 /tools/bin/busybox", "key", "page-1"]
     assert said() == [*seen, "page-2", "1000 440 /page"]
+    assert m1.flota("debug", "files", "--image", "busybox", "--", "cat", "/proc/1/root/run/secrets/key") == "key\n"

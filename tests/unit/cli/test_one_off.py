@@ -3,8 +3,9 @@
 import pytest
 
 from flota.cli.failures import CommandFailed
-from flota.cli.streams.one_off import exit_status
+from flota.cli.streams.one_off import exit_status, kill_reason
 from flota.v1.objects_pb2 import Task
+from flota.worker.runtime.container import Exit
 
 
 @pytest.mark.parametrize(
@@ -21,3 +22,18 @@ from flota.v1.objects_pb2 import Task
 def test_an_exit_code_of_0_is_no_success_for_a_task_that_did_not_complete(fields, said):
     with pytest.raises(CommandFailed, match=said):
         exit_status(Task(**fields))
+
+
+@pytest.mark.parametrize(
+    ("error", "oom_killed", "is_shown"),
+    [
+        (Exit(137).describe(), False, False),
+        (Exit(137, oom_killed=True).describe(), True, True),
+        ("evicted: the disk is nearly full", False, True),
+        ("killed: its node could not renew its lease", False, True),
+    ],
+)
+def test_a_kill_by_the_node_is_explained(error, oom_killed, is_shown):
+    container = {"exit_code": 137, "oom_killed": oom_killed}
+    task = Task(status={"state": "TASK_STATE_FAILED", "error": error, "container": container})
+    assert (exit_status(task), kill_reason(task)) == (137, error if is_shown else "")
