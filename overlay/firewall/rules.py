@@ -23,6 +23,7 @@ GATE = "flota-gate"
 # The table of ingress/allow_lists.py.
 ALLOW_LISTS = "flota-allow"
 SEGMENT_SIZES = "table bridge flota-mss"
+MARK_REMOVAL = "chain routed"
 _MAP = re.compile(r"^\tmap (\w+) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
 
 
@@ -184,6 +185,19 @@ table inet {GATE} {{
 """
 
 
+def mark_removal() -> str:
+    """For a network's namespace: clears the marks of `network_rules` after routing.
+
+    The node's own routing rules would otherwise apply them to the VXLAN packet, and VPNs have rules for marks:
+    Tailscale keeps those with 0x08 as their second byte out of its tunnel.
+    """
+    return f"""
+table inet flota {{ {MARK_REMOVAL} {{ type filter hook postrouting priority mangle; policy accept; }}; }}
+flush chain inet flota routed
+add rule inet flota routed meta mark set 0
+"""
+
+
 def network_rules() -> str:
     """For a network's namespace: what leaves it does so under the address of its end of the uplink.
 
@@ -191,24 +205,19 @@ def network_rules() -> str:
     the connection a mark, and replies are routed by it (segment.py). Each is also a zone of connection tracking, for
     the uplink only: a client may use one source port through several nodes, and where such connections meet at one
     task the kernel then sees that they are two, and gives the second another port.
-
-    The mark is cleared after routing. The node's own routing rules would otherwise apply it to the VXLAN packet, and
-    VPNs have rules for marks: Tailscale keeps those with 0x08 as their second byte out of its tunnel.
     """
-    return """
+    rules = """
 table inet flota {
     map published { type inet_proto . inet_service : verdict; }
     map entries { type ether_addr : mark; }
     map zones { typeof ether saddr : ct zone; }
     chain zones { type filter hook prerouting priority raw; policy accept; }
     chain marks { type filter hook prerouting priority mangle; policy accept; }
-    chain routed { type filter hook postrouting priority mangle; policy accept; }
     chain prerouting { type nat hook prerouting priority dstnat; policy accept; }
     chain postrouting { type nat hook postrouting priority srcnat; policy accept; }
 }
 flush chain inet flota zones
 flush chain inet flota marks
-flush chain inet flota routed
 flush chain inet flota prerouting
 flush chain inet flota postrouting
 table inet flota {
@@ -219,9 +228,6 @@ table inet flota {
         iifname "br0" ct state new ct mark set ether saddr map @entries
         iifname "br0" ct direction reply ct mark != 0 meta mark set ct mark
     }
-    chain routed {
-        meta mark set 0
-    }
     chain prerouting {
         iifname "out0" meta l4proto . th dport vmap @published
     }
@@ -230,6 +236,7 @@ table inet flota {
     }
 }
 """
+    return rules + mark_removal()
 
 
 def inner_rules(near: str, near_ipv6: str = "") -> str:

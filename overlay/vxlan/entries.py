@@ -25,6 +25,7 @@ class Entries:
     def __init__(self, path: Path, home: int, routes: RouteSocket) -> None:
         self.bridge = 0
         self.vxlan = 0
+        self.own_mac = ""
         self.versions: tuple[int, ...] = (4,)
         self._path = path
         self._home = home
@@ -104,6 +105,10 @@ class Entries:
         messages = []
         for mac, vtep in change.drop_endpoints:
             messages += [self._forget_endpoint(mac, vtep, _MASTER), self._forget_endpoint(mac, vtep, _SELF)]
+            if mac == self.own_mac:
+                # Another node had the same MAC. Without its own entry the bridge receives nothing.
+                what = f"forwarding entry {mac} of the bridge"
+                messages.append(netlink.put_neighbour(what, socket.AF_BRIDGE, self.bridge, _PERMANENT, mac, "", _SELF))
         messages += [self._forget_neighbour(address) for address in change.drop_neighbours]
         for mark in change.drop_marks:
             for version in self.versions:

@@ -232,6 +232,7 @@ class Segment:
         """Follow the node's address and the MTU between nodes, with these tasks attached. Raises KernelRefused."""
         self._entries.avoid(_ipv4_subnets(network))
         fit = mac, _, mtu, _ = self._fit(network)
+        self._entries.own_mac = mac
         if fit == self._fitted or is_local(network.spec):
             return
         bridge = self._routes.interfaces()["br0"]
@@ -324,6 +325,9 @@ class Segment:
             self._set_up()
             self._limit_segment_size(network)
             if network.spec.internal or "table inet flota\n" in libnftables.load("list tables inet"):
+                if network.spec.ingress and firewall.MARK_REMOVAL not in libnftables.load("list chains inet"):
+                    # A release before 0.3.0 made the network.
+                    libnftables.load(firewall.mark_removal())
                 return not had_uplink
             libnftables.load(firewall.network_rules())
         self._entries.mark()

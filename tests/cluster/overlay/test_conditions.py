@@ -6,6 +6,7 @@ import socket
 
 import pytest
 
+from flota.overlay.addresses import node_mac
 from flota.overlay.kernel.namespaces import entered
 from flota.overlay.kernel.threads import open_home
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
@@ -42,13 +43,16 @@ class Cluster(Running):
         self.a, self.b = machines.nodes
         self.placed = list(zip(WEBS, machines.nodes, strict=True))
 
-    def start(self):
+    def assignments(self):
         peers = [peer(one, node, place) for one, node in self.placed for place in (APP, INGRESS)]
         peers += [
             NetworkPeer(network_id=INGRESS.id, task_id=node.node_id, node_id=node.node_id, vtep=node.address)
             for node in self.machines.nodes
         ]
-        self.machines.apply(*map(update, (APP, INGRESS, *SERVICES, *peers)), complete=True)
+        return list(map(update, (APP, INGRESS, *SERVICES, *peers)))
+
+    def start(self):
+        self.machines.apply(*self.assignments(), complete=True)
         for one, node in self.placed:
             node.attach(one)
             self.serve(one, node, SERVER.format(name=f"web.{one.slot}", port=80))
@@ -225,3 +229,20 @@ def test_published_ports_work_where_the_mtu_is_too_small_for_ipv6(cluster):
     for node in cluster.machines.nodes:
         assert {answer.split()[0] for answer in cluster.asked(node.address)} == {"web.1", "web.2"}
     assert cluster.conditions() == []
+
+
+def test_the_ingress_network_of_an_earlier_release_is_mended_while_its_tasks_run(cluster):
+    cluster.start()
+    a = cluster.a
+    a.stop()
+    # 0.2.0 lets marks reach the node's routing rules, which VPNs have.
+    cluster.inside(a, INGRESS, "nft 'flush chain inet flota routed; delete chain inet flota routed'")
+    a.sh("ip rule add not fwmark 0/0xffffffff prohibit")
+    # It also gives the bridge's own MAC to another node whose address leads to the same one.
+    cluster.inside(a, INGRESS, f"bridge fdb replace {node_mac(a.address)} dev vxlan0 master self static dst 192.0.2.9")
+    a.start()
+    assert a.call("adopt", tasks=[WEBS[0].id]) == {}
+    a.apply(*cluster.assignments(), complete=True)
+    wait_until(lambda: "routed" in cluster.inside(a, INGRESS, "nft list chains"), "the rule is loaded", 40)
+    for node in cluster.machines.nodes:
+        assert {answer.split()[0] for answer in cluster.asked(node.address)} == {"web.1", "web.2"}
