@@ -113,6 +113,8 @@ class Baseline:
         fields = frozenset(self.unfinished.get(name, ()))
         if previous is not None:
             fields |= changed_fields(previous, new)
+            if live is not None and _has_new_platforms(new, previous, live):
+                fields |= {_IMAGE}
         elif live is not None:
             fields |= {path for path in differing_fields(live, new) if not is_set_by_hand(path)}
         is_changed = bool(fields) or previous is None or name in self.unfinished
@@ -157,6 +159,12 @@ def changed_fields(old: ServiceSpec, new: ServiceSpec) -> frozenset[str]:
     return fields - {_IMAGE} if is_same_name and has_same_variants else fields
 
 
+def _has_new_platforms(new: ServiceSpec, previous: ServiceSpec, live: ServiceSpec) -> bool:
+    """Whether a commit gives the running image other platforms, by its `platform` or by its builds."""
+    wanted, *known = (list(one.task.placement.platforms) for one in (new, previous, live))
+    return bool(wanted) and wanted not in known and new.task.container.image == live.task.container.image
+
+
 def differing_fields(first: ServiceSpec, second: ServiceSpec) -> frozenset[str]:
     """The fields in which two specs differ."""
     return frozenset(_differing(_tree(first), _tree(second), ""))
@@ -174,10 +182,7 @@ def merged(live: ServiceSpec, new: ServiceSpec, fields: Collection[str]) -> Serv
         return copy.deepcopy(new)
     if fields:
         spec = _spec(_merged(_tree(live), _tree(new), "", fields), live)
-        platforms = (new if _IMAGE in fields else live).task.placement.platforms
-        if platforms:
-            spec.task.placement.platforms.extend(platforms)
-        if not differing_fields(spec, new) and list(platforms) == list(new.task.placement.platforms):
+        if not differing_fields(spec, new):
             # Keep the file's own form, so that `stack diff` finds no difference in the order of a list.
             spec = copy.deepcopy(new)
     else:
@@ -236,8 +241,8 @@ def _value(tree: Any, path: str) -> Any:
 def _tree(given: ServiceSpec) -> Tree:
     """A spec as nested mappings, without the values that no file declares."""
     spec = with_defaults(given)
-    variants = copy.deepcopy(variants_of(spec.task))
-    image = (spec.annotations.labels.pop(IMAGE, None), spec.task.container.image, variants)
+    variants, platforms = copy.deepcopy((variants_of(spec.task), list(spec.task.placement.platforms)))
+    image = (spec.annotations.labels.pop(IMAGE, None), spec.task.container.image, variants, platforms)
     spec.task.container.ClearField("image_variants")
     spec.task.force_update = 0
     spec.task.container.image = spec.task.container.registry_auth = ""
@@ -260,7 +265,7 @@ def _tree(given: ServiceSpec) -> Tree:
 def _spec(tree: Tree, live: ServiceSpec) -> ServiceSpec:
     """The inverse of `_tree`; changes `tree`. An empty group is present only if it is in `live`."""
     original = MessageToDict(live, preserving_proto_field_name=True)
-    name, image, variants = tree.pop(_IMAGE)
+    name, image, variants, platforms = tree.pop(_IMAGE)
     for path in _ITEM_KEYS:
         parent, key = _parent(tree, path)
         if items := list(parent.pop(key).values()):
@@ -273,6 +278,8 @@ def _spec(tree: Tree, live: ServiceSpec) -> ServiceSpec:
     spec = ParseDict(tree, ServiceSpec())
     spec.task.container.image = image
     spec.task.container.image_variants.extend(variants)
+    if platforms:
+        spec.task.placement.platforms.extend(platforms)
     if name is not None:
         spec.annotations.labels[IMAGE] = name
     return spec

@@ -42,6 +42,22 @@ async def test_changes_by_hand_stay_until_a_commit_changes_their_field_or_a_user
 
 
 @on_virtual_time
+async def test_a_commit_that_changes_only_the_platform_is_applied_and_its_failure_is_rolled_back():
+    def architectures():
+        return [one.architecture for one in world.service("shop_web").spec.task.placement.platforms]
+
+    async with followed() as world:
+        await world.follow(shop(1))
+        await world.push(shop(1, "platform: linux/amd64"))
+        assert (world.state, architectures()) == (("synced", "c2"), ["amd64"])
+        await world.push(shop(1, "platform: linux/x86_64/v2", db="2"))
+        assert (world.state, architectures()) == (("synced", "c3"), ["amd64"])
+        await world.push(shop(1, "platform: linux/arm46", db="2"))
+        await asyncio.sleep(1000)
+        assert (world.state, architectures(), len(world.task_ids("web"))) == (("failed", "c3"), ["amd64"], 1)
+
+
+@on_virtual_time
 async def test_an_unrelated_commit_does_not_repeat_a_failed_one():
     async with followed() as world:
         await world.follow(shop(1))
