@@ -7,13 +7,14 @@ from dataclasses import dataclass, field, replace
 
 from flota.specs.constraints import service_fits
 from flota.specs.dockerfile.stages import context_name
+from flota.specs.services.task_images import images_on
 from flota.stacks.build_order import prerequisites, providers
 from flota.stacks.model import Stack
 from flota.stacks.translation.builds import Build
 from flota.v1.objects_pb2 import Node
 from flota.v1.platforms import architecture_of, normal_architecture, platform_fits
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, Placement
+from flota.v1.types_pb2 import NodeAvailability, NodeState, Placement
 
 
 @dataclass(frozen=True)
@@ -42,10 +43,9 @@ def architectures_for(spec: ServiceSpec, swarm: Swarm, *, only_active: bool = Fa
 
 
 def builds_used_by(spec: ServiceSpec, stack: Stack) -> list[Build]:
-    """The builds whose images the service runs or mounts. Call it while the spec still has their names."""
-    by_image = providers(stack.builds)
-    mounted = (one.source for one in spec.task.container.mounts if one.type == Mount.TYPE_IMAGE)
-    return list(filter(None, (stack.build_of(spec), *(by_image.get(context_name(name)) for name in mounted))))
+    """The builds of the service's image, its mounts and its steps. Call it while the spec still has their names."""
+    by_image, others = providers(stack.builds), images_on(spec.task, None)[1:]
+    return list(filter(None, (stack.build_of(spec), *(by_image.get(context_name(name)) for name in others))))
 
 
 def targets(stack: Stack, swarm: Swarm, images: Mapping[str, Iterable[str]]) -> dict[str, dict[str, bool]]:

@@ -29,6 +29,7 @@ _LIMIT = 10.0
 _AT_ONCE = 4
 # Nanoseconds by which a node's clock may be ahead of this one. A later date says nothing about an image's age.
 _MAX_SKEW = 60 * 10**9
+_KEEPS_VARIANTS = "keeps its images for several architectures (to replace them: flota stack deploy --build)"
 
 
 class _Pinned(NamedTuple):
@@ -54,9 +55,7 @@ async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = 
 
     If `stored`, the spec before an update, has an image of the same name, it is kept where `pin_all` would keep it.
     """
-    current = _Pinned("")
-    if stored is not None:
-        current = _Pinned(stored.task.container.image, tuple(stored.task.placement.platforms))
+    current = _Pinned("") if stored is None else _of_service(stored)
     # Drop the platforms of the previous image.
     del spec.task.placement.platforms[:]
     try:
@@ -64,6 +63,9 @@ async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = 
     except _NotPinned as failure:
         return [str(failure)]
     is_same_name = current.image.partition("@")[0] == found.image.partition("@")[0]
+    if _would_lose_variants(current, found):
+        _set(spec, current)
+        return [f"service {spec.annotations.name} {_KEEPS_VARIANTS}"]
     if is_same_name and (why := await _why_kept(session, spec, current.image, found, is_ambiguous=False)):
         _set(spec, current)
         return [f"service {spec.annotations.name} {why} (to run that one: --image {found.image})"]
@@ -75,7 +77,24 @@ def _set(spec: ServiceSpec, found: _Pinned) -> None:
     spec.task.container.image = found.image
     if not spec.task.placement.platforms:
         spec.task.placement.platforms.extend(found.platforms)
-    spec.task.container.image_variants.extend(found.variants)
+    variants = spec.task.container.image_variants
+    variants.extend([one for one in found.variants if one not in variants])
+
+
+def _of_service(stored: ServiceSpec) -> _Pinned:
+    from flota.specs.services.task_images import variants_of
+
+    task = stored.task
+    return _Pinned(task.container.image, tuple(task.placement.platforms), variants=tuple(variants_of(task)))
+
+
+def _would_lose_variants(current: _Pinned, found: _Pinned) -> bool:
+    """Whether the service's name for its image now leads to images that only nodes have, each for one architecture."""
+    from flota.specs.image_ownership import image_key
+
+    is_of_nodes = bool(found.named_at) or "@" not in found.image
+    is_same_name = image_key(current.image.partition("@")[0]) == image_key(found.image.partition("@")[0])
+    return is_of_nodes and is_same_name and any(variant.image == current.image for variant in current.variants)
 
 
 async def pin_all(
@@ -92,7 +111,6 @@ async def pin_all(
     leads to a node's image that is older than the service's, or another stack's, or one of several builds with an
     `ambiguous` name. A service that is new to the name then gets the image of one that keeps it.
     """
-    from flota.specs.services.task_images import variants_of
     from flota.stacks.translation.names import IMAGE
 
     wanted: dict[str, list[ServiceSpec]] = {}
@@ -105,9 +123,7 @@ async def pin_all(
         if resolve_image == "always" or (resolve_image == "changed" and not same):
             wanted.setdefault(image, []).append(spec)
             if same and stored is not None:
-                task = stored.spec.task
-                platforms, variants = tuple(task.placement.platforms), tuple(variants_of(task))
-                running[spec.annotations.name] = _Pinned(task.container.image, platforms, variants=variants)
+                running[spec.annotations.name] = _of_service(stored.spec)
     turns = asyncio.Semaphore(_AT_ONCE)
 
     async def one(image: str) -> list[str]:
@@ -123,14 +139,9 @@ async def pin_all(
             warnings = [found.warning]
             for spec in wanted[image]:
                 current = running.get(spec.annotations.name, fallback)
-                # An image that only nodes have is for one architecture.
-                is_of_nodes = found.named_at or "@" not in found.image
-                if is_of_nodes and any(variant.image == current.image for variant in current.variants):
+                if _would_lose_variants(current, found):
                     _set(spec, current)
-                    warnings.append(
-                        f"service {spec.annotations.name} keeps its images for several architectures "
-                        "(to replace them: --build)"
-                    )
+                    warnings.append(f"service {spec.annotations.name} {_KEEPS_VARIANTS}")
                 elif why := await _why_kept(session, spec, current.image, found, image in ambiguous):
                     _set(spec, current)
                     warnings.append(f"service {spec.annotations.name} {why} (to run that one: image: {found.image})")
@@ -232,7 +243,10 @@ def _reason(error: object) -> str:
 
 
 def keep_mounts_pinned(specs: Sequence[ServiceSpec], there: Mapping[str, Service]) -> None:
-    """Where a build has pinned a mount or step to a service's image, give it the image that this service gets now."""
+    """Where a build has pinned a mount or step to a service's image, give it the image that this service gets now.
+
+    Its service gets no further platforms, because only a build makes that image for them.
+    """
     from flota.specs.image_ownership import image_key
     from flota.specs.services.task_images import images_on
     from flota.stacks.translation.names import IMAGE
@@ -243,6 +257,11 @@ def keep_mounts_pinned(specs: Sequence[ServiceSpec], there: Mapping[str, Service
         former = images_on(stored.spec.task, None)[1:] if stored is not None else ()
         pinned = {image_key(one.partition("@")[0]): one for one in former if "@" in one}
         current = {key: images[key] if "@" in images[key] else pinned[key] for key in pinned.keys() & images.keys()}
+        if stored is not None and any(image_key(one) in current for one in images_on(spec.task, None)[1:]):
+            platforms = spec.task.placement.platforms
+            if common := [one for one in stored.spec.task.placement.platforms if one in platforms]:
+                del platforms[:]
+                platforms.extend(common)
         for mount in spec.task.container.mounts:
             if mount.type == mount.TYPE_IMAGE:
                 mount.source = current.get(image_key(mount.source), mount.source)

@@ -134,6 +134,9 @@ def use_images(stack: Stack, built: Built, swarm: Swarm, first: str = "") -> lis
         for step in container.pre_start:
             if step.image and (one := by_image.get(context_name(step.image))) is not None:
                 step.image = use(one, container)
+                if not swarm.nodes and swarm.own and not spec.task.placement.platforms:
+                    # The step could not run on a node of another architecture that joins later.
+                    spec.task.placement.platforms.add(os="linux", architecture=swarm.own)
     return warnings
 
 
@@ -145,7 +148,7 @@ def _keep_on_architectures(spec: ServiceSpec, stack: Stack, built: Built, swarm:
     name, placement = spec.annotations.name, spec.task.placement
     has = set.intersection(*(set(built.images[one.service]) for one in used))
     if allowed <= has and stack.build_of(spec) is None:
-        # It only mounts built images: its own image decides.
+        # Only its mounts or steps have built images: its own image decides.
         return []
     # Another service may need the image for more architectures than this one's `platform` allows.
     kept = sorted(allowed & has if placement.platforms else has)

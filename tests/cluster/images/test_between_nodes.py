@@ -1,5 +1,6 @@
 """`docker build` on one node, a service on three: no registry, no `image load` elsewhere."""
 
+import asyncio
 import json
 import os
 import subprocess
@@ -8,6 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from flota.client.building import Options, build
+from flota.client.errors import ClientError
+from flota.client.session import connect
+from flota.client.stacks.building import references_of
 from flota.lab import Lab
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
@@ -40,6 +45,20 @@ def test_an_image_is_built_on_one_node_and_runs_on_three(make_lab: Callable[...,
     keeps_the_newer_build(lab, tmp_path)
     keeps_the_build_of_its_stack(lab, tmp_path)
     keeps_different_builds_of_one_name(lab, tmp_path)
+    asyncio.run(builds_where_the_leader_chooses(lab, tmp_path))
+
+
+async def builds_where_the_leader_chooses(lab: Lab, folder: Path) -> None:
+    """What `stack deploy --build` does for another architecture, through the leader and through other managers."""
+    (folder / "Dockerfile").write_text("FROM shop\nCOPY large /\nRUN wc -c /large /shop\n")
+    for number, node in enumerate(lab.nodes.values(), 5):
+        (folder / "large").write_bytes(os.urandom(number << 20))
+        options, output = Options(platform=f"linux/{os.uname().machine}", base_images=references_of(["shop"])), []
+        async with connect(node.host) as session:
+            await build(session, folder, None, options, on_output=output.append, keep_files=True, on_other_node=True)
+            assert b"%d /large" % (number << 20) in b"".join(output)
+            with pytest.raises(ClientError, match="no node can build for riscv64"), session.typed_errors():
+                await build(session, folder, None, Options(platform="linux/riscv64"), on_other_node=True)
 
 
 def keeps_the_newer_build(lab: Lab, folder: Path) -> None:

@@ -5,16 +5,19 @@ import copy
 import pytest
 
 from flota.client.errors import ClientError
+from flota.client.image_pins import keep_mounts_pinned
 from flota.client.stacks.building import run_builds, use_images
 from flota.specs.services.task_images import for_node, images_of
 from flota.stacks.build_architectures import Swarm
 from flota.v1.local_pb2 import Image
-from flota.v1.objects_pb2 import Node, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, Placement, Platform
 from tests.unit.cli.built_stacks import BUILT, inline, stack_of
 
 BUILD, BOTH = inline("FROM x"), ["amd64", "arm64"]
 FOR_ARM = "sha256:" + "cd" * 32
+WITH_MOUNT = "image: nginx, volumes: [{type: image, source: shop-core, target: /data}]"
+WITH_STEP = "image: nginx, pre_start: [{image: shop-core}]"
 
 
 def node(architecture, state=NodeState.NODE_STATE_READY):
@@ -94,9 +97,35 @@ async def test_a_base_is_built_for_the_architectures_of_what_is_built_on_it():
     assert [ran["api", one].image_ids["shop-core"] for one in BOTH] == ["core-amd64", "core-arm64"]
 
 
-async def test_services_stay_on_the_architecture_that_their_images_have_and_say_so():
-    mounts = "image: nginx, volumes: [{type: image, source: shop-core, target: /data}]"
-    stack = stack_of(api=inline("FROM shop-core"), core=BUILD, front=mounts)
+async def test_a_step_is_built_for_the_architectures_of_its_service():
+    stack = stack_of(core=f"{BUILD}, platform: linux/amd64", front=WITH_STEP)
+    await build(stack)
+    assert images_of(for_node(Task(spec=stack.services[1].task), ARM).spec) == ["nginx", "shop-core@core-arm64"]
+
+
+async def test_a_built_step_keeps_its_service_off_an_architecture_that_joins_later():
+    stack = stack_of(core=BUILD, front=WITH_STEP)
+
+    async def run(one, options):
+        return "shop-core@id"
+
+    use_images(stack, await run_builds(stack, run, Swarm("amd64")), Swarm("amd64"))
+    assert architectures(stack.services[1]) == ["amd64"]
+
+
+@pytest.mark.parametrize("front", [WITH_MOUNT, WITH_STEP])
+async def test_a_deploy_without_builds_adds_no_architecture_that_a_mount_or_step_lacks(front):
+    built, later = (stack_of(core=BUILD, front=front) for _ in range(2))
+    await build(built, fails={("core", "arm64")})
+    # As the registry says of nginx.
+    later.services[1].task.placement.platforms.extend(Platform(os="linux", architecture=one) for one in BOTH)
+    keep_mounts_pinned(later.services, {spec.annotations.name: Service(spec=spec) for spec in built.services})
+    assert architectures(later.services[1]) == ["amd64"]
+
+
+@pytest.mark.parametrize("front", [WITH_MOUNT, WITH_STEP])
+async def test_services_stay_on_the_architecture_that_their_images_have_and_say_so(front):
+    stack = stack_of(api=inline("FROM shop-core"), core=BUILD, front=front)
     _, warnings = await build(stack, fails={("core", "arm64")})
     assert [architectures(spec) for spec in stack.services] == [["amd64"]] * 3
     start = "runs only on amd64: its build for arm64 failed"
@@ -173,7 +202,7 @@ def test_the_next_build_includes_a_new_architecture_and_a_rollback_takes_it_away
     assert deployed(swarm) == (["amd64"], [BUILT])
 
 
-def test_a_deploy_without_builds_keeps_the_images_of_all_architectures(swarm, deploy):
+def test_a_deploy_without_builds_keeps_the_images_of_all_architectures(swarm, flota, deploy):
     add_arm(swarm)
     deploy("--build")
     # As when the arm64 node is down: the name leads only to this node's image.
@@ -181,6 +210,11 @@ def test_a_deploy_without_builds_keeps_the_images_of_all_architectures(swarm, de
     swarm.agent.platforms, swarm.agent.named_at = [Platform(os="linux", architecture="amd64")], 1
     assert "shop_web keeps its images for several architectures" in deploy(services=("web", "new")).err
     assert deployed(swarm) == deployed(swarm, "shop_new") == (BOTH, [BUILT, FOR_ARM])
+    assert "keeps its images" in flota("service", "update", "-d", "--image", "app", "shop_web").err
+    assert deployed(swarm) == (BOTH, [BUILT, FOR_ARM])
+    swarm.agent.images = [Image(id=BUILT, references=["other"])]
+    assert flota("service", "update", "-d", "--image", "other", "shop_web").status == 0
+    assert deployed(swarm) == (["amd64"], [BUILT])
 
 
 def test_a_global_service_says_which_nodes_it_skips(swarm, flota):
