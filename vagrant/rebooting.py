@@ -43,13 +43,15 @@ def reboots(typed: Typing, machines: Machines) -> None:
     ann(SERVICE.replace("--replicas 2", "--replicas 5"))
     ann(DATABASE)
     wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 60)
-    wait("all report the file", lambda: all_[-1].inside("flota", "node", "ls").count("required") == len(all_), 60)
+    wait("all report the file", lambda: all_[-1].inside("flota", "node", "ls").count("Required") == len(all_), 60)
     expect(ann("flota node reboot --needed --plan"), "volume db stays on the node", "the quorum holds")
 
     typed.say("\n# All five are rebooted. Two have to finish an installation first.")
     before = [machine.inside(*BOOT_ID) for machine in all_]
     for name in DISTURBED:
         typed(all_[NAMES.index(name)], SLOW_DPKG)
+        plan = ("sh", "-c", f"! flota node reboot --plan {name}")
+        wait("the leader knows", lambda plan=plan: "packages are being installed" in all_[-1].inside(*plan), 60)
     _reboot_in_turn(typed, machines, laptop, all_)
     if any(machine.inside(*BOOT_ID) == former for machine, former in zip(all_, before, strict=True)):
         raise Wrong("a machine has not booted")
