@@ -45,6 +45,25 @@ SERVICE = """
     ports: ["{port}:80"]
     deploy: {{mode: global}}
 """
+TOOLS = f"""
+x-common: &common
+  image: {REGISTRY}/pages
+  command: [/bin/serve]
+  healthcheck: {{interval: 5s}}
+  deploy: {{placement: {{constraints: [node.platform.arch == aarch64]}}}}
+services:
+  http:
+    <<: *common
+    environment: {{NODE: http}}
+    x-flota: {{health_http: 80/index.html}}
+    pre_start: [{{command: [sh, -c, "echo starting on $$(uname -m)"], per_replica: true}}]
+    post_start: [{{command: [sh, -c, "uname -m > /started"]}}]
+    pre_stop: [{{command: [sh, -c, "echo stopping on $$(uname -m) > /proc/1/fd/1"]}}]
+  tcp:
+    <<: *common
+    environment: {{NODE: tcp}}
+    x-flota: {{health_tcp: 80}}
+"""
 STEP = "uname -m > /made-for"
 
 
@@ -155,7 +174,7 @@ def overlay(here: Scene) -> None:
     here.typed.say("\n# Each node runs its own variant of a multi-platform image, on an encrypted overlay network.")
     here.quietly(f"for n in $(seq {SECRETS}); do echo -n $n | flota secret create s$n -; done")
     secrets = " ".join(f"--secret s{number}" for number in range(1, SECRETS + 1))
-    here.ann("flota network create --driver overlay --opt encrypted inner")
+    here.ann("flota network create --driver overlay --opt encrypted --ipv6 inner")
     here.ann(
         "flota service create --quiet --name web --mode global --network inner -p 8080:80 "
         f"--env NODE={{{{.Node.Hostname}}}} {secrets} {REGISTRY}/pages /bin/serve"
@@ -165,7 +184,7 @@ def overlay(here: Scene) -> None:
 
 
 def inside(here: Scene) -> None:
-    here.typed.say("\n# In the task on arm1: secrets, DNS, the virtual address, large packets and seccomp.")
+    here.typed.say("\n# In the task on arm1: secrets, DNS, the virtual address, IPv6, large packets and seccomp.")
     task = here.quietly("flota service ps -q --filter node=arm1 --filter desired-state=running web").strip()
 
     def there(line: str) -> str:
@@ -177,6 +196,9 @@ def inside(here: Scene) -> None:
         raise Wrong("tasks.web was to have an address for each task")
     if lines(there("for n in $(seq 30); do wget -qO- web; done | busybox sort -u")) != EVERYWHERE:
         raise Wrong("the virtual address was to lead to every task")
+    addresses6 = re.findall(r"^Address: (\S+)$", there("nslookup -type=aaaa tasks.web."), re.MULTILINE)
+    if lines(there(f"for one in {' '.join(addresses6)}; do wget -qO- http://[$one]/; done")) != EVERYWHERE:
+        raise Wrong("each task was to answer over IPv6")
     sizes = {str((here.where / architecture / "bin/busybox").stat().st_size) for architecture in PROCESSORS}
     if (
         lines(there(f"for one in {' '.join(sorted(addresses))}; do wget -qO- $one/busybox | busybox wc -c; done"))
@@ -186,6 +208,20 @@ def inside(here: Scene) -> None:
     # The kernel lets every user make a user namespace: only the filter refuses it.
     here.ann(f"ssh root@{ARM} setpriv --reuid=65534 unshare --user true")
     expect(there("grep Seccomp: /proc/self/status; ! unshare -U true"), "Seccomp:\t2", "Operation not permitted")
+
+
+def tools(here: Scene) -> None:
+    here.typed.say("\n# On arm1: HTTP and TCP checks, hooks, run, debug, forward, and the logs of a removed stack.")
+    (here.where / "tools.yml").write_text(TOOLS)
+    here.ann("flota stack deploy --quiet -c /shared/tools.yml tools")
+    expect(here.ann("flota exec tools_http.1 cat /started"), "aarch64")
+    expect(here.ann("flota run tools_tcp cat /made-for"), "aarch64")
+    expect(here.ann(f"flota debug tools_http.1 --image {REGISTRY}/pages -- cat /proc/1/root/started"), "aarch64")
+    fetch = "curl -fsS --retry 30 --retry-delay 1 --retry-connrefused http://127.0.0.1:8090"
+    expect(here.ann(f"flota forward tools_tcp 8090:80 & {fetch}; kill $!"), "tcp aarch64 aarch64")
+    here.ann("flota stack rm tools")
+    logs = here.ann("flota logs --raw tools")
+    expect(logs, "starting on aarch64", "http aarch64 aarch64", "tcp aarch64 aarch64", "stopping on aarch64")
 
 
 def compose_file(folder: Path, *services: tuple[str, int, str]) -> None:
@@ -212,6 +248,7 @@ def follow(here: Scene) -> None:
     here.ann(f"flota stack follow --git {REPOSITORY} --branch main site")
     here.serves(8083, EVERYWHERE)
     here.ann("flota service ls")
+    expect(here.ann("flota network doctor"), "All is well")
 
 
-PARTS: tuple[Callable[[Scene], None], ...] = (add, push, overlay, inside, build, follow)
+PARTS: tuple[Callable[[Scene], None], ...] = (add, push, overlay, inside, tools, build, follow)
