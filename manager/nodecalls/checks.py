@@ -22,7 +22,7 @@ from flota.manager.nodecalls.trials import (
 from flota.manager.operations.lookup import find
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FlotaError, NotFound, Unsupported
+from flota.rpc.errors import FlotaError, NotFound, Unavailable, Unsupported
 from flota.specs.networks.required_tunnels import cuts_at
 from flota.specs.networks.subnets import collisions
 from flota.v1 import checks_pb2_grpc
@@ -100,6 +100,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
                 node_id=report.node_id,
                 error=report.error,
                 untried=report.untried,
+                was_late=report.was_late,
                 nodes_left_out=len(others[_NEIGHBOURS:]) if is_own else 0,
                 ways=[one for one in report.ways if is_own or one.node_id == node_id],
                 trials=[one for one in report.trials if is_own or one.node_id == node_id],
@@ -129,13 +130,13 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         trial = trial_networks(group, tunnels, self._store.nodes)
         trials = {node.id: as_seen_by(node, trial, group, tunnels) for node in group}
         held: dict[str, Sequence[HeldTrial]] = {}
-        untried: dict[str, str] = {}
+        untried: dict[str, FlotaError | TimeoutError] = {}
 
         async def hold(node: Node, stack: AsyncExitStack) -> None:
             try:
                 held[node.id] = await self._hold(node, trials[node.id], stack)
             except (FlotaError, TimeoutError) as error:
-                untried[node.id] = str(error) or f"it was not ready after {_HOLD_LIMIT:.0f} s"
+                untried[node.id] = error
 
         async def ask(node: Node, ports: Sequence[CheckedPort]) -> NetworkReport:
             request = CheckNetworksRequest(
@@ -144,7 +145,9 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
                 ports=[one for one in ports if not one.untried],
             )
             report = await self._ask(node, request)
-            report.untried = untried.get(node.id, "")
+            why = untried.get(node.id)
+            report.untried = "" if why is None else str(why) or f"it was not ready after {_HOLD_LIMIT:.0f} s"
+            report.was_late = isinstance(why, TimeoutError | Unavailable)
             report.trials.extend(failed_trials(held.get(node.id, ())))
             report.ports.extend(one for one in ports if one.untried)
             paths = without_passing_tasks(report.paths, self._store)

@@ -13,6 +13,7 @@ from flota.v1.node_reach import TUNNEL_PORT, is_tunnel_address
 _PORTS = "published ports"
 _MAX_NAMED = 10
 _BY_HAND = "try them with a client of your own"
+_LATE = "check the load of that machine, and run this command again"
 _NAT = "behind NAT a node must advertise its public address (--advertise-addr)"
 
 
@@ -27,7 +28,8 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cu
     for report in reports:
         if report.untried:
             what = f"trial networks could not be tried there: {report.untried}"
-            yield warning(f"node {names.node(report.node_id)}", what, "upgrade flota there, or check again")
+            advice = _LATE if report.was_late else "upgrade flota there, or check again"
+            yield warning(f"node {names.node(report.node_id)}", what, advice)
     tunnelled = {(one.node_id, way.node_id) for one in reports for way in one.ways if is_tunnel_address(way.address)}
     if len(reports) > 1 and not is_cut and not any(one.trials or one.untried for one in reports):
         yield warning("plain networks", "no packets were sent over networks", "upgrade flota on the leader")

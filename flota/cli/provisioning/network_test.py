@@ -1,6 +1,6 @@
 """The end of `flota node add`: nodes send each other packets as for `flota network doctor`, and try each other's ports.
 
-A port that is closed fails the command, with the firewall rules that open it.
+A port that is closed fails the command, with the firewall rules that open it. So does a test that did not take place.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import click
 
+from flota.cli.doctor.finding import Finding, failure
 from flota.cli.doctor.network import Names, unchecked_nodes
 from flota.cli.doctor.network_checks import between_nodes
 from flota.cli.doctor.node_tunnels import cut_off
@@ -42,7 +43,7 @@ from flota.v1.node_reach import (
 )
 from flota.v1.objects_pb2 import Cluster, Node
 
-# The tunnels of a node that has just joined may need a moment.
+# A node that has just joined may be busy, and its tunnels may need a moment.
 _ATTEMPTS, _PAUSE = 2, 2.0
 _DEFAULT_VXLAN_PORT = 4789
 _MAX_LOGINS = 10
@@ -96,6 +97,7 @@ async def check_network(session: Session, added: Collection[str]) -> tuple[list[
         found = [
             *cuts,
             *unchecked_nodes((), (one for one in reports if one.node_id in added), names),
+            *_untested(reports, added, names),
             *between_nodes(ours, names, encrypts=True, is_cut=bool(cuts)),
         ]
         closed = set(closed_ports(ours, {node.id: node for node in nodes}, _vxlan_port_of(cluster)))
@@ -116,6 +118,15 @@ async def check_network(session: Session, added: Collection[str]) -> tuple[list[
     return failures, set()
 
 
+def _untested(reports: Sequence[NetworkReport], added: Collection[str], names: Names) -> Iterator[Finding]:
+    """Added nodes that sent no packets because they, or all others, were late. An earlier release is only a warning."""
+    late = ", ".join(sorted(names.node(one.node_id) for one in reports if one.was_late))
+    for report in reports:
+        if late and report.node_id in added and not report.trials and not report.error:
+            what = f"it has joined, but its network is not tested, because {late} did not answer in time"
+            yield failure(f"node {names.node(report.node_id)}", what, "run this command again")
+
+
 def _concerning(report: NetworkReport, added: Collection[str]) -> NetworkReport:
     """Without what is between two nodes that the swarm had before."""
     if report.node_id in added:
@@ -123,6 +134,7 @@ def _concerning(report: NetworkReport, added: Collection[str]) -> NetworkReport:
     return NetworkReport(
         node_id=report.node_id,
         untried=report.untried,
+        was_late=report.was_late,
         ways=[one for one in report.ways if one.node_id in added],
         trials=[one for one in report.trials if one.node_id in added],
         ports=[one for one in report.ports if one.node_id in added],

@@ -541,6 +541,7 @@ class NetworkReport(_message.Message):
     ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
     NODES_LEFT_OUT_FIELD_NUMBER: _builtins.int
     IPV4_ONLY_NETWORK_IDS_FIELD_NUMBER: _builtins.int
+    WAS_LATE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     clock_ahead_seconds: _builtins.float
     """How far that is ahead of the leader's clock, in seconds; the leader fills it in."""
@@ -550,6 +551,8 @@ class NetworkReport(_message.Message):
     """Why the node was on no trial network (an older worker, say); empty = it was, or is alone. The leader fills it in."""
     nodes_left_out: _builtins.int
     """Nodes that are not DOWN and were not on its trial networks, which are for so many only. The leader fills it in."""
+    was_late: _builtins.bool
+    """`untried` is set because the node was slow or unreachable, so another check may succeed. The leader fills it in."""
     @_builtins.property
     def ways(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckedWay]: ...
     @_builtins.property
@@ -591,10 +594,11 @@ class NetworkReport(_message.Message):
         address_ranges: _abc.Iterable[_builtins.str] | None = ...,
         nodes_left_out: _builtins.int = ...,
         ipv4_only_network_ids: _abc.Iterable[_builtins.str] | None = ...,
+        was_late: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "clock_ahead_seconds", b"clock_ahead_seconds", "error", b"error", "ipv4_only_network_ids", b"ipv4_only_network_ids", "names", b"names", "node_id", b"node_id", "nodes_left_out", b"nodes_left_out", "now", b"now", "paths", b"paths", "ports", b"ports", "trials", b"trials", "tunnels", b"tunnels", "untried", b"untried", "ways", b"ways"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "clock_ahead_seconds", b"clock_ahead_seconds", "error", b"error", "ipv4_only_network_ids", b"ipv4_only_network_ids", "names", b"names", "node_id", b"node_id", "nodes_left_out", b"nodes_left_out", "now", b"now", "paths", b"paths", "ports", b"ports", "trials", b"trials", "tunnels", b"tunnels", "untried", b"untried", "was_late", b"was_late", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
