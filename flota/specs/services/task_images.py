@@ -82,7 +82,7 @@ def platform_warnings(spec: ServiceSpec, nodes: Iterable[Node]) -> list[str]:
     if not (others := sorted(set(map(architecture_of, skipped)) - {""})):
         return []
     platforms = ", ".join(f"{one.os or 'any'}/{one.architecture or 'any'}" for one in placement.platforms)
-    return [f"service {spec.annotations.name} gets no task on {', '.join(others)} nodes: it is for {platforms}"]
+    return [f"the service gets no task on {', '.join(others)} nodes: it is for {platforms}"]
 
 
 def only_copy_warnings(service: Service) -> list[str]:

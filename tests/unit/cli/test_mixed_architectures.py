@@ -221,4 +221,4 @@ def test_a_global_service_says_which_nodes_it_skips(swarm, flota):
     add_arm(swarm)
     swarm.agent.registry, swarm.agent.platforms = {"app": BUILT}, [Platform(os="linux", architecture="amd64")]
     done = flota("service", "create", "-d", "--name", "web", "--mode", "global", "app")
-    assert "service web gets no task on arm64 nodes: it is for linux/amd64" in done.err
+    assert "the service gets no task on arm64 nodes: it is for linux/amd64" in done.err
