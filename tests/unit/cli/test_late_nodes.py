@@ -14,7 +14,7 @@ from flota.v1.checks_pb2 import CheckNetworksRequest, HoldTrialResponse, Network
 from flota.v1.control_pb2 import GetClusterResponse, ListNodesResponse
 from flota.v1.objects_pb2 import Node
 
-SLOW, SILENT, OLD = TimeoutError(), Unavailable("it does not answer"), PermissionDenied("managers cannot call it")
+SLOW, UNREACHABLE, OLD = TimeoutError(), Unavailable("it does not answer"), PermissionDenied("managers cannot call it")
 
 
 class Nodes:
@@ -42,7 +42,7 @@ class Nodes:
     [
         ("m1 new", {"new": [SLOW]}, "", ""),
         ("m1 new", {"new": [SLOW, SLOW]}, "new", "check the load"),
-        ("m1 new", {"new": [SILENT, SILENT]}, "new", "check the load"),
+        ("m1 new", {"new": [UNREACHABLE, UNREACHABLE]}, "new", "check the load"),
         ("m1 new", {"m1": [SLOW, SLOW]}, "m1", "check the load"),
         ("m1 w1 new", {"w1": [SLOW, SLOW]}, "", "check the load"),
         ("m1 new", {"new": [OLD, OLD]}, "", "upgrade flota there"),
