@@ -298,7 +298,9 @@ def _place(task: Task) -> str:
 
 async def _top(pids: set[int], arguments: Sequence[str]) -> TopResponse:
     """Those of `ps arguments` whose PID is one of `pids`. Raises InvalidArgument, FailedPrecondition."""
-    command = [*_UNPRIVILEGED, "ps", *arguments] if arguments else ["ps", *_PS_ARGUMENTS]
+    # Unless the arguments select processes, ps lists only those of its own user.
+    selection = ["--pid", ",".join(map(str, pids))] if pids else []
+    command = [*_UNPRIVILEGED, "ps", *arguments, *selection] if arguments else ["ps", *_PS_ARGUMENTS]
     try:
         done = await processes.run(command, env={"PATH": "/usr/bin:/bin", "LC_ALL": "C"}, limit=_PS_LIMIT, most=4 << 20)
     except (OSError, TimeoutError) as error:

@@ -305,8 +305,9 @@ async def test_attach_and_top(one: tuple[Cluster, Task]) -> None:
         top = await stub.Top(TopRequest(task=task.id))
         commands = [process.values[list(top.titles).index("CMD")] for process in top.processes]
         assert any("while read word" in command for command in commands), top
-        top = await stub.Top(TopRequest(task=task.id, ps_arguments=["-eo", "pid,comm"]))
-        assert [process.values[1] for process in top.processes] == ["sh"]
+        for option in ("-eo", "-o", "o", "axo"):
+            top = await stub.Top(TopRequest(task=task.id, ps_arguments=[option, "pid,comm"]))
+            assert [process.values[1] for process in top.processes] == ["sh"], option
         with pytest.raises(grpc.aio.AioRpcError, match="shows no PID"):
             await stub.Top(TopRequest(task=task.id, ps_arguments=["-eo", "comm"]))
         call = stub.Attach()
