@@ -5,6 +5,7 @@ import re
 import shutil
 import socket
 import subprocess
+from functools import partial
 
 import pytest
 
@@ -86,7 +87,9 @@ def test_all_machines_get_new_addresses_at_once(make_lab, by_name: bool) -> None
             wait_until(
                 lambda: m1.flota("info", "--format", "{{.Swarm.NodeAddr}}", check=False).strip() == new["m1"], "m1"
             )
-            node.flota("swarm", "join", new["m1"])
+            # m1 then restarts its manager process, and a join is refused until that listens.
+            join = partial(node.exec, ["flota", "swarm", "join", new["m1"]], check=False)
+            wait_until(lambda join=join: join().returncode == 0, f"{node.name} reaches m1")
     wait_until(lambda: nodes(m3) == [f"{name} Ready {address}" for name, address in new.items()], "all are ready")
     wait_until(lambda: "3 of 3 managers reachable" in doctor(m2), "all managers take part")
     wait_until(lambda: answers(m2, new["m1"]), "the task answers through a manager")

@@ -141,7 +141,9 @@ def test_a_commit_that_fails_is_told_from_the_one_that_runs(
     expect(viewer.locator("#git.ok")).to_contain_text(mended)
 
 
-def test_usage_survives_a_restart_of_the_dashboard(lab: Lab, root: str, viewer: Page) -> None:
+def test_usage_survives_a_restart_of_the_dashboard(lab: Lab, root: str, viewer: Page, operator: Page) -> None:
+    # An open page would reconnect during the restart, and record the 503 as an error.
+    operator.goto("about:blank")
     m1, line = lab.nodes["m1"], viewer.locator(".plot", has_text="Memory").locator(".line")
     viewer.goto("/services/wiki_db")
     expect(line).to_have_attribute("d", re.compile("(L.*){8}"))
