@@ -47,7 +47,7 @@ from flota.worker.tasks.clients import ABANDONED_AFTER, Clients
 from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Unhealthy
-from flota.worker.tasks.hooks import POST_START_TIMEOUT, HookFailed, run_commands, run_steps, steps_of
+from flota.worker.tasks.hooks import POST_START_TIMEOUT, STEP_SUFFIX, HookFailed, run_commands, run_steps, steps_of
 from flota.worker.tasks.preparing import prepare_with_steps
 from flota.worker.tasks.readiness import ReadinessMonitor, check_of
 from flota.worker.tasks.restarting import LocalRestarts
@@ -176,6 +176,11 @@ class Controller:
         return self._launched and self._crash is None and not is_over(self.status.state)
 
     @property
+    def may_write(self) -> bool:
+        """Whether its program runs, or a step of its `pre_start`."""
+        return self.runs or (not is_over(self.status.state) and self._parts.containers.is_alive(self.id + STEP_SUFFIX))
+
+    @property
     def ends(self) -> bool:
         """Whether it is to stop, or has."""
         return self._ends
@@ -251,16 +256,16 @@ class Controller:
     # The steps.
 
     async def _run_with_lease(self) -> Outcome:
-        leases = self._parts.leases
-        if leases is None or not self._lease:
-            return await self._run_steps()
-        if self._launched:
+        leases = self._parts.leases if self._lease else None
+        if leases is not None and self._launched:
             leases.hold(self.id, self._lease)
         try:
             outcome = await self._run_steps()
+            await self._teardown.wait_for_step(self.task)
         finally:
-            leases.release(self.id)
-        if outcome.state == FAILED and leases.has_run_out(self.id):
+            if leases is not None:
+                leases.release(self.id)
+        if leases is not None and outcome.state == FAILED and leases.has_run_out(self.id):
             return replace(outcome, error=_NO_LEASE)
         return outcome
 

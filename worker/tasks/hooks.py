@@ -78,9 +78,13 @@ async def _run_step(task_id: str, step: Container, containers: Containers) -> st
         await containers.share_lease(task_id, step.id)
         await containers.launch(step.id)
         exit = await _while_it_lives(task_id, containers, containers.wait(step.id))
-        return exit.describe().removeprefix("task: ")
-    finally:
-        await to_the_end(_remove_step(task_id, step.id, containers))
+    except BaseException:
+        # An error must not replace a cancellation. The task's teardown deals with a step that is left.
+        with suppress(ContainerError):
+            await to_the_end(_remove_step(task_id, step.id, containers))
+        raise
+    await to_the_end(_remove_step(task_id, step.id, containers))
+    return exit.describe().removeprefix("task: ")
 
 
 async def _remove_step(task_id: str, step_id: str, containers: Containers) -> None:

@@ -244,7 +244,7 @@ class Tasks:
 
     def _stopping_writer(self, task: Task) -> Controller | None:
         """A task of any service that was told to stop, and may still write to a volume that `task` writes to."""
-        stopping = [other for other in self._controllers.values() if other.runs and other.ends]
+        stopping = [other for other in self._controllers.values() if other.ends and other.may_write]
         volumes = self._written_volumes(task) if stopping else set()
         return next((other for other in stopping if volumes & self._written_volumes(other.task)), None)
 
@@ -309,7 +309,7 @@ class Tasks:
 
 
 def _holds_up(other: Controller, successor: Task) -> bool:
-    if other.runs:
+    if other.may_write:
         return other.ends or is_sent_as_set_aside(other.task)
     # The managers withdraw the successor as soon as they hear of this success.
     same_run = successor.HasField("job_iteration") and other.task.job_iteration == successor.job_iteration

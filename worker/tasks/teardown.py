@@ -18,7 +18,7 @@ from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import ContainerError, Exit, signal_number
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import seconds
-from flota.worker.tasks.hooks import HookFailed, run_commands
+from flota.worker.tasks.hooks import STEP_SUFFIX, HookFailed, run_commands, steps_of
 
 _log = structlog.get_logger("tasks")
 _DEFAULT_GRACE_PERIOD = 10.0
@@ -42,12 +42,18 @@ class Teardown:
         self.skip_grace_period = False
         # The task's error if its program was killed at the end of the grace period, or a hook has failed.
         self.kill_reason = ""
-        # Whether `stop` has given up waiting for the processes.
-        self.is_stuck = False
+        # The container whose processes are no longer awaited: the task's, or its step's.
+        self._stuck_id = ""
+        self._has_steps = False
         # Whether the program had ended by itself before `stop` sent a signal.
         self.had_ended = False
         # Set while a step is overdue. The step goes on, but a node that leaves or shuts down no longer waits for it.
         self.hangs = asyncio.Event()
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether it has given up waiting for the processes."""
+        return bool(self._stuck_id)
 
     async def stop(self, task: Task, prepared: PreparedTask | None) -> Exit | None:
         """Run the hooks of `pre_stop` and send the stop signal; SIGKILL follows when the grace period is over.
@@ -77,11 +83,17 @@ class Teardown:
                         killed = f"killed: it had not ended after its stop grace period of {grace:g} s"
                         self.kill_reason = "; ".join(filter(None, (killed, self.kill_reason)))
                 await containers.signal(self._id, signal.SIGKILL)
-                return await self._wait_after_kill(task)
+                return await self._wait_after_kill(task, self._id)
             except ContainerError:
                 return None
 
-    async def _wait_after_kill(self, task: Task) -> Exit | None:
+    async def wait_for_step(self, task: Task) -> None:
+        """A step of `pre_start` that has survived SIGKILL is awaited as the program would be."""
+        self._has_steps = bool(steps_of(task))
+        if self._has_steps and self._parts.containers.is_alive(self._id + STEP_SUFFIX):
+            await self._wait_after_kill(task, self._id + STEP_SUFFIX)
+
+    async def _wait_after_kill(self, task: Task, container_id: str) -> Exit | None:
         """A process in a system call that hangs survives SIGKILL, and may complete a write at any later time."""
         written = written_mounts(task.spec.container.mounts)
         cause = f"{STUCK}; flota waits for them, because they may write to {written[0].source}" if written else STUCK
@@ -90,8 +102,8 @@ class Teardown:
         overdue = self._overdue_after(KILL_TIMEOUT) if timeout is None else nullcontext()
         with overdue, conditions.during(Code.TASK_STUCK, self._id, cause), suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                return await self._parts.containers.wait(self._id)
-        self.is_stuck = True
+                return await self._parts.containers.wait(container_id)
+        self._stuck_id = container_id
         return None
 
     async def leave_networks(self) -> None:
@@ -113,10 +125,12 @@ class Teardown:
         if self.is_stuck:
             stuck = conditions.during(Code.TASK_STUCK, self._id, STUCK, after=0)
             with self._overdue_after(0), stuck, suppress(ContainerError):
-                await self._parts.containers.wait(self._id)
+                await self._parts.containers.wait(self._stuck_id)
         if self.has_resources:
             await self._parts.endings.over()
             with self._overdue_after(CLEAN_UP_TIMEOUT):
+                if self._has_steps:
+                    await self._retry(lambda: self._parts.containers.remove(self._id + STEP_SUFFIX))
                 await self._retry(lambda: self._parts.containers.remove(self._id, keep_log=keep, keep_files=again))
         if not again:
             self._parts.images.release(self._id)

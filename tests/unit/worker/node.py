@@ -19,6 +19,7 @@ from flota.worker.runtime.exec_spec import Execution
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.controller import Controller
 from flota.worker.tasks.dependencies import TaskDependencies
+from flota.worker.tasks.hooks import STEP_SUFFIX
 from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.template import NodeFacts
 from tests.simulation.virtual_time import run
@@ -171,6 +172,16 @@ class Node:
         await self._do("remove", "remove but log" if keep_log else "remove")
         self.end(container_id, 137)
         self.exits.pop(container_id, None)
+
+
+class StuckStepNode(Node):
+    """A step survives SIGKILL."""
+
+    async def remove(self, container_id: str, **options: bool) -> None:
+        if container_id.endswith(STEP_SUFFIX) and self.is_alive(container_id):
+            await asyncio.sleep(10)
+            raise ContainerError("it does not end though it was killed")
+        await super().remove(container_id, **options)
 
 
 def task(**spec: object) -> Task:

@@ -5,11 +5,13 @@ from dataclasses import replace
 
 import pytest
 
+from flota.base import conditions
 from flota.v1.task_states import RELEASE_SLOT
-from flota.v1.types_pb2 import RestartPolicy, TaskState, TaskStatus
+from flota.v1.types_pb2 import Mount, RestartPolicy, TaskState, TaskStatus
 from flota.worker.runtime.container import Phase
 from flota.worker.tasks.hooks import STEP_SUFFIX
-from tests.unit.worker.node import SHUTDOWN, Life, Node, found, task, virtual
+from flota.worker.tasks.teardown import STUCK
+from tests.unit.worker.node import SHUTDOWN, Life, Node, StuckStepNode, found, task, virtual
 
 STEP = task().id + STEP_SUFFIX
 
@@ -132,3 +134,30 @@ async def test_after_a_restart_of_the_worker_steps_run_again_unless_they_may_be_
     await life.until("FAILED" if is_release else "RUNNING")
     assert (node.steps(), life.controller.status.lost) == ([] if is_release else ["0"], is_release)
     await life.gone()
+
+
+@pytest.mark.parametrize("writes", [False, True])
+@virtual
+async def test_a_step_that_survives_sigkill_is_reported_and_awaited_if_it_may_write(writes):
+    node, one = StuckStepNode(), hooked("0")
+    one.spec.container.mounts.add(type=Mount.TYPE_BIND, source="/share", target="/share", read_only=not writes)
+    life = Life(node, one)
+    await asyncio.sleep(1)
+    life.want(SHUTDOWN)
+    await asyncio.sleep(300)
+    assert life.seen[-1][1:] == (("STARTING", "") if writes else ("FAILED", STUCK))
+    assert life.controller.may_write == writes
+    # A writer's condition is listed only after a delay in real time.
+    assert writes or [each.cause for each in conditions.listed() if each.subject == one.id] == [STUCK]
+    node.end(STEP, 137)
+    await life.gone()
+    assert node.exits == {}
+
+
+@virtual
+async def test_a_step_that_survives_sigkill_does_not_keep_the_worker_from_stopping():
+    life = Life(StuckStepNode(), hooked("0"))
+    await asyncio.sleep(1)
+    life.running.cancel()
+    await asyncio.sleep(11)
+    assert life.running.cancelled()

@@ -14,8 +14,9 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount, TaskState
 from flota.worker import process
 from flota.worker.runtime.container import Phase
+from flota.worker.tasks.hooks import STEP_SUFFIX
 from flota.worker.tasks.journal import Journal
-from tests.unit.worker.node import Node, found, virtual
+from tests.unit.worker.node import Node, StuckStepNode, found, virtual
 from tests.unit.worker.workers import Worker, named, settle, update
 
 RUNNING = TaskState.TASK_STATE_RUNNING
@@ -202,3 +203,22 @@ async def test_a_successor_starts_only_after_its_predecessor_has_ended(tmp_path:
     assert worker.tasks.running == 2
     await settle()
     assert worker.reports == {"old": "SHUTDOWN", "new": "RUNNING", "other": "RUNNING"}
+
+
+@pytest.mark.parametrize("service_id", ["s1", "other"])
+@virtual
+async def test_a_volume_gets_no_new_writer_while_a_step_survives_sigkill(tmp_path: Path, service_id: str) -> None:
+    node, old, new = StuckStepNode(), named("old"), named("new")
+    for one in (old, new):
+        one.spec.container.mounts.add(type=Mount.TYPE_VOLUME, source="data", target="/data")
+    old.spec.container.pre_start.add(command=["migrate"], per_replica=True)
+    worker = Worker(tmp_path, node)
+    worker.tasks.apply(update(old), complete=True)
+    await settle()
+    old.desired_state, new.service_id = TaskState.TASK_STATE_SHUTDOWN, service_id
+    worker.tasks.apply(update(old, new), complete=True)
+    await asyncio.sleep(60)
+    assert worker.reports == {"old": "STARTING", "new": "STARTING"}
+    node.end("old" + STEP_SUFFIX, 137)
+    await settle()
+    assert worker.reports == {"old": "SHUTDOWN", "new": "RUNNING"}
