@@ -29,6 +29,7 @@ from flota.v1.tasks_pb2 import (
 from flota.worker.runtime.container import ContainerError, signal_number
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.tasks.clients import Clients
+from flota.worker.tasks.teardown import STUCK
 
 _STDOUT, _STDERR = 2, 3
 # conmon's messages have 32 KiB at most.
@@ -77,6 +78,8 @@ async def attach(
         output: Pipe[bytes] = Pipe()
         stack.push_async_callback(cancel, asyncio.create_task(_read_output(connection, output)))
         stack.push_async_callback(cancel, asyncio.create_task(_release_monitor(runtime, task.id, output)))
+        if clients is not None:
+            stack.push_async_callback(cancel, asyncio.create_task(_end_if_stuck(clients, output)))
         started = AttachStarted(task_id=task.id, node_id=node_id, tty=spec.tty, from_start=from_start)
         yield AttachResponse(started=started)
         listening = asyncio.create_task(_listen(runtime, task.id, connection, start, requests, input_ended))
@@ -124,6 +127,11 @@ async def _release_monitor(runtime: Runtime, task_id: str, output: Pipe[bytes]) 
     """
     await runtime.until_dead(task_id)
     output.widen(_LAST_MESSAGES)
+
+
+async def _end_if_stuck(clients: Clients, output: Pipe[bytes]) -> None:
+    await clients.stuck.wait()
+    output.end(FailedPrecondition(f"the task has failed: {STUCK}"))
 
 
 async def _received(connection: socket.socket) -> bytes:

@@ -14,6 +14,8 @@ class Clients:
     def __init__(self, abandoned: Callable[[], None]) -> None:
         # Set once the program need not wait any longer.
         self.arrived = asyncio.Event()
+        # Set when the task has failed although its program has not ended.
+        self.stuck = asyncio.Event()
         self._abandoned = abandoned
         self._count = 0
         self._is_watched = False

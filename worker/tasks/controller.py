@@ -239,6 +239,8 @@ class Controller:
             outcome = await self._run_with_lease()
             if self._teardown.is_stuck:
                 outcome = Outcome(FAILED, "failed", f"{outcome.error}; {STUCK}" if outcome.error else STUCK)
+                if self.clients is not None:
+                    self.clients.stuck.set()
             with self._parts.endings.one():
                 await self._teardown.leave_networks()
                 self._observe(outcome.state, outcome.message, outcome.error, outcome.exit)
