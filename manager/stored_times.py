@@ -18,6 +18,7 @@ from flota.manager.store import Store, Transaction
 from flota.manager.store.schema import StoreObject
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Task, VolumeHome
+from flota.v1.schedules_pb2 import JobRun
 from flota.v1.stack_pb2 import StackBatch, StackRun
 
 # The beginnings and ends of waits, by the leader's clock. These are clamped.
@@ -99,6 +100,9 @@ def _rewrite(tx: Transaction, found: StoreObject, clamped: dict[float, float], n
 
 
 def _waits(message: Message) -> Iterator[Timestamp]:
+    if isinstance(message, JobRun) and message.HasField("ended_at"):
+        # Nothing waits for it, and a change would falsify its duration and repeat its event.
+        return
     if isinstance(message, _TIMED_BY_META):
         yield message.meta.created_at
     for field, value in message.ListFields():

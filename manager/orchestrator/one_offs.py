@@ -37,7 +37,7 @@ def _why_over(task: Task, world: World, decision: Decision) -> str:
     if is_terminal(task):
         return "it has ended"
     if task.status.state < TaskState.TASK_STATE_ASSIGNED:
-        deadline = seconds(task.meta.created_at) + PLACEMENT_TIMEOUT
+        deadline = max(seconds(task.meta.created_at), world.tables.waits_restart_at) + PLACEMENT_TIMEOUT
         if world.now >= deadline:
             return f"it got no node within {PLACEMENT_TIMEOUT:g} s"
         decision.wake(deadline)

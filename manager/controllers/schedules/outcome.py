@@ -79,7 +79,7 @@ def _only_waits(tasks: Sequence[Task]) -> bool:
 def _may_work_until(task: Task, tables: ReadTables) -> float:
     node = tables.nodes.get(task.node_id)
     may_work = is_presumed_lost(task) and not is_terminal(task) and (is_away(node) or is_heard(node))
-    return seconds(task.meta.updated_at) + UNREACHABLE_TIMEOUT if may_work else 0.0
+    return max(seconds(task.meta.updated_at), tables.waits_restart_at) + UNREACHABLE_TIMEOUT if may_work else 0.0
 
 
 def _failure(task: Task, tables: ReadTables, prefix: str) -> Outcome:

@@ -63,9 +63,12 @@ def locked_by(tables: Store | Transaction, name: str, followers: Followers, now:
     if run is not None and (not run.waiting or (_keeps_its_turn(run) and followers.is_followed(run.id))):
         return run.started_by
     config = older_clients_lock(tables, name)
-    if config is not None and now < seconds(config.meta.updated_at) + LEASE_SECONDS:
-        return holder_of(config)
-    return ""
+    if config is None:
+        return ""
+    renewed_at = seconds(config.meta.updated_at)
+    # The times of configs are not clamped when the clock is set back.
+    since = max(renewed_at if renewed_at < now + LEASE_SECONDS else 0.0, tables.waits_restart_at)
+    return holder_of(config) if now < since + LEASE_SECONDS else ""
 
 
 def _keeps_its_turn(run: StackRun) -> bool:

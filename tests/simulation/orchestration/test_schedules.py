@@ -387,6 +387,31 @@ async def test_a_clock_that_was_far_behind_for_a_moment_repeats_no_run():
 
 
 @on_virtual_time
+async def test_a_clock_that_is_set_back_leaves_finished_runs_as_they_are():
+    async with jobs() as world:
+        clock = LeadersClock(world)
+        await world.add()
+        await world.until_time("01:05:00")
+        (finished,) = world.service().schedule_status.history
+        await clock.step(-600)
+        await asyncio.sleep(5)
+        assert list(world.service().schedule_status.history) == [finished]
+
+
+@on_virtual_time
+async def test_a_step_forward_does_not_fail_a_run_whose_node_is_unreachable():
+    async with jobs() as world:
+        clock, world.lasts = LeadersClock(world), 1000
+        await world.add(f"{HOURLY} {NO_RESTART}")
+        agent, task_id = await cut_off(world)
+        await asyncio.sleep(60)
+        await clock.step(600)
+        await asyncio.sleep(60)
+        await report_success(world, agent, task_id)
+        assert world.runs() == ["01:00 succeeded"]
+
+
+@on_virtual_time
 async def test_a_clock_that_was_far_ahead_does_not_end_the_schedule():
     async with jobs() as world:
         clock = LeadersClock(world)

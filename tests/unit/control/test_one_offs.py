@@ -269,6 +269,13 @@ async def test_it_ends_without_a_node_and_on_a_drained_one(swarm):
     assert decided(swarm)[0][task.id].decisions[-1].text == "its node is drained"
 
 
+@pytest.mark.usefixtures("web")
+async def test_its_wait_for_a_node_starts_again_when_the_clock_steps(swarm):
+    task = await run(swarm)
+    swarm.store.waits_restart_at = swarm.cluster.clock.now() + 600
+    assert [task.id in decided(swarm, later=later)[0] for later in (650, 670)] == [False, True]
+
+
 async def test_a_reboot_waits_for_it_before_other_tasks_are_moved(swarm):
     await swarm.create("ben", "web", "replicated { replicas: 0 }")
     await turn(swarm, task := await run(swarm), RUNNING)

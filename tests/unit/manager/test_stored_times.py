@@ -4,16 +4,21 @@ import re
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
+
 import flota.manager
 from flota.manager.clock import seconds
 from flota.manager.controllers.notifications.deploys import Deploy, announce
+from flota.manager.controllers.stacks.lock import Followers, locked_by
 from flota.manager.store import LocalProposer, Store
 from flota.manager.stored_times import AGES, CALENDAR, DISPLAY, WAITS, clamp, timestamp_fields
 from flota.specs.notifications import DEPLOYED
+from flota.stacks.records import HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.v1 import features
 from flota.v1.notifications_pb2 import Notifier
-from flota.v1.objects_pb2 import Cluster
+from flota.v1.objects_pb2 import Cluster, Config
 from flota.v1.stack_pb2 import StackBatch, StackRun
+from flota.v1.stack_records import RECORD
 from flota.v1.store_pb2 import Object
 
 # Modules of the manager that may read the machine's clock. All others get a Clock.
@@ -58,3 +63,15 @@ async def test_notifiers_and_deploys_from_the_future_count_from_the_correction()
     assert [notice.text for notice in announce(notifier, [Deploy(now + 1, "d", "deployed")], now + 2)] == ["deployed"]
     for meta in (store.stack_runs.get("r").meta, store.stack_batches.get("b").meta):
         assert max(seconds(meta.created_at), seconds(meta.updated_at)) < now + 1
+
+
+@pytest.mark.parametrize("step", [-86400, 86400])
+async def test_the_deploy_lock_of_an_older_client_lasts_one_lease_from_a_step(step):
+    clock = SimpleNamespace(now=lambda: 1.8e9)
+    store = Store(clock)
+    LocalProposer(store)
+    annotations = {"name": record_name("shop", "deploying"), "labels": {RECORD: TURN, HOLDER: "ann"}}
+    await store.update(lambda tx: tx.create(Config(id="c", spec={"annotations": annotations})))
+    store.waits_restart_at = now = clock.now() + step
+    holders = [locked_by(store, "shop", Followers(store, clock), now + later) for later in (1, LEASE_SECONDS + 1)]
+    assert holders == ["ann", ""]
