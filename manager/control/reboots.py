@@ -22,6 +22,7 @@ from flota.v1.reboots_pb2 import (
     RebootNodesRequest,
     RebootNodesResponse,
 )
+from flota.v1.types_pb2 import NodeState
 
 _MAX_TIMEOUT = 24 * 3600
 
@@ -82,7 +83,7 @@ class RebootCalls(ControlBase):
         if tx.cluster is not None and is_isolated(tx.cluster):
             return "no node is rebooted during a recovery or a drill"
         for failed in tx.nodes.by("reboot", NodeReboot.PHASE_FAILED):
-            if failed.id not in node_ids:
+            if failed.id not in node_ids or failed.status.state == NodeState.NODE_STATE_DOWN:
                 name = node_name(failed)
                 return (
                     f"the reboot of {name} has failed ({failed.reboot.message}): bring it back, remove it, or run "

@@ -8,7 +8,7 @@ from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, ReadTables, Transac
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.cron import parse_cron
 from flota.specs.node_names import node_name
-from flota.specs.reboots import DEFAULT_WINDOW, is_expected_back, is_pending, needs_reboot
+from flota.specs.reboots import DEFAULT_WINDOW, has_booted, is_expected_back, is_pending, needs_reboot
 from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import NodeReboot, RebootWindow
 
@@ -68,7 +68,10 @@ def enqueue(tx: Transaction, nodes: Iterable[tuple[int, Node]], request: NodeReb
         is_retry = node.reboot.phase == NodeReboot.PHASE_FAILED
         entry = in_phase(request, NodeReboot.PHASE_CHECKING if is_retry else NodeReboot.PHASE_QUEUED, now)
         entry.position, entry.boot_id = position, node.description.boot_id
-        entry.flag_survived = node.reboot.flag_survived
+        entry.flag_survived, entry.is_retry = node.reboot.flag_survived, is_retry
+        if is_retry and not has_booted(node):
+            # Tasks that have left it may still have no successors.
+            entry.ready_before.update(node.reboot.ready_before)
         if opened is not None:
             entry.window.seconds = opened
         write(tx, node, entry)

@@ -6,7 +6,8 @@
               SKIPPED
 
 Only CHECKING, in which nothing has been touched, gives up the turn when its time is over. Every later phase fails
-instead, and a failed node keeps the turn. A node that has booted for any other reason goes on to RETURNING.
+instead, and a failed node keeps the turn, also in the CHECKING of a retry. A node that has booted for any other reason
+goes on to RETURNING.
 """
 
 import copy
@@ -85,12 +86,14 @@ def decide(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
 
 def _check(node: Node, at: Situation, plan: MaintenancePlan) -> NodeReboot:
     entry = node.reboot
+    otherwise = NodeReboot.PHASE_FAILED if entry.is_retry else NodeReboot.PHASE_SKIPPED
     if why := plan.refusal or _why_not_unattended(node, at):
-        return queue.in_phase(entry, NodeReboot.PHASE_SKIPPED, at.now, why)
+        return queue.in_phase(entry, otherwise, at.now, why)
     if plan.waits:
-        return _wait(entry, at, plan.waits[0], NodeReboot.PHASE_SKIPPED)
+        return _wait(entry, at, plan.waits[0], otherwise)
     moving = queue.in_phase(entry, NodeReboot.PHASE_MOVING, at.now)
-    moving.ready_before.update(checks.ready_counts(node, at.tables, at.now))
+    for service_id, count in checks.ready_counts(node, at.tables, at.now).items():
+        moving.ready_before[service_id] = max(count, entry.ready_before.get(service_id, 0))
     moving.tasks_left = len(checks.tasks_on(node, at.tables))
     return moving
 

@@ -104,6 +104,7 @@ class NodeReboot(_message.Message):
     BOOTED_INDEX_FIELD_NUMBER: _builtins.int
     BACK_SINCE_FIELD_NUMBER: _builtins.int
     FLAG_SURVIVED_FIELD_NUMBER: _builtins.int
+    IS_RETRY_FIELD_NUMBER: _builtins.int
     phase: Global___NodeReboot.Phase.ValueType
     message: _builtins.str
     """For people: what the phase waits for, or why the reboot has failed or was skipped."""
@@ -121,6 +122,8 @@ class NodeReboot(_message.Message):
     """The Raft index at which the leader saw the new boot id. A manager has caught up when it has confirmed it."""
     flag_survived: _builtins.bool
     """The node has required a reboot ever since it booted, so another one would not help."""
+    is_retry: _builtins.bool
+    """Its last reboot has failed. If it does not pass the check, it fails again instead of being skipped."""
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """For each phase."""
@@ -158,10 +161,11 @@ class NodeReboot(_message.Message):
         booted_index: _builtins.int = ...,
         back_since: _timestamp_pb2.Timestamp | None = ...,
         flag_survived: _builtins.bool = ...,
+        is_retry: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "since", b"since", "timeout", b"timeout", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "boot_id", b"boot_id", "booted_index", b"booted_index", "flag_survived", b"flag_survived", "message", b"message", "phase", b"phase", "position", b"position", "ready_before", b"ready_before", "request", b"request", "since", b"since", "tasks_left", b"tasks_left", "timeout", b"timeout", "unattended", b"unattended", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "boot_id", b"boot_id", "booted_index", b"booted_index", "flag_survived", b"flag_survived", "is_retry", b"is_retry", "message", b"message", "phase", b"phase", "position", b"position", "ready_before", b"ready_before", "request", b"request", "since", b"since", "tasks_left", b"tasks_left", "timeout", b"timeout", "unattended", b"unattended", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -169,6 +169,46 @@ async def test_a_node_that_does_not_reboot_takes_tasks_again_and_can_be_retried(
 
 
 @story()
+async def test_repeating_a_request_does_not_skip_the_node_that_has_not_returned(fleet):
+    fleet.never_returns.add("w1")
+    await fleet.request("w1", "w2", skip_refused=True)
+    await fleet.until_idle()
+    with pytest.raises(FailedPrecondition, match=r"the reboot of w1 has failed .* --cancel w1"):
+        await fleet.request("w1", "w2", skip_refused=True)
+
+
+@pytest.mark.parametrize("goes_down", [False, True])
+@story()
+async def test_a_retry_that_does_not_pass_the_check_stops_the_queue_again(fleet, goes_down):
+    fleet.ignores_command.add("w1")
+    await fleet.request("w1")
+    await fleet.until_idle()
+    fleet.open_calls[fleet.ids["w1"]] = ["/flota.v1.NodeBackups/SaveVolume"]
+    await fleet.request("w1", "w2")
+    if goes_down:
+        await fleet.kill(fleet.ids["w1"])
+    await fleet.until_idle()
+    assert (fleet.told, fleet.phase("w1"), fleet.phase("w2")) == (["w1"], "failed", "skipped")
+
+
+@story()
+async def test_a_retry_still_waits_for_the_tasks_that_the_first_attempt_has_stopped(fleet):
+    site = await fleet.deploy(web(2))
+    names = list(fleet.places(site))
+    await fleet.request(*names)
+    await fleet.until(lambda: len(fleet.up(site)) == 1)
+    fleet.faults.refuses = 1.0
+    await fleet.until_idle()
+    await fleet.request(*names, skip_refused=True)
+    await fleet.until_idle()
+    assert (fleet.told, fleet.node(names[0]).reboot.message) == ([], "after 15m0s, service web has 1 of 2 ready tasks")
+    fleet.faults.refuses = 0.0
+    await fleet.request(*names)
+    await fleet.until_idle()
+    assert fleet.told == names
+
+
+@story()
 async def test_a_move_that_never_ends_fails_without_a_reboot_and_the_task_runs_on(fleet):
     site = await fleet.deploy(web(1, start_first=True), on="w1")
     [before] = fleet.up(site)
