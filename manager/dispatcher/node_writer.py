@@ -24,6 +24,7 @@ from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, 
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FlotaError
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeStatus
+from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 _log = structlog.get_logger("dispatcher")
@@ -186,7 +187,11 @@ def _move(node: Node, change: StatusChange, now: float) -> None:
         drained = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
         status.drained_before = drained and change.state != NodeState.NODE_STATE_READY
     if change.is_loss:
-        status.losses = status.losses + 1 if is_lost_again(node, now) else 1
+        if not is_lost_again(node, now):
+            status.losses = 1
+        elif node.reboot.phase != NodeReboot.PHASE_REBOOTING:
+            # A reboot that the leader has ordered is not flapping, and the next node's tasks may need this one.
+            status.losses += 1
         status.ClearField("returned_at")
     elif change.state == NodeState.NODE_STATE_READY and status.losses and not status.HasField("returned_at"):
         status.returned_at.CopyFrom(timestamp(now))

@@ -4,9 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from flota.manager.availability import is_flapping
 from flota.manager.controllers.reboots import checks, steps
 from flota.manager.controllers.reboots.checks import Facts
 from flota.manager.controllers.reboots.steps import Action, Situation
+from flota.manager.dispatcher.node_writer import StatusChange, _move
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Store
 from flota.rpc.auth.callers import Caller
@@ -147,6 +149,15 @@ def test_a_node_waits_while_one_that_was_rebooted_before_it_is_lost_again():
 def test_a_manager_that_the_quorum_needs_is_refused(managers, why):
     scene = Scene("queued", managers)
     assert checks.refusal(scene.node, scene.tables, scene.facts).startswith(why)
+
+
+@pytest.mark.parametrize(("phase", "flaps"), [("rebooting", False), ("moving", True), ("returning", True)])
+def test_a_reboot_soon_after_another_outage_is_not_flapping(phase, flaps):
+    node = Scene(phase).node
+    for now in (SINCE, SINCE + 100):
+        _move(node, StatusChange(DOWN, "", is_loss=True), now)
+        _move(node, StatusChange(READY, ""), now + 10)
+    assert is_flapping(node, SINCE + 120) == flaps
 
 
 def test_only_admins_reboot_and_that_is_audited():
