@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.client.reconnect import RECONNECT_SECONDS
+from flota.client.reconnect import RECONNECT_SECONDS, is_stream_lost
 from flota.client.session import Session
 from flota.specs.ownership import STACK
 from flota.specs.syntax.units import NANO
@@ -109,7 +109,7 @@ async def follow(
                 # A stream without lines was open if it lasted; else errors of the first attempt are reported at once.
                 if answered or time.monotonic() > began + RECONNECT_SECONDS:
                     deadline = time.monotonic() + RECONNECT_SECONDS
-                gone = error.code() == grpc.StatusCode.UNAVAILABLE and options.follow
+                gone = is_stream_lost(error) and options.follow
                 if not gone or time.monotonic() > deadline:
                     raise
             session.doubt_manager()

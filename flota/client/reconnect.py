@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
-from flota.client.errors import Unavailable
+from flota.client.errors import Unavailable, status_of
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -18,6 +18,11 @@ T = TypeVar("T")
 # Without a leader a stream breaks; another manager takes over well within this time.
 RECONNECT_SECONDS = 30.0
 _RETRY_SECONDS = 0.2
+
+
+def is_stream_lost(error: BaseException) -> bool:
+    """Whether a stream has ended with its manager. One that stops in order may cancel its streams first."""
+    return status_of(error) in ("UNAVAILABLE", "CANCELLED")
 
 
 async def until_true(session: Session, read: Callable[[Callable[[], None]], Awaitable[bool]]) -> None:
@@ -40,7 +45,7 @@ async def until_true(session: Session, read: Callable[[Callable[[], None]], Awai
             if await read(hear):
                 return
         except grpc.aio.AioRpcError as error:
-            if error.code() != grpc.StatusCode.UNAVAILABLE or (not heard and loop.time() > lost_at + RECONNECT_SECONDS):
+            if not is_stream_lost(error) or (not heard and loop.time() > lost_at + RECONNECT_SECONDS):
                 raise
             session.doubt_manager()
         if heard:

@@ -22,7 +22,7 @@ from flota.v1.types_pb2 import TaskState
 # Seconds from the end of the program until its node's report has to be stored.
 _REPORT_TIMEOUT = 60.0
 # gRPC reports INTERNAL when a write notices the break first.
-_BROKEN = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL)
+_BROKEN = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.INTERNAL)
 # The beginning of an error that says no more than the exit status.
 _OWN_EXIT = "task: non-zero exit"
 _NOT_RUNNING = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)

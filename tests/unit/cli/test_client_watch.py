@@ -3,6 +3,7 @@
 import asyncio
 
 import grpc
+import pytest
 
 from flota.client.session import connect
 from flota.client.watch import Selector, watch_until
@@ -13,7 +14,8 @@ def names(view):
     return sorted(service.spec.annotations.name for service in view.services.values())
 
 
-def test_objects_removed_during_a_reconnect_leave_the_view(swarm, flota) -> None:
+@pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED])
+def test_objects_removed_during_a_reconnect_leave_the_view(swarm, flota, code) -> None:
     for name in ("db", "web"):
         assert flota("service", "create", "-d", "--name", name, "busybox").status == 0
     checks = []
@@ -23,7 +25,7 @@ def test_objects_removed_during_a_reconnect_leave_the_view(swarm, flota) -> None
         if len(checks) > 1:
             return True
         swarm.run(swarm.control.RemoveService(RemoveServiceRequest(service_id=swarm.cluster.service("db").id), None))
-        raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata())
 
     async def watch() -> None:
         async with connect(swarm.host) as session:

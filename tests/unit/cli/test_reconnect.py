@@ -11,6 +11,7 @@ from flota.client.session import Session
 from flota.v1.logs_pb2 import LogOptions, LogSelector, SubscribeLogsMessage
 
 LOST = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+CANCELLED = grpc.aio.AioRpcError(grpc.StatusCode.CANCELLED, grpc.aio.Metadata(), grpc.aio.Metadata())
 
 
 @pytest.fixture
@@ -40,8 +41,10 @@ async def test_a_quiet_watch_is_retried_for_30_seconds_after_its_loss(clock: Sim
     assert attempts == [4600, 4620, 4640]
 
 
-@pytest.mark.parametrize("answers", [0, 1])
-async def test_quiet_logs_are_retried_for_30_seconds_after_their_loss(clock: SimpleNamespace, answers: int) -> None:
+@pytest.mark.parametrize(("answers", "error"), [(0, LOST), (1, LOST), (1, CANCELLED)])
+async def test_quiet_logs_are_retried_for_30_seconds_after_their_loss(
+    clock: SimpleNamespace, answers: int, error: Exception
+) -> None:
     attempts = []
 
     async def subscribe(request):
@@ -49,7 +52,7 @@ async def test_quiet_logs_are_retried_for_30_seconds_after_their_loss(clock: Sim
             yield SubscribeLogsMessage()
         clock.now += 20 if attempts else 3600
         attempts.append(clock.now)
-        raise LOST
+        raise error
 
     session = SimpleNamespace(logs=SimpleNamespace(SubscribeLogs=subscribe), doubt_manager=lambda: None)
     with pytest.raises(grpc.aio.AioRpcError):
