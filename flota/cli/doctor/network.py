@@ -65,7 +65,7 @@ def _way(area: str, way: CheckedWay) -> Iterator[Finding]:
         yield failure(
             area,
             f"packets of more than {way.passes} bytes are lost on the way to {way.address}, which takes {way.mtu}",
-            f"set the MTU of the interfaces at both ends to {way.passes}, and create the networks again",
+            f"set the MTU of the interfaces at both ends to {way.passes}, and restart flota there",
         )
     else:
         took = way.round_trip_seconds * 1e3

@@ -59,7 +59,8 @@ def _lost(here: str, trial: CheckedTrial, names: Names, is_tunnelled: bool) -> t
     if trial.passes:
         return (
             f"from {here} to {there}, packets of more than {trial.passes} bytes are lost, and tasks send {trial.mtu}",
-            f"lower the MTU of both nodes' interfaces by {trial.mtu - trial.passes}",
+            f"lower the MTU of both nodes' interfaces by {trial.mtu - trial.passes}, unless that is done, "
+            "and restart flota there",
         )
     if is_tunnelled:
         ports = f"51820 to {TUNNEL_PORT}" if trial.encrypted else str(TUNNEL_PORT)

@@ -16,7 +16,8 @@ PATH_LOSS = Code(
     "reach the managers. Published ports, routes and connections between services lose traffic on that path. A node "
     "with several such paths has one problem that names the other ends.",
     remedy="`flota network doctor` tells a firewall from a wrong MTU. Open UDP port 4789 between the nodes, and the "
-    "WireGuard ports for encrypted networks. If only large packets are lost, lower the MTU of the nodes' interfaces.",
+    "WireGuard ports for encrypted networks. If only large packets are lost, lower the MTU of the nodes' interfaces, "
+    "and restart flota there.",
 )
 
 

@@ -27,7 +27,12 @@ def node(name: str, address: str = "", *ranges: str) -> Node:
     ("trial", "encrypts", "verdict", "advice"),
     [
         ({"passes": 1450}, False, "ok", ""),
-        ({"passes": 1350}, False, "failure", "lower the MTU of both nodes' interfaces by 100"),
+        (
+            {"passes": 1350},
+            False,
+            "failure",
+            "lower the MTU of both nodes' interfaces by 100, unless that is done, and restart flota there",
+        ),
         ({}, False, "failure", "let UDP 4789"),
         ({"encrypted": True}, True, "failure", "let UDP 51820 and 51821"),
         ({"encrypted": True}, False, "warning", "let UDP 51820 and 51821"),
