@@ -276,6 +276,9 @@ def ports(machine: Machine) -> Iterator[Finding]:
         if port == _MESH and not by:
             # VXLAN in the kernel: several programs can share its port.
             continue
+        if by and "\0-m\0flota.worker\0" in machine.read(f"/proc/{by.split()[-1]}/cmdline"):
+            # The worker serves its metrics outside a swarm too.
+            continue
         fine = False
         yield warning("ports", f"{port}/{protocol} taken by {by or 'another program'}", advice)
     if fine:

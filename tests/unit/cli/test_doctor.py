@@ -99,6 +99,16 @@ def test_files_that_say_what_is_wrong(tmp_path: Path) -> None:
     assert list(machine.ports(bad)) == []
 
 
+def test_the_port_of_the_own_worker_is_no_conflict(tmp_path: Path) -> None:
+    listening = "header\n0: 00000000:246C 00000000:0000 0A 0 0 0 0 0 77\n"
+    (tmp_path / "proc/3/fd").mkdir(parents=True)
+    (tmp_path / "proc/3/fd/5").symlink_to("socket:[77]")
+    for module, verdict in (("flota.worker", "ok"), ("http.server", "warning")):
+        command = f"python\0-P\0-m\0{module}\0"
+        here = made_up(tmp_path, proc__net__tcp=listening, proc__3__comm="python", proc__3__cmdline=command)
+        assert [one.verdict for one in machine.ports(here)] == [verdict]
+
+
 def test_control_groups_of_old_machines(tmp_path: Path) -> None:
     old = made_up(tmp_path)
     (tmp_path / "sys/fs/cgroup/cgroup.controllers").unlink()
