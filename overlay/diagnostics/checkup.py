@@ -20,6 +20,7 @@ from flota.overlay.diagnostics.trial import Overlay, inside, on_trial_networks, 
 from flota.overlay.errors import OverlayError
 from flota.overlay.firewall.rules import WAN_PREFIX
 from flota.overlay.kernel.node_ranges import read_ranges
+from flota.overlay.kernel.own_addresses import source_toward
 from flota.overlay.liveness.readiness import Place
 from flota.overlay.model import Model
 from flota.overlay.wireguard.keys import PORTS
@@ -204,6 +205,7 @@ def poll(node: CheckedNode, ports: Iterable[int]) -> CheckedWay:
     """Probe the path to a node, and these UDP ports of it. Blocking."""
     way = CheckedWay(node_id=node.id, address=node.address)
     try:
+        way.source = source_toward(node.address)
         took = probes.round_trip(node.address)
         if took is not None:
             way.round_trip_seconds = took

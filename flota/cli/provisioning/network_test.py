@@ -142,6 +142,22 @@ def _concerning(report: NetworkReport, added: Collection[str]) -> NetworkReport:
 
 
 def closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vxlan_port: int) -> Iterator[Opening]:
+    """The ports to open. Only VXLAN is always sent from the advertised address: the rest may come from another one."""
+    hosts = {node_id: _host_of(node) for node_id, node in nodes.items()}
+    sources = {
+        (hosts[report.node_id].address, hosts[way.node_id]): node_address(way.source)
+        for report in reports
+        if report.node_id in nodes and not is_translated(nodes[report.node_id])
+        for way in report.ways
+        if way.node_id in nodes and not is_tunnel_address(way.address)
+    }
+    for opening in _closed_ports(reports, nodes, vxlan_port):
+        yield opening
+        if opening.port != vxlan_port and (source := sources.get((opening.source, opening.host))):
+            yield opening._replace(source=source)
+
+
+def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vxlan_port: int) -> Iterator[Opening]:
     """A trial's packet goes there and back, so its loss does not tell which end has the port closed."""
     passed = {(one.node_id, trial.node_id, trial.encrypted) for one in reports for trial in one.trials if trial.passes}
     hosts = {node_id: _host_of(node) for node_id, node in nodes.items()}

@@ -391,6 +391,7 @@ class CheckedWay(_message.Message):
     PASSES_FIELD_NUMBER: _builtins.int
     REJECTED_PORTS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     round_trip_seconds: _builtins.float
@@ -400,6 +401,8 @@ class CheckedWay(_message.Message):
     passes: _builtins.int
     error: _builtins.str
     """Why it could not be looked at; empty = it was."""
+    source: _builtins.str
+    """The source address that the routing table chooses. A node with several addresses may advertise another one."""
     @_builtins.property
     def rejected_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """UDP ports that something on the way rejects."""
@@ -414,10 +417,11 @@ class CheckedWay(_message.Message):
         passes: _builtins.int = ...,
         rejected_ports: _abc.Iterable[_builtins.int] | None = ...,
         error: _builtins.str = ...,
+        source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "mtu", b"mtu", "node_id", b"node_id", "passes", b"passes", "rejected_ports", b"rejected_ports", "round_trip_seconds", b"round_trip_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "mtu", b"mtu", "node_id", b"node_id", "passes", b"passes", "rejected_ports", b"rejected_ports", "round_trip_seconds", b"round_trip_seconds", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

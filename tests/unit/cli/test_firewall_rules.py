@@ -10,7 +10,9 @@ from flota.v1.node_reach import tunnel_address_of
 from flota.v1.objects_pb2 import Node
 
 
-def closed(*, tunnelled=False, plain=(1450, 1450), encrypted=(1366, 1366), unanswered=()) -> set[tuple[str, int, str]]:
+def closed(
+    *, tunnelled=False, plain=(1450, 1450), encrypted=(1366, 1366), unanswered=(), source=""
+) -> set[tuple[str, int, str]]:
     addresses = {"a": "192.0.2.1", "b": "192.0.2.2"} if tunnelled else {"a": "10.0.0.1", "b": "10.0.0.2"}
     nodes = {name: Node(id=name) for name in addresses}
     reports = []
@@ -21,6 +23,7 @@ def closed(*, tunnelled=False, plain=(1450, 1450), encrypted=(1366, 1366), unans
         report.trials.add(node_id=there, passes=plain[number])
         report.trials.add(node_id=there, passes=encrypted[number], encrypted=True)
         reports.append(report)
+    reports[0].ways[0].source = source
     for port in (2377, 7946, 7961):
         answer = CheckedPort.ANSWER_NONE if port in unanswered else CheckedPort.ANSWER_REFUSED
         reports[0].ports.add(node_id="b", port=port, answer=answer)
@@ -36,6 +39,13 @@ def test_which_ports_are_closed() -> None:
     assert {port for _, port, _ in closed(encrypted=(0, 0))} == {51820, 51821}
     assert closed(unanswered=(2377, 7946)) == {("b", 2377, ""), ("b", 7946, "10.0.0.1")}
     assert {port for _, port, _ in closed(unanswered=[7961])} == set(range(7954, 7962))
+
+
+def test_ports_are_also_opened_to_the_address_that_a_node_sends_from() -> None:
+    faults = {"plain": (0, 0), "unanswered": (2377, 7946)}
+    added = {("b", port, "10.0.0.9") for port in (7946, 51820, 51821)}
+    assert closed(source="10.0.0.9", **faults) == closed(**faults) | added
+    assert closed(source="no address", **faults) == closed(**faults)
 
 
 def test_nodes_with_a_tunnel_need_only_the_ports_of_wireguard() -> None:
