@@ -12,10 +12,13 @@ warned of, since it may come back: then it goes on after the last line it sent.
 
 import asyncio
 import copy
+import heapq
+from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
+from operator import itemgetter
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -30,6 +33,8 @@ from flota.v1.logs_pb2 import LogMessage, SubscribeLogsMessage, SubscribeLogsReq
 MAX_WAITING = 1 << 20
 _MAX_TOGETHER = 16 << 20
 MAX_MESSAGE = 256 << 10
+# Lines in one message. Each takes microseconds of the loop that carries Raft's heartbeats, however short it is.
+_MAX_LINES = 1000
 # Seconds of silence after which a node has nothing more to say of what has ended.
 _LAST_LINES = 3.0
 # Seconds for which `logs --follow` waits for the earlier lines of an unreachable node.
@@ -65,6 +70,13 @@ class _NodePart:
     size: int = 0
     order: int = 0
 
+    def take(self, count: int) -> Iterator[tuple[int, LogMessage]]:
+        """Its first lines; each leaves the buffer when it is asked for."""
+        for _ in range(count):
+            line = self.waiting.popleft()
+            self.size -= line[1].ByteSize()
+            yield line
+
 
 class Subscription:
     """`limit` is how long a node may be silent; `name_of` gives a node's name for people."""
@@ -81,7 +93,10 @@ class Subscription:
         self._leaving = False
         self._nodes: dict[str, _NodePart] = {}
         self._warnings: list[str] = []
-        self._ready: deque[LogMessage] = deque()
+        # The lines that are next, which are merged as they are sent, and their number.
+        self._merged: Iterator[tuple[int, LogMessage]] = iter(())
+        self._ready = 0
+        self._putting = asyncio.Lock()
         self._until = request.options.until.ToNanoseconds() if request.options.HasField("until") else None
         self._ended = False
         self._error: FlotaError | None = None
@@ -171,9 +186,13 @@ class Subscription:
         while asked.size >= min(MAX_WAITING, _MAX_TOGETHER // len(self._nodes)) and not self._ended:
             self._room.clear()
             await self._room.wait()
+        if asked.publisher is publisher:
+            asked.at = self._time()
+        # All nodes send at the same time: take one message in each iteration of the loop.
+        async with self._putting:
+            await asyncio.sleep(0)
         if self._ended or asked.publisher is not publisher:
             return
-        asked.at = self._time()
         for message in messages:
             moment = message.timestamp.ToNanoseconds()
             asked.order = max(asked.order, moment)
@@ -235,16 +254,13 @@ class Subscription:
         if any(not asked.waiting for asked in waited_for):
             return
         horizon = min((asked.waiting[-1][0] for asked in waited_for), default=None)
-        taken: list[tuple[int, LogMessage]] = []
+        parts = []
         for asked in self._nodes.values():
-            while asked.waiting and (horizon is None or asked.waiting[0][0] <= horizon):
-                one = asked.waiting.popleft()
-                asked.size -= one[1].ByteSize()
-                taken.append(one)
-        if taken:
-            taken.sort(key=lambda one: one[0])
-            self._ready.extend(message for _, message in taken)
-            self._room.set()
+            count = len(asked.waiting) if horizon is None else bisect_right(asked.waiting, horizon, key=itemgetter(0))
+            if count:
+                self._ready += count
+                parts.append(asked.take(count))
+        self._merged = heapq.merge(*parts, key=itemgetter(0))
 
     def _holds_up(self, asked: _NodePart) -> bool:
         """Whether earlier lines than others have may still come from the node."""
@@ -257,10 +273,14 @@ class Subscription:
         message = SubscribeLogsMessage(warnings=self._warnings)
         self._warnings = []
         size = 0
-        while self._ready and size < MAX_MESSAGE:
-            line = self._ready.popleft()
+        for _ in range(min(self._ready, _MAX_LINES)):
+            _, line = next(self._merged)
+            self._ready -= 1
             size += len(line.data)
             message.messages.append(line)
+            if size >= MAX_MESSAGE:
+                break
+        self._room.set()
         LINES.inc(len(message.messages))
         return message
 

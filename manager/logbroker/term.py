@@ -1,7 +1,7 @@
 """Log subscribers, and the workers that can be asked, for one term of leadership."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 
 from flota.manager.logbroker.metrics import LISTENERS, SUBSCRIPTIONS
 from flota.manager.logbroker.selection import check
@@ -190,15 +190,13 @@ class Term:
             for subscription in brings:
                 subscription.broken(node_id, this_call)
 
-    def _own(self, node_id: str, messages: Iterable[LogMessage]) -> list[LogMessage]:
+    def _own(self, node_id: str, messages: Iterable[LogMessage]) -> Iterator[LogMessage]:
         """Lines of the node's own tasks, under its own name: a worker cannot speak for others."""
-        kept = []
         for message in messages:
             task = self._store.tasks.get(message.context.task_id)
             if task is None or task.node_id == node_id:
                 message.context.node_id = node_id
-                kept.append(message)
-        return kept
+                yield message
 
     # What happens meanwhile.
 

@@ -1,6 +1,7 @@
 """One subscriber's buffer."""
 
 import asyncio
+from collections.abc import Iterator
 
 from flota.manager.logbroker.subscription import MAX_WAITING, Subscription
 from flota.v1.logs_pb2 import LogMessage, SubscribeLogsRequest
@@ -81,5 +82,35 @@ def test_one_who_followed_what_has_ended_is_not_kept_waiting() -> None:
         assert [line.data for message in got for line in message.messages] == [b"last"]
         assert [warning for message in got for warning in message.warnings] == []
         assert asyncio.get_running_loop().time() == 3.0
+
+    run(story())
+
+
+def test_short_lines_of_many_nodes_are_taken_and_merged_in_small_steps() -> None:
+    nodes, each, taken = 8, 2000, []
+
+    def lines(node: int) -> Iterator[LogMessage]:
+        taken.append(node)
+        for number in range(each):
+            yield LogMessage(data=b"\n", timestamp={"nanos": number * nodes + node})
+
+    async def story() -> None:
+        sub = Subscription("s1", SubscribeLogsRequest(), 5.0, str)
+
+        async def publish(node: int) -> None:
+            sub.add(name := f"w{node}")
+            sub.question(name)
+            sub.begin(name, "call")
+            await sub.put(name, "call", lines(node))
+            sub.done(name, "call")
+
+        publishing = asyncio.gather(*map(publish, range(nodes)))
+        while not publishing.done():
+            await asyncio.sleep(0)
+            assert len(taken) <= 1
+            taken.clear()
+        got = [message.messages async for message in sub.messages()]
+        assert max(map(len, got)) <= 1000
+        assert [line.timestamp.nanos for part in got for line in part] == list(range(nodes * each))
 
     run(story())
