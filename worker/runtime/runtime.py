@@ -268,6 +268,9 @@ class Runtime:
     async def _create_beside(self, container: Container, target_id: str) -> None:
         target = self._containers.get(target_id)
         if target is not None and target.is_alive:
+            if not self._program.started(target_id):
+                # Its first process is still the OCI runtime's own, which has files of the node open.
+                raise BadContainer("the program of the task to debug has not started yet")
             try:
                 paths = self._directories.paths(target_id)
                 await self._create(await self._in_thread(debug_target.beside, container, target.record.pid, paths))

@@ -50,6 +50,16 @@ async def test_nothing_runs_before_it_is_launched(world: World, runtime: Runtime
     await eventually(mark.exists)
 
 
+async def test_a_container_is_debugged_only_after_its_launch(world: World, runtime: Runtime) -> None:
+    target, tools = world.container("sleep 1000"), world.container("true")
+    tools.task.one_off.target_id = target.id
+    await runtime.create(target)
+    with pytest.raises(BadContainer, match="has not started yet"):
+        await runtime.create(tools)
+    await runtime.launch(target.id)
+    assert await run(runtime, tools) == Exit(0)
+
+
 async def test_a_signal_reaches_the_first_process(world: World, runtime: Runtime) -> None:
     container = world.container(TRAPS)
     await runtime.create(container)
