@@ -202,6 +202,6 @@ def _warnings(spec: ServiceSpec) -> list[str]:
     ]
     if spec.task.placement.strategy == BINPACK and not fills_nodes(spec.task):
         warnings.append("strategy binpack: nothing is reserved, so no node is ever full; the tasks are spread")
-    if why := unexpanded_reference(spec.task.container):
+    if why := unexpanded_reference(spec):
         warnings.append(why)
     return warnings

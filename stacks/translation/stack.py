@@ -71,7 +71,7 @@ def _translate(project: Project, name: str) -> Stack:
         _check(specs[scoped(name, key)], service, spot.of(services, key))
         if is_made_to_stop_first(specs[scoped(name, key)]):
             stack.warnings.append(f"service {key}: it {STOPS_FIRST}")
-        if why := unexpanded_reference(specs[scoped(name, key)].task.container):
+        if why := unexpanded_reference(specs[scoped(name, key)]):
             stack.warnings.append(f"service {key}: {why}")
     _add_objects(stack, project, top)
     return stack

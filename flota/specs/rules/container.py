@@ -101,7 +101,7 @@ def _check_hostname(hostname: str) -> None:
         raise SpecError.of("hostname", "hostname", hostname, allowed)
 
 
-def check_variable(variable: str) -> None:
+def check_variable(variable: str, *, is_template: bool = True) -> None:
     """KEY=VALUE, or a name alone, which removes the image's variable."""
     key = variable.partition("=")[0]
     if not key:
@@ -109,7 +109,8 @@ def check_variable(variable: str) -> None:
     if "\0" in variable:
         raise SpecError.of("", "environment variable", key, "it contains a NUL character")
     value = variable.partition("=")[2]
-    check_template("", f"environment variable {key}", value, reads_secrets=bool(secrets_in(value)))
+    if is_template:
+        check_template("", f"environment variable {key}", value, reads_secrets=bool(secrets_in(value)))
 
 
 def check_signal(name: str) -> None:

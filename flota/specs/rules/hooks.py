@@ -51,7 +51,7 @@ def _check_hook(kind: str, hook: Hook, container: ContainerSpec) -> None:
         raise SpecError("", f"a {kind} hook cannot contain a NUL character")
     if hook.dir and not hook.dir.startswith("/"):
         raise SpecError.of("dir", "working directory", hook.dir, "an absolute path is needed")
-    check_each("env", hook.env, check_variable)
+    check_each("env", hook.env, lambda variable: check_variable(variable, is_template=is_step))
     if is_step:
         check_each("env", hook.env, lambda variable: check_secrets_of_variable(container, variable))
     elif name := next((one.partition("=")[0] for one in hook.env if secrets_in(one.partition("=")[2])), ""):

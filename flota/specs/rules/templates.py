@@ -1,4 +1,4 @@
-"""Checks templates in a spec: their syntax, and the names of their fields. Workers expand them, and know the values."""
+"""Checks templates in a spec: their syntax, fields and functions. Workers expand them, and know the values."""
 
 from collections.abc import Mapping
 
@@ -16,7 +16,7 @@ SECRET_FUNCTIONS = ("secret", "config", "env", "urlencode")
 
 
 def check_template(path: str | Path, field: str, text: str, *, reads_secrets: bool = False) -> None:
-    """A text without templates is fine, too. With `reads_secrets` the names of its functions are also checked."""
+    """A text without templates is fine, too. With `reads_secrets` it may also call SECRET_FUNCTIONS."""
     if "{{" not in text:
         return
     # Import it only when needed: few specs have templates.
@@ -30,7 +30,6 @@ def check_template(path: str | Path, field: str, text: str, *, reads_secrets: bo
     try:
         template = Template(text, literal=True)
         template.check_fields(sample(FIELDS))
-        if reads_secrets:
-            template.check_functions(SECRET_FUNCTIONS)
+        template.check_functions(SECRET_FUNCTIONS if reads_secrets else ())
     except TemplateError as error:
         raise SpecError.of(path, field, text, f"it is not a valid template: {error}") from None

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from functools import lru_cache
 
-from flota.v1.specs_pb2 import ContainerSpec
+from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
 
 SECRETS_DIRECTORY = "/run/secrets/"
 _REFERENCE = re.compile(r"\{\{-?\s*secret\s")
@@ -33,12 +33,13 @@ def _parsed_secrets(value: str) -> tuple[str | None, ...]:
         return ()
 
 
-def unexpanded_reference(container: ContainerSpec) -> str:
+def unexpanded_reference(spec: ServiceSpec) -> str:
     """A warning if a command has a reference, which the program would take for the password itself; else empty."""
+    container = spec.task.container
     hooks = (*container.pre_start, *container.post_start, *container.pre_stop)
     commands = (container.command, container.args, container.healthcheck.test, *(hook.command for hook in hooks))
     # A command line may have been split into words within the braces.
-    if any(_REFERENCE.search(" ".join(words)) for words in commands):
+    if any(_REFERENCE.search(" ".join(words)) for words in (*commands, spec.release.command)):
         return "a command gets {{secret …}} as it is written: only variables are filled in, so use one through a shell"
     return ""
 

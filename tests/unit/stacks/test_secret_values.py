@@ -55,12 +55,24 @@ def test_a_variable_needs_its_secret_among_those_of_the_service():
     assert said.startswith("c.yml:6: services.web.environment.B: 'db': it is not among the service's secrets")
 
 
-@pytest.mark.parametrize("value", ['{{secret "db" | urlencod}}', "{{secret db}}"])
+@pytest.mark.parametrize("value", ['{{secret "db" | urlencod}}', "{{secret db}}", '{{secrets "db"}}'])
 def test_a_mistyped_reference_is_refused_before_it_is_deployed(value):
     assert "' not defined" in refusal(GENERATING.replace("image: x", f"image: x, environment: {{A: '{value}'}}"))
 
 
-@pytest.mark.parametrize("keys", ["command: %s", "healthcheck: {test: %s}", "pre_stop: [{command: %s}]"])
+def test_a_reference_in_a_hostname_is_refused():
+    assert "' not defined" in refusal(GENERATING.replace("image: x", "image: x, hostname: '{{secret \"db\"}}'"))
+
+
+def test_a_variable_of_post_start_is_no_template():
+    hook = "post_start: [{command: x, environment: {A: '{{name}} {{'}}]"
+    [spec] = stack(GENERATING.replace("image: x", f"image: x, {hook}")).services
+    assert spec.task.container.post_start[0].env == ["A={{name}} {{"]
+
+
+@pytest.mark.parametrize(
+    "keys", ["command: %s", "healthcheck: {test: %s}", "pre_stop: [{command: %s}]", "x-flota: {release_command: %s}"]
+)
 def test_a_reference_in_a_command_is_warned_of(keys):
     [warning] = stack(GENERATING.replace("image: x", "image: x, " + keys % "'redis --pass {{secret \"db\"}}'")).warnings
     assert "only variables are filled in" in warning
