@@ -93,7 +93,8 @@ def _task(task: Task, names: Mapping[str, str]) -> str:
         state += ", to restart" if is_to_restart(task) else f", wanted {short_name(task.desired_state).lower()}"
     if awaits_restart(task):
         state = "restarting"
-    text = status.error or (status.message if status.state == TaskState.TASK_STATE_PENDING else "")
+    waits = status.state in (TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING)
+    text = status.error or (status.message if waits and status.message != "starting" else "")
     return f"{task.service_annotations.name}.{place}  {task.id[:12]}  {state}{where}" + (f": {text}" if text else "")
 
 
