@@ -80,6 +80,9 @@ def describe(error: BaseException) -> tuple[str, int]:
         return f"flota: {error.strerror or error}{f': {error.filename}' if error.filename else ''}", FAILED
     if isinstance(error, ValueError) and str(error).startswith(_OUT_OF_RANGE):
         return f"flota: the number {str(error).removeprefix(_OUT_OF_RANGE)} is too large or too small", USAGE
+    if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
+        # The text itself may be a password.
+        return "flota: an argument, a variable or a file name is not valid UTF-8", USAGE
     return f"flota: this is a defect of flota: {type(error).__name__}: {error} (FLOTA_DEBUG=1 shows where)", FAILED
 
 

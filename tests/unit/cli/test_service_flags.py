@@ -385,6 +385,12 @@ def test_numbers_that_no_field_can_hold_are_the_users_error(flag: str) -> None:
     assert describe(caught.value) == ("flota: the number 99999999999999999999 is too large or too small", 125)
 
 
+def test_an_argument_that_is_not_utf8_is_the_users_error() -> None:
+    with pytest.raises(UnicodeEncodeError) as caught:
+        created("--env", "A=\udcff")
+    assert describe(caught.value) == ("flota: an argument, a variable or a file name is not valid UTF-8", 125)
+
+
 def test_a_setting_that_cannot_hold_a_number_names_its_flag() -> None:
     with pytest.raises(InvalidInput, match=r"invalid --health-retries \d+: the number is too large"):
         created("--health-retries", "99999999999999999999")
