@@ -87,6 +87,7 @@ class VolumeStorm(Storm):
             self.create(_DB)
             self.create(Workload("client", _CLIENT, _IMAGE, flags=_ON_A_MANAGER))
             self.wait_until_safe()
+            self._wait_for_whole_cycle()
             if self.record.unrecovered:
                 raise RuntimeError(f"the database did not start: {self.record.unrecovered[0][1]}")
             self.record.began = now()
@@ -129,6 +130,16 @@ class VolumeStorm(Storm):
 
         self.wait(lambda: max(self._acknowledged().values(), default=0) > since, "the database takes rows")
         self.wait(is_copied, "the volume has a new copy")
+
+    def _wait_for_whole_cycle(self):
+        """A copy from before initdb gives a new database, in which no damage shows. Its stated time may be wrong."""
+        seen = set()
+
+        def has_changed_twice():
+            seen.update(copy.taken_at.ToNanoseconds() for copy in self._home().copies)
+            return len(seen) > 2
+
+        self.wait(has_changed_twice, "a sync cycle begins and ends")
 
     def set_on_loss(self, rule):
         if rule != self.on_loss:
