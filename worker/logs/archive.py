@@ -12,6 +12,7 @@ is deleted.
 import asyncio
 import os
 import shutil
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -51,6 +52,8 @@ class Archive:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._logs: dict[str, ArchivedLog] = {}
+        # When each log was archived, on the monotonic clock, so that a step of the wall clock expires none.
+        self._archived_at: dict[str, int] = {}
         self._is_loaded = False
         # Nanoseconds and bytes. None until a manager has sent them, because the swarm's may be above the defaults.
         self._limits: tuple[int, int] | None = None
@@ -68,6 +71,8 @@ class Archive:
             async with self._lock:
                 if not self._is_loaded:
                     self._logs = {log.task_id: log for log in await asyncio.to_thread(_load, self.directory)}
+                    now, date = time.monotonic_ns(), wall_time_ns()
+                    self._archived_at = {id: now - max(0, date - log.archived_at) for id, log in self._logs.items()}
                     self._is_loaded = True
         return list(self._logs.values())
 
@@ -89,7 +94,7 @@ class Archive:
             await self.logs()
             async with self._lock:
                 if task.id not in self._logs and (kept := await asyncio.to_thread(_store, self.directory, record, log)):
-                    self._logs[task.id] = kept
+                    self._logs[task.id], self._archived_at[task.id] = kept, time.monotonic_ns()
                     self._changed.set()
         except OSError as error:
             _log.warning("cannot archive the log of a removed task", task=task.id, reason=str(error))
@@ -110,9 +115,9 @@ class Archive:
         if self._limits is None:
             return
         age, size = self._limits
-        oldest = wall_time_ns() - age
+        oldest = time.monotonic_ns() - age
         # A log that can never fit must not displace others first.
-        await self._delete(log for log in logs if log.archived_at <= oldest or log.size > size)
+        await self._delete(log for log in logs if self._archived_at[log.task_id] <= oldest or log.size > size)
         for cost, limit in ((attrgetter("size"), size), (attrgetter("files"), MAX_FILES)):
             await self._evict(cost, sum(map(cost, self._logs.values())) - limit)
 
@@ -139,7 +144,7 @@ class Archive:
         """Delete everything, and archive nothing until `configure`: the node is in no swarm."""
         self._limits = 0, 0
         async with self._lock:
-            self._logs, self._is_loaded = {}, True
+            self._logs, self._archived_at, self._is_loaded = {}, {}, True
             await asyncio.to_thread(shutil.rmtree, self.directory, ignore_errors=True)
 
     async def _evict(self, cost: Callable[[ArchivedLog], int], excess: int) -> None:
@@ -163,6 +168,7 @@ class Archive:
             finally:
                 for task_id in deleted:
                     self._logs.pop(task_id, None)
+                    self._archived_at.pop(task_id, None)
 
 
 def _store(archive: Path, record: ArchivedLog, log: Path) -> ArchivedLog | None:

@@ -98,6 +98,16 @@ async def test_logs_expire_only_by_the_swarms_own_limit(archive: Archive, monkey
     assert await kept(restarted) == set()
 
 
+@pytest.mark.parametrize("days", [365, -365])
+async def test_a_clock_step_neither_expires_logs_nor_keeps_them(archive: Archive, monkeypatch, days: int) -> None:
+    await remove(archive, task_of("loaded"), "line")
+    restarted = Archive(archive.directory)
+    await remove(restarted, task_of("added"), "line")
+    monkeypatch.setattr(archive_module, "wall_time_ns", lambda: time.time_ns() + days * 86400 * 10**9)
+    assert await kept(restarted) == {"loaded", "added"}
+    assert await kept(restarted, log_retention={"nanos": 1}) == set()
+
+
 @pytest.mark.parametrize("limits", [{"log_space": 0}, {"log_retention": {}}])
 async def test_a_limit_of_zero_turns_it_off(archive: Archive, limits) -> None:
     await remove(archive, task_of("t1"), "line")
