@@ -21,7 +21,7 @@ services:
   web:
     image: busybox:latest
     stop_grace_period: 1s
-    command: ["sh", "-c", "while :; do echo GET /cart 200 $$((RANDOM % 90)) ms; sleep 0.7; done"]
+    command: ["sh", "-c", "httpd -h /bin; while :; do echo GET /cart 200 $$((RANDOM % 90)) ms; sleep 0.7; done"]
     ports: ["8080:80"]
     deploy:
       replicas: 6
