@@ -8,12 +8,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
-from google.protobuf.timestamp_pb2 import Timestamp
-
 from flota.client.reconnect import RECONNECT_SECONDS, is_stream_lost
 from flota.client.session import Session
+from flota.specs.log_cursor import LogCursor
 from flota.specs.ownership import STACK
-from flota.specs.syntax.units import NANO
 from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Service
 from flota.v1.plain_text import plain
@@ -83,9 +81,7 @@ async def follow(
     """
     import grpc
 
-    # Time of the last line of each task's streams: now, and before this stream was opened.
-    heard: dict[tuple[str, int], int] = {}
-    before: dict[tuple[str, int], int] = {}
+    cursor = LogCursor(options)
     deadline = 0.0
     try:
         while True:
@@ -93,15 +89,13 @@ async def follow(
             try:
                 if reselect is not None and not await reselect():
                     return
-                stream = session.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=options))
+                stream = session.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=cursor.options()))
                 async for answer in stream:
                     answered = True
                     for warning in answer.warnings:
                         writer.warn(warning)
                     for message in answer.messages:
-                        key, moment = (message.context.task_id, message.stream), message.timestamp.ToNanoseconds()
-                        if moment > before.get(key, -1):
-                            heard[key] = moment
+                        if cursor.advance(message):
                             await writer.write(message)
                     writer.flush()
                 return
@@ -113,11 +107,6 @@ async def follow(
                 if not gone or time.monotonic() > deadline:
                     raise
             session.doubt_manager()
-            before = dict(heard)
-            if heard:
-                oldest = min(heard.values())
-                options.since.CopyFrom(Timestamp(seconds=oldest // NANO, nanos=oldest % NANO))
-                options.ClearField("tail")
             await asyncio.sleep(_RETRY_SECONDS)
     finally:
         await writer.finish()

@@ -20,13 +20,12 @@ from dataclasses import dataclass, field
 from enum import Enum
 from operator import itemgetter
 
-from google.protobuf.timestamp_pb2 import Timestamp
-
 from flota.base.wall_time import wall_time_ns
 from flota.manager.logbroker.metrics import LINES
 from flota.manager.logbroker.selection import Selection
 from flota.rpc.errors import FlotaError, NotFound
-from flota.v1.logs_pb2 import LogMessage, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
+from flota.specs.log_cursor import MAX_POSITIONS, LogCursor
+from flota.v1.logs_pb2 import LogMessage, LogPosition, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 
 # Bytes that wait for a subscriber, of one node and of all, and that go into one message to it (each about: a worker's
 # message is never cut, and each of very many nodes may have one).
@@ -58,9 +57,8 @@ class Part(Enum):
 class _NodePart:
     part: Part
     at: float
+    cursor: LogCursor
     warned: bool = False
-    # Time of the newest line it sent.
-    newest: Timestamp | None = None
     # The call that brings its lines now.
     publisher: object = None
     # It has sent what had been written when it was asked, or is not waited for any longer.
@@ -84,7 +82,13 @@ class Subscription:
     def __init__(self, id: str, request: SubscribeLogsRequest, limit: float, name_of: Callable[[str], str]) -> None:
         self.id = id
         self.selection = Selection(request.selector, request.options)
-        self.options = request.options
+        self.options = copy.deepcopy(request.options)
+        # Each node gets only its own positions.
+        self._positions: dict[str, list[LogPosition]] = {}
+        for position in request.options.resume.positions[:MAX_POSITIONS]:
+            self._positions.setdefault(position.node_id, []).append(position)
+        if self._positions:
+            self.options.resume.ClearField("positions")
         self._request = request
         self._limit = limit
         self._name_of = name_of
@@ -109,7 +113,8 @@ class Subscription:
     def add(self, node_id: str) -> None:
         """The node has tasks that are selected."""
         if node_id not in self._nodes:
-            self._nodes[node_id] = _NodePart(Part.PENDING, self._time())
+            cursor = LogCursor(self.options, self._positions.pop(node_id, ()))
+            self._nodes[node_id] = _NodePart(Part.PENDING, self._time(), cursor)
             self._news.set()
 
     def __contains__(self, node_id: str) -> bool:
@@ -125,14 +130,11 @@ class Subscription:
         return self._nodes[node_id].part is Part.DONE
 
     def question(self, node_id: str) -> SubscriptionMessage:
-        """What to ask the node, now that it can be told: everything, or what comes after its newest line."""
+        """What to ask the node, now that it can be told: everything, or what comes after its last lines."""
         asked = self._nodes[node_id]
         asked.part, asked.warned, asked.publisher, asked.at = Part.OPEN, False, None, self._time()
-        options = copy.deepcopy(self._request.options)
+        options = asked.cursor.options()
         options.follow = options.follow and not self.selection.sole_name
-        if asked.newest is not None:
-            options.since.FromNanoseconds(asked.newest.ToNanoseconds() + 1)
-            options.ClearField("tail")
         return SubscriptionMessage(id=self.id, selector=self._request.selector, options=options)
 
     def warn(self, node_id: str, why: str) -> None:
@@ -193,13 +195,10 @@ class Subscription:
             await asyncio.sleep(0)
         if self._ended or asked.publisher is not publisher:
             return
-        for message in messages:
-            moment = message.timestamp.ToNanoseconds()
-            asked.order = max(asked.order, moment)
+        for message in filter(asked.cursor.advance, messages):
+            asked.order = max(asked.order, message.timestamp.ToNanoseconds())
             asked.waiting.append((asked.order, message))
             asked.size += message.ByteSize()
-            if asked.newest is None or moment > asked.newest.ToNanoseconds():
-                asked.newest = message.timestamp
         asked.caught_up = asked.caught_up or caught_up
         self._news.set()
 

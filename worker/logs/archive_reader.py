@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from flota.v1.logs_pb2 import LogMessage, LogOptions
-from flota.worker.logs.merging import BATCH, TO_THE_END, Reader, TaskLog, take_until
+from flota.worker.logs.merging import BATCH, TO_THE_END, Reader, TaskLog, positions_of, take_until
 from flota.worker.logs.retention import ArchivedLog
 
 # Seconds after which `read_part` returns, also without lines.
@@ -27,6 +27,7 @@ class ArchiveReader:
         self._unopened = sorted(in_range, key=lambda log: log.first_line_at, reverse=True)
         self._open: dict[str, Reader] = {}
         self._path_of, self._options = path_of, options
+        self._positions = positions_of(options)
         self._is_closed = False
         self.finished = not self._unopened
         self.waiting: list[tuple[int, LogMessage]] = []
@@ -71,7 +72,7 @@ class ArchiveReader:
         elif self._unopened:
             record = self._unopened.pop()
             log = TaskLog(record.task_id, record.service_id, self._path_of(record.task_id), ended=True, origin=record)
-            self._open[log.task_id] = reader = Reader(log, self._options, with_tail=True)
+            self._open[log.task_id] = reader = Reader(log, self._options, after=self._positions.get(log.task_id))
             reader.end()
         else:
             self.finished = True

@@ -8,7 +8,7 @@ Everything here blocks: call it in threads.
 
 import contextlib
 import os
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
@@ -34,6 +34,7 @@ class LogFile:
         *,
         tail: int | None = None,
         since: int = 0,
+        after: int | None = None,
         streams: Collection["LogStream.ValueType"] = (),
         parser: Parser | None = None,
         line_filter: LineFilter | None = None,
@@ -42,11 +43,13 @@ class LogFile:
         """`tail` lines from the end, None = all; not before `since` (nanoseconds); of these streams, none = all.
 
         `parser` reads its lines, if they are not conmon's. With a `line_filter` it gives only matching lines, which
-        `tail` does not consider. `moves_to`: where it goes on if the log is archived meanwhile.
+        `tail` does not consider. `moves_to`: where it goes on if the log is archived meanwhile. `after` replaces
+        `since`: it begins after the last line with this timestamp, or with later ones if that line is gone.
         """
         self.path = path
         self._tail = tail
-        self._since = since
+        self.since = since if after is None else after + 1
+        self._after = after
         self._streams = frozenset(streams)
         self._parser = parser or Parser()
         self._filter = line_filter
@@ -105,12 +108,14 @@ class LogFile:
         """The files there are now, if any. They are not read from their beginning if less is wanted."""
         there = self._later()
         begin = (0, 0)
-        if self._since:
+        if self._after is not None and (found := self._place_after([path for _, path in there])):
+            begin, self.since = found, 0
+        elif self.since:
             begin = self._place_since([path for _, path in there])
         if self._tail is not None:
             begin = max(begin, self._place_of_tail([path for _, path in there], self._tail))
         # A file that comes later is wanted whole.
-        self._tail = None
+        self._tail = self._after = None
         index, position = begin
         for number, path in there[index:]:
             if self._take(number, path, position):
@@ -180,19 +185,28 @@ class LogFile:
         return self._wanted(map(self._parser.entry, block.split(b"\n")[:-1]))
 
     def _wanted(self, found: Iterable[LogEntry | None]) -> list[LogEntry]:
-        return [one for one in found if one is not None and one.time >= self._since and self._wants(one.stream)]
+        return [one for one in found if one is not None and one.time >= self.since and self._wants(one.stream)]
 
     def _wants(self, stream: "LogStream.ValueType") -> bool:
         return not self._streams or stream in self._streams
 
     # Where to begin: in which file, and where in it.
 
+    def _place_after(self, paths: Sequence[Path]) -> tuple[int, int] | None:
+        """The end of the last line with the timestamp `after`."""
+        for index in range(len(paths) - 1, -1, -1):
+            with contextlib.suppress(FileNotFoundError), chain.opened(paths[index]) as file:
+                for entry, end in self._backwards(file):
+                    if entry.time == self._after:
+                        return index, end
+        return None
+
     def _place_since(self, paths: Sequence[Path]) -> tuple[int, int]:
         """The line that is the first one not before `since`, or somewhat before it."""
         for index in range(len(paths) - 1, -1, -1):
             try:
                 first = self._parser.time(chain.beginning(paths[index], _STAMP).partition(b" ")[0])
-                if index == 0 or (first is not None and first < self._since):
+                if index == 0 or (first is not None and first < self.since):
                     with chain.opened(paths[index]) as file:
                         return index, self._position_since(file)
             except FileNotFoundError:
@@ -225,7 +239,7 @@ class LogFile:
         while high - low > CHUNK:
             middle = (low + high) // 2
             found = self._line_after(file, middle)
-            if found is None or found[1] >= self._since:
+            if found is None or found[1] >= self.since:
                 high = middle
             else:
                 low = found[0]
@@ -247,11 +261,19 @@ class LogFile:
 
         Unfinished lines come with those before; one more than `count` was seen when there are more.
         """
-        end = os.fstat(file.fileno()).st_size
         if count == 0:
-            return end, 0
-        rest = b""
+            return os.fstat(file.fileno()).st_size, 0
         seen = 0
+        for entry, end in self._backwards(file):
+            seen += entry.ends
+            if seen > count:
+                return end, seen
+        return 0, seen
+
+    def _backwards(self, file: BinaryIO) -> Iterator[tuple[LogEntry, int]]:
+        """The entries of the wanted streams, the last one first, each with the position of its end."""
+        end = os.fstat(file.fileno()).st_size
+        rest = b""
         while end > 0:
             begin = max(0, end - CHUNK)
             block = os.pread(file.fileno(), end - begin, begin) + rest
@@ -262,12 +284,9 @@ class LogFile:
             for number in range(len(lines) - 1, 0 if begin else -1, -1):
                 place -= len(lines[number])
                 entry = self._parser.entry(lines[number])
-                if entry is not None and entry.ends and self._wants(entry.stream):
-                    seen += 1
-                    if seen > count:
-                        return place + len(lines[number]) + 1, seen
+                if entry is not None and self._wants(entry.stream):
+                    yield entry, place + len(lines[number]) + 1
                 place -= 1
             end = begin
             if len(rest) > _LONGEST:
                 rest = b""
-        return 0, seen

@@ -56,18 +56,25 @@ class Source(Protocol):
     def read_part(self) -> None: ...
 
 
+def positions_of(options: LogOptions) -> dict[str, int]:
+    """Task → the timestamp of the last line that the subscriber has."""
+    return {one.task_id: one.timestamp.ToNanoseconds() for one in options.resume.positions}
+
+
 class Reader:
     """One task's log, read for one subscriber. `news` is set when there may be more to read."""
 
-    def __init__(self, log: TaskLog, options: LogOptions, *, with_tail: bool) -> None:
-        tail = options.tail if with_tail and options.HasField("tail") else None
+    def __init__(self, log: TaskLog, options: LogOptions, *, is_new: bool = False, after: int | None = None) -> None:
+        """`is_new`: the task has started since the subscription began. `after` is its position."""
+        tail = options.tail if not is_new and options.HasField("tail") else None
+        self._resumes = options.HasField("resume")
         self.news = asyncio.Event()
         self.news.set()
         self.ended = False
         # Nothing is left, and nothing will come.
         self.finished = False
         self.waiting: list[tuple[int, LogMessage]] = []
-        since = max(0, options.since.ToNanoseconds())
+        since = 0 if is_new and self._resumes else max(0, options.since.ToNanoseconds())
         line_filter = LineFilter(options.text, ignore_case=options.ignore_case) if options.text else None
         # The tail of a search is known only at the end of the log.
         self._last_matches = deque[LogEntry](maxlen=tail) if line_filter and tail is not None else None
@@ -76,12 +83,13 @@ class Reader:
             log.path,
             tail=None if line_filter else tail,
             since=since,
+            after=after,
             streams=options.streams,
             parser=log.parser(),
             line_filter=line_filter,
             moves_to=log.archive_path,
         )
-        self._context = LogContext(service_id=log.service_id, task_id=log.task_id)
+        self._context = LogContext(service_id=log.service_id, task_id=log.task_id, resumed=after is not None)
         if options.archived and log.origin is not None:
             self._context.service_name, self._context.slot = log.origin.service_name, log.origin.slot
         self._until = options.until.ToNanoseconds() if options.HasField("until") else TO_THE_END
@@ -113,6 +121,8 @@ class Reader:
             entries = self._file.read()
             if entries is not None:
                 self.news.set()
+            elif self._resumes:
+                self._file.since = 0
             is_over = not self._accept(entries if entries is not None else self._file.unfinished() if ended else [])
             if entries is None or is_over:
                 self._release_tail()

@@ -32,7 +32,7 @@ from flota.v1.logs_pb2_grpc import LogBrokerStub
 from flota.worker.logs.archive import Archive
 from flota.worker.logs.archive_reader import ArchiveReader
 from flota.worker.logs.changes import Changes
-from flota.worker.logs.merging import Reader, Source, TaskLog, merged, parts
+from flota.worker.logs.merging import Reader, Source, TaskLog, merged, parts, positions_of
 from flota.worker.logs.retention import ArchivedLog
 
 if TYPE_CHECKING:
@@ -163,6 +163,7 @@ class _Subscription:
         self._tasks = set(message.selector.task_ids)
         self._selector = message.selector
         self._options = message.options
+        self._positions = positions_of(message.options)
         self._follows = message.options.follow
         self._logs = logs
         self._changes = changes
@@ -229,7 +230,8 @@ class _Subscription:
         for task_id, log in there.items():
             if task_id not in self._readers and log.path.exists():
                 self._has_logs = True
-                self._readers[task_id] = reader = Reader(log, self._options, with_tail=self._first)
+                reader = Reader(log, self._options, is_new=not self._first, after=self._positions.get(task_id))
+                self._readers[task_id] = reader
                 self._watched[task_id] = watched = ExitStack()
                 watched.callback(reader.close)
                 watched.enter_context(self._changes.watch(log.path.parent, partial(reader.wake, self.tasks_changed)))

@@ -20,7 +20,7 @@ async def follow(changes: Changes, log: Callable[[], TaskLog], options: LogOptio
     `log` says how it is now.
     """
     now = log()
-    reader = Reader(now, options, with_tail=True)
+    reader = Reader(now, options)
     news = asyncio.Event()
     until = options.until.ToNanoseconds() if options.HasField("until") else None
     try:

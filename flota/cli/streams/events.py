@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 # Docker's names for them.
 _DOCKERS_KINDS = {"container": "task", "daemon": "node"}
-# Tolerated clock skew between two leaders.
-_OVERLAP_SECONDS = 5
 
 
 class EventPrinter:
@@ -145,7 +143,8 @@ async def _follow(session: Session, request: EventsRequest, printer: EventPrinte
                     continue
                 told.add(event.id)
                 printer.print(event)
-                request.since.FromSeconds(max(0, event.at.seconds - _OVERLAP_SECONDS))
+                # From here on the index selects the events: the next leader's clock may be behind.
+                request.since.FromSeconds(0)
             return True
         finally:
             # Not from now: an unreachable manager is noticed only after some seconds.

@@ -87,6 +87,7 @@ class LogOptions(_message.Message):
     ARCHIVED_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
     IGNORE_CASE_FIELD_NUMBER: _builtins.int
+    RESUME_FIELD_NUMBER: _builtins.int
     follow: _builtins.bool
     """Go on as new lines come, also from tasks that the service gets later."""
     tail: _builtins.int
@@ -109,6 +110,10 @@ class LogOptions(_message.Message):
     def until(self) -> _timestamp_pb2.Timestamp:
         """Lines written after it are left out; with follow the stream ends then."""
 
+    @_builtins.property
+    def resume(self) -> Global___LogResume:
+        """Set when a stream continues one that broke. Workers before feature level 5 ignore it."""
+
     def __init__(
         self,
         *,
@@ -121,16 +126,69 @@ class LogOptions(_message.Message):
         archived: _builtins.bool = ...,
         text: _builtins.str = ...,
         ignore_case: _builtins.bool = ...,
+        resume: Global___LogResume | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "since", b"since", "tail", b"tail", "until", b"until"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "resume", b"resume", "since", b"since", "tail", b"tail", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "since", b"since", "streams", b"streams", "tail", b"tail", "text", b"text", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "resume", b"resume", "since", b"since", "streams", b"streams", "tail", b"tail", "text", b"text", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tail: _TypeAlias = _typing.Literal["tail"]  # noqa: Y015
     _WhichOneofArgType__tail: _TypeAlias = _typing.Literal["_tail", b"_tail"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tail) -> _WhichOneofReturnType__tail | None: ...
 
 Global___LogOptions: _TypeAlias = LogOptions  # noqa: Y015
+
+@_typing.final
+class LogResume(_message.Message):
+    """LogResume: a task's lines continue after its position, whatever their times are. `since` applies only to lines that
+    tasks without a position have already written.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogPosition]: ...
+    def __init__(
+        self,
+        *,
+        positions: _abc.Iterable[Global___LogPosition] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["positions", b"positions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogResume: _TypeAlias = LogResume  # noqa: Y015
+
+@_typing.final
+class LogPosition(_message.Message):
+    """LogPosition is the last line of a task that the subscriber has received."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    TIMESTAMP_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    task_id: _builtins.str
+    @_builtins.property
+    def timestamp(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        task_id: _builtins.str = ...,
+        timestamp: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["timestamp", b"timestamp"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "task_id", b"task_id", "timestamp", b"timestamp"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogPosition: _TypeAlias = LogPosition  # noqa: Y015
 
 @_typing.final
 class LogContext(_message.Message):
@@ -141,6 +199,7 @@ class LogContext(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     SERVICE_NAME_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
+    RESUMED_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     node_id: _builtins.str
     task_id: _builtins.str
@@ -148,6 +207,8 @@ class LogContext(_message.Message):
     """Set with LogOptions.archived, because the managers may no longer know the task."""
     slot: _builtins.int
     """As in Task. Set together with `service_name`."""
+    resumed: _builtins.bool
+    """The worker has continued after this task's LogPosition, so the line is not a repetition."""
     def __init__(
         self,
         *,
@@ -156,10 +217,11 @@ class LogContext(_message.Message):
         task_id: _builtins.str = ...,
         service_name: _builtins.str = ...,
         slot: _builtins.int = ...,
+        resumed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "resumed", b"resumed", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -274,7 +336,7 @@ class SubscriptionMessage(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """May come again, with a later `since`: after the worker's connection broke, or when it had closed and there is
+    """May come again, with `resume`: after the worker's connection broke, or when it had closed and there is
     more to follow. Then it begins anew with these options.
     """
     close: _builtins.bool

@@ -119,5 +119,21 @@ async def test_a_reconnect_before_the_first_event_asks_for_the_missed_ones() -> 
     assert asked[0] == 0 < asked[1] <= opened[0]
 
 
+async def test_a_reconnect_brings_the_events_of_a_leader_whose_clock_is_behind() -> None:
+    history, printed = [SwarmEvent(id="a", version={"index": 1}, at={"seconds": 1000})], []
+
+    async def stream(request):
+        for event in history:
+            if event.at.seconds >= request.since.seconds:
+                yield event
+        if len(history) == 1:
+            history.append(SwarmEvent(id="b", version={"index": 2}, at={"seconds": 400}))
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+
+    session = SimpleNamespace(control=SimpleNamespace(Events=stream), doubt_manager=lambda: None)
+    await events.follow(session, EventsRequest(follow=True), SimpleNamespace(print=printed.append), None)
+    assert [event.id for event in printed] == ["a", "b"]
+
+
 def test_every_type_of_event_can_be_filtered_for():
     assert set(command._KINDS) == {kind.event_type or kind.word for kind in KINDS.values() if kind.summary}

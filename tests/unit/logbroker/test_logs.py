@@ -323,8 +323,9 @@ async def test_a_worker_that_had_nothing_left_is_asked_again(scene: Scene) -> No
     await scene.swarm.change("t4", set_state(RUNNING))
     again = await one.question(2)
     assert again.id == one.asked[0].id
-    assert (again.options.since.seconds, again.options.since.nanos) == (100, 1)
-    await Publication(one, again.id).send(line("t4", "b", at=101))
+    assert [(one.task_id, one.timestamp.seconds) for one in again.options.resume.positions] == [("t1", 100)]
+    # A worker of an earlier release repeats the line.
+    await Publication(one, again.id).send(line("t1", "a", at=100), line("t4", "b", at=101))
     await subscriber.until(lines=2)
     assert subscriber.lines == ["a", "b"]
 

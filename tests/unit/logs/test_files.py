@@ -225,7 +225,7 @@ def test_a_line_without_end_is_not_kept_for_ever(conmon: Conmon) -> None:
 def test_without_follow_a_reader_does_not_chase_a_task_that_keeps_writing(conmon: Conmon, follow, expected) -> None:
     conmon.write("old")
     conmon.raw(b"2200-01-01T00:00:00.000000000+00:00 stdout F ahead\n")
-    reader = Reader(TaskLog("t", "s", conmon.path, ended=False), LogOptions(follow=follow), with_tail=True)
+    reader = Reader(TaskLog("t", "s", conmon.path, ended=False), LogOptions(follow=follow))
     seconds, nanoseconds = divmod(time.time_ns(), 10**9)
     conmon.raw(f"{time.strftime('%FT%T', time.gmtime(seconds))}.{nanoseconds:09}+00:00 stdout F new\n".encode())
     reader.read_part()

@@ -6,14 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from flota.v1.logs_pb2 import LogStream
+from flota.specs.log_cursor import LogCursor
+from flota.v1.logs_pb2 import LogOptions, LogStream, SubscribeLogsRequest
 from flota.v1.types_pb2 import TaskState
 from flota.worker.logs import TaskLog, changes, merging
 from flota.worker.logs.entries import LogEntry
 from flota.worker.logs.files import CHUNK, LogFile
 from tests.unit.dispatcher.swarm import TIMEOUT, Swarm, task
 from tests.unit.logs.conmon import BEGIN, Conmon
-from tests.unit.logs.scene import Scene
+from tests.unit.logs.scene import Scene, Subscriber
 
 
 @pytest.fixture
@@ -204,3 +205,45 @@ async def test_without_inotify_it_is_only_slower(scene: Scene, monkeypatch: pyte
     one.write("b")
     await follower.until("a\n", "b\n")
     follower.go()
+
+
+@pytest.mark.parametrize("options", [{}, {"tail": 5}])
+async def test_a_worker_continues_after_its_clock_was_set_back(scene: Scene, options) -> None:
+    one = await scene.task("t1")
+    one.lines = 600_000
+    one.write("ahead")
+    subscriber = scene.subscribe(follow=True, **options)
+    await subscriber.until("ahead\n")
+    one.lines, lines = 0, ["ahead\n"]
+    for number in (2, 3):
+        await scene.unlisten()
+        one.write(f"away {number}")
+        await scene.listen()
+        await subscriber.until(*lines, f"away {number}\n")
+        one.write(f"back {number}")
+        (await scene.task(f"t{number}")).write(f"new {number}")
+        lines += [f"{word} {number}\n" for word in ("away", "back", "new")]
+        await subscriber.until(*lines)
+
+
+@pytest.mark.parametrize("position_is_gone", [False, True])
+async def test_a_subscriber_continues_where_each_task_was(scene: Scene, position_is_gone: bool) -> None:
+    ahead, behind = await scene.task("t1"), await scene.task("t2")
+    cursor = LogCursor(LogOptions())
+
+    async def new_lines() -> list[bytes]:
+        request = SubscribeLogsRequest(selector={"service_ids": ["web"]}, options=cursor.options())
+        await (subscriber := Subscriber(scene.person, request, True)).end()
+        return sorted(one.data for batch in subscriber.messages for one in batch.messages if cursor.advance(one))
+
+    ahead.lines = 600_000
+    ahead.write("a")
+    assert await new_lines() == [b"a\n"]
+    if position_is_gone:
+        ahead.rotate()
+    else:
+        ahead.lines = 0
+    ahead.write(*["b"] * 5000)
+    behind.write("c")
+    assert await new_lines() == [b"b\n"] * 5000 + [b"c\n"]
+    assert await new_lines() == []

@@ -12,7 +12,7 @@ from tests.unit.logs.conmon import Conmon
 
 
 def search(path: Path, text: str, **options) -> list[str]:
-    reader = Reader(TaskLog("t1", "web", path, ended=True), LogOptions(text=text, **options), with_tail=True)
+    reader = Reader(TaskLog("t1", "web", path, ended=True), LogOptions(text=text, **options))
     reader.end()
     lines = []
     while not reader.finished:
