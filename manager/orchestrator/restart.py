@@ -3,7 +3,8 @@
 A task is never restarted. Its successor is made at once, wanted READY (so that its image and network can be prepared),
 and names the one it `replaces` and the time it may not start `not_before`. It becomes wanted RUNNING when that time
 has come and the slot's former tasks have stopped, are on nodes that are down, or have had their own grace period and a
-minute more to stop. All of it stands in the tasks, so a new leader carries on where the old one was.
+minute more to stop; a task that writes to a mount is awaited without that limit. All of this is stored in the tasks,
+so a new leader continues it.
 
 Only a task that ended by itself uses up a restart attempt or makes its successor wait. After short runs in a row the
 wait doubles. The counts are handed from task to task (`Task.restarts`).
@@ -21,6 +22,7 @@ from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.services.restart_policy import delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job
+from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
 
@@ -194,6 +196,9 @@ def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf, waits_restar
 def _gone_by(task: Task, node: Node | None, waits_restart_at: float) -> float:
     """When a task that was told to stop counts as gone even if its node, which is there, never says so."""
     container = task.spec.container
+    if any(map(is_written_storage, container.mounts)):
+        # It may still complete a write. Its node reports it as stuck meanwhile.
+        return math.inf
     grace = float(STOP_GRACE_SECONDS)
     if container.HasField("stop_grace_period"):
         grace = container.stop_grace_period.seconds + container.stop_grace_period.nanos / 1e9

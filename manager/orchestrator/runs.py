@@ -32,7 +32,9 @@ def decide(service: Service, world: World) -> Decision:
     has_begun = any(task.job_iteration.index == status.active.iteration for task in tasks)
     # Runs never overlap, whatever slots and nodes their tasks have.
     if not has_begun and (at := may_start_at(Task(), tasks, world.node, world.tables.waits_restart_at)) > world.now:
-        return Decision(wake_at=at)
+        waiting = Decision()
+        waiting.wake(at)
+        return waiting
     job = as_job(service)
     return (jobs.decide_global if job.spec.HasField("global_job") else jobs.decide_replicated)(job, world)
 

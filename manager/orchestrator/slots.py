@@ -45,7 +45,6 @@ from flota.manager.store import ReadTables
 from flota.specs.order import slot_order
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
-from flota.specs.volumes.writers import awaited_volume
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
@@ -271,8 +270,6 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
             in_slot = world.in_slot(service.id, slot.key)
             at = may_start_at(task, in_slot, world.node, world.tables.waits_restart_at)
             at = max(at, _stopped_by(service, in_slot, world))
-            if _writer_stops_elsewhere(service, task, in_slot, world):
-                continue
             if at <= world.now:
                 busy = True
                 decision.groups.append(Group(service.id, update=[wanted(task, running, world.now)]))
@@ -287,14 +284,6 @@ def _is_settled(task: Task, world: World) -> bool:
         return False
     node = world.node(task.node_id)
     return is_heard(node) and not must_leave(node)
-
-
-def _writer_stops_elsewhere(service: Service, task: Task, in_slot: Iterable[Task], world: World) -> bool:
-    """Whether a volume's only writer has yet to report its end on another node. On its own node the worker waits."""
-    cluster = world.cluster
-    return awaited_volume(service.spec, cluster.spec if cluster is not None else None) is not None and any(
-        other.node_id != task.node_id for other in stopping(task.id, in_slot, world.node)
-    )
 
 
 def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> float:

@@ -97,12 +97,16 @@ async def _remove_step(task_id: str, step_id: str, containers: Containers) -> No
 async def remove_steps(found: Mapping[str, ContainerState], containers: Containers) -> dict[str, ContainerState]:
     """Remove the steps that an earlier worker has left, and return the other containers."""
     others = dict(found)
-    for id in (id for id in found if id.endswith(STEP_SUFFIX)):
+
+    async def remove(id: str) -> None:
         try:
             await _remove_step(id.removesuffix(STEP_SUFFIX), id, containers)
             del others[id]
         except ContainerError as error:
             _log.warning("cannot remove the container of a step", container=id, reason=str(error))
+
+    # At the same time, because each step that is stuck takes a timeout.
+    await asyncio.gather(*(remove(id) for id in found if id.endswith(STEP_SUFFIX)))
     return others
 
 

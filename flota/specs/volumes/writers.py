@@ -36,10 +36,13 @@ def written_mounts(spec_mounts: Iterable[Mount]) -> list[Mount]:
 
 def written_storage(spec: ServiceSpec) -> set[str]:
     """The named volumes and host paths in which a service can leave data for its next version."""
-    return {mount.source for mount in spec.task.container.mounts if not mount.read_only and _is_storage(mount)}
+    return {mount.source for mount in spec.task.container.mounts if is_written_storage(mount)}
 
 
-def _is_storage(mount: Mount) -> bool:
+def is_written_storage(mount: Mount) -> bool:
+    """Whether a task can leave data in this mount. A socket, for example, takes none."""
+    if mount.read_only:
+        return False
     if mount.type == Mount.TYPE_BIND:
         return not mount.source.endswith(".sock") and not f"{mount.source}/".startswith(_NOT_STORAGE)
     return mount.type == Mount.TYPE_VOLUME and bool(mount.source) and mount.volume_driver.options.get("type") != "tmpfs"

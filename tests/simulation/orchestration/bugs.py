@@ -58,7 +58,7 @@ def _stays_when_down(node: Any) -> bool:
 
 # Name → what is replaced. First those that a storm must find (rules.py, and that services converge after it) …
 STORMS: dict[str, Callable[[], list[Replacement]]] = {
-    "StartsBeforeTheOldOneHasStopped": lambda: [(slots, "may_start_at", lambda task, slot, node_of: 0.0)],
+    "StartsBeforeTheOldOneHasStopped": lambda: [(slots, "may_start_at", lambda *_: 0.0)],
     "ForgetsReservedCpu": lambda: _asks_for_less(cpu=0),
     "ForgetsReservedMemory": lambda: _asks_for_less(memory=0),
     "ForgetsGenericResources": lambda: _asks_for_less(generic=()),

@@ -93,6 +93,25 @@ def test_a_successor_waits_for_its_predecessors_own_grace_and_not_longer_than_a_
     assert tables.get(new).desired_state == RUNNING
 
 
+@pytest.mark.parametrize("kind", ["TYPE_BIND", "TYPE_VOLUME"])
+@pytest.mark.parametrize("read_only", [False, True])
+def test_a_successor_waits_as_long_as_its_predecessor_may_write(kind: str, read_only: bool) -> None:
+    tables = cluster(delay=0)
+    old = tables.task(1)
+    old.spec.container.mounts.add(type=kind, source="data", target="/data", read_only=read_only)
+    tables.node("n1", availability=NodeAvailability.NODE_AVAILABILITY_DRAIN)
+    tables.decide()
+    [new] = [task for task in tables.wanted() if task.id != old.id]
+    tables.turn(new, READY)
+    tables.decide()
+    tables.now += 3600
+    tables.decide()
+    assert tables.get(new).desired_state == (RUNNING if read_only else READY)
+    tables.node("n1", NodeState.NODE_STATE_DOWN)
+    tables.decide()
+    assert tables.get(new).desired_state == RUNNING
+
+
 def test_a_successor_does_not_wait_for_one_on_a_node_that_is_down() -> None:
     tables = cluster(delay=0)
     tables.task(1)
