@@ -146,7 +146,8 @@ def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> str:
         is_held = is_wanted(task) or is_presumed_lost(task)
         if is_held and node is not None and node.status.state == NodeState.NODE_STATE_DOWN:
             return f"node {node_name(node)} is down"
-    failed = (task for task in tasks if task.status.error and not serves(task))
+    served = {place_of(task) for task in tasks if _is_running(view, task)}
+    failed = (task for task in tasks if task.status.error and not serves(task) and place_of(task) not in served)
     last = max(failed, key=lambda task: task.meta.version.index, default=None)
     return reason(last) if last is not None else ""
 

@@ -84,6 +84,14 @@ async def test_unready_tasks_do_not_count_as_replicas(swarm):
     assert (await swarm.said("service-replicas"))[0].startswith("critical: service web has 0 of 2 replicas ready")
 
 
+async def test_an_old_failure_of_a_running_replica_does_not_explain_a_missing_one(swarm):
+    [old] = await swarm.add(replicas=2, running=1)
+    await swarm.change(old, 'desired_state: TASK_STATE_SHUTDOWN status { state: TASK_STATE_FAILED error: "oops" }')
+    assert "oops" in (await swarm.said("service-replicas"))[0]
+    await swarm.add_task("web", 1, "m1")
+    assert await swarm.said("service-replicas") == ["warning: service web has 1 of 2 replicas → flota service ps web"]
+
+
 async def test_a_replica_on_a_node_that_is_down_names_the_node(swarm):
     await swarm.add(running=1)
     await swarm.change(swarm.node("m1"), "status { state: NODE_STATE_DOWN }")
