@@ -19,6 +19,7 @@ from flota.dashboard.actions import done, field_of
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show, visitor_of
 from flota.dashboard.view_models import Cell, ServiceView
+from flota.specs.order import creation_order
 from flota.specs.ownership import HOOK, HOOK_SERVICE, STACK
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
 from flota.stacks.plan import differences
@@ -139,7 +140,7 @@ class Run(NamedTuple):
 
 def runs(service: Service, tasks: Any) -> list[Run]:
     """The newest, newest first."""
-    by_age = sorted(tasks, key=lambda task: seconds_of(task.meta.created_at))
+    by_age = sorted(tasks, key=lambda task: creation_order(task.meta))
     newest = {task.job_iteration.index: task.id for task in by_age if task.job_iteration.index}
     return [
         Run(

@@ -110,8 +110,16 @@ def duration_text(run: JobRun, now: float) -> str:
 
 def all_runs(status: ScheduleStatus) -> list[JobRun]:
     """The history and the active run, newest first."""
-    runs = [*status.history, *([status.active] if status.HasField("active") else [])]
-    return sorted(runs, key=lambda run: (run.planned_at.seconds or run.started_at.seconds, run.iteration), reverse=True)
+    runs: list[JobRun] = []
+    # A run enters the history when it ends, which is after the scheduled times that were skipped because of it.
+    meanwhile: list[JobRun] = []
+    for run in [*status.history, *([status.active] if status.HasField("active") else [])]:
+        if run.iteration:
+            runs += [run, *meanwhile]
+            meanwhile = []
+        else:
+            (meanwhile if meanwhile or run.state == JobRun.STATE_SKIPPED else runs).append(run)
+    return [*runs, *meanwhile][::-1]
 
 
 def last_result(status: ScheduleStatus) -> JobRun | None:

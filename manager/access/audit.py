@@ -7,8 +7,9 @@ that only loses leadership writes it when it leads again. An update that changes
 """
 
 import asyncio
+import copy
 from collections import Counter, deque
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
@@ -155,7 +156,9 @@ class Audit(audit_pb2_grpc.AuditServicer):
 
     def _record(self, caller: Caller, action: Action) -> AuditRecord:
         at, subject = timestamp(self._clock.now()), _short(action.subject)
-        return AuditRecord(at=at, who=_who(caller), address=caller.address, call=action.call, subject=subject)
+        return AuditRecord(
+            at=at, index=self._store.index, who=_who(caller), address=caller.address, call=action.call, subject=subject
+        )
 
     def _enqueue(self, record: AuditRecord, error: str) -> None:
         record.error = _short(hide_credentials(error[: 10 * _LONGEST]))
@@ -184,7 +187,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
     async def ListAudit(self, request: ListAuditRequest, context: Any) -> ListAuditResponse:
         """The oldest first."""
         since, who = seconds(request.since) if request.HasField("since") else 0.0, f"user {request.user}"
-        records = _by_time(record for page in _in_order(self._store.audits) for record in page.records)
+        records = _in_order(record for page in _pages(self._store.audits) for record in _indexed(page))
         return ListAuditResponse(
             records=[one for one in records if seconds(one.at) >= since and (not request.user or one.who == who)]
         )
@@ -242,7 +245,7 @@ def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:
 
     Returns whether more small pages are left than one transaction merges.
     """
-    pages, new = _in_order(tx.audits), list(records)
+    pages, new = _pages(tx.audits), list(records)
     full = [page for page in pages if len(page.records) >= PAGE]
     small = [page for page in pages if len(page.records) < PAGE]
     if not new and len(small) <= 1:
@@ -250,9 +253,9 @@ def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:
     merged: list[AuditRecord] = []
     while small and len(merged) < _MAX_MERGED:
         page = small.pop(0)
-        merged += page.records
+        merged += _indexed(page)
         tx.remove(page)
-    merged = _by_time([*merged, *new])
+    merged = _in_order([*merged, *new])
     starts = range(0, len(merged), PAGE)
     for start in starts:
         tx.create(AuditPage(id=new_id(), records=merged[start : start + PAGE]))
@@ -261,12 +264,27 @@ def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:
     return bool(small)
 
 
-def _by_time(records: Iterable[AuditRecord]) -> list[AuditRecord]:
-    return sorted(records, key=lambda record: (record.at.seconds, record.at.nanos))
+def _indexed(page: AuditPage) -> Iterator[AuditRecord]:
+    """Records of earlier releases, and the leader's own, have no index: they precede the write of their page."""
+    for stored in page.records:
+        record = stored
+        if not stored.index:
+            record = copy.copy(stored)
+            record.index = max(0, page.meta.version.index - 1)
+        yield record
 
 
-def _in_order(pages: Iterable[AuditPage]) -> list[AuditPage]:
-    return sorted(pages, key=lambda page: (page.records[0].at.seconds, page.records[0].at.nanos))
+def _order(record: AuditRecord) -> tuple[int, int, int]:
+    return record.index, record.at.seconds, record.at.nanos
+
+
+def _in_order(records: Iterable[AuditRecord]) -> list[AuditRecord]:
+    return sorted(records, key=_order)
+
+
+def _pages(pages: Iterable[AuditPage]) -> list[AuditPage]:
+    """The oldest first."""
+    return sorted(pages, key=lambda page: _order(next(_indexed(page))))
 
 
 def _who(caller: Caller) -> str:

@@ -33,7 +33,8 @@ def unjoined(nodes: Iterable[Node], now: float) -> list[Node]:
         for node in nodes
         if not node.description.hostname
         and node.status.state in (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DOWN)
-        and now - seconds(node.meta.created_at) > UNJOINED_AFTER
+        # A clock that was set back must not prolong the wait.
+        and abs(now - seconds(node.meta.created_at)) > UNJOINED_AFTER
     ]
 
 

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from flota.base.background import cancel
 from flota.door.traffic import Traffic
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.specs.order import creation_order
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import short_name, slot_name, task_name
@@ -280,7 +281,7 @@ def running_task(known: Iterable[tuple[Task, TaskStatus]], wanted: str) -> Task:
         raise NotFound(f"no task {wanted} on this node: commands for tasks of other nodes are a manager's")
     running = [task for task, status in candidates if runs(status)]
     if not running:
-        _, status = max(candidates, key=lambda one: one[1].timestamp.ToNanoseconds())
+        _, status = max(candidates, key=lambda one: creation_order(one[0].meta))
         raise FailedPrecondition(f"task {wanted} is not running: it is {short_name(status.state).lower()}")
     if not exact and not service and len(running) > 1:
         raise InvalidArgument(f"task {wanted!r} is ambiguous: {len(running)} tasks match; give more of the id")

@@ -57,6 +57,7 @@ async def replace(session: Session, old: str, new: str | None) -> None:
 
 async def _pair(session: Session, hostname: str) -> tuple[Node, Node]:
     """The older and the newer of two nodes with this hostname. Raises CommandFailed."""
+    from flota.specs.order import creation_order
     from flota.v1.control_pb2 import ListNodesRequest
 
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
@@ -65,5 +66,5 @@ async def _pair(session: Session, hostname: str) -> tuple[Node, Node]:
         raise CommandFailed(
             f"nodes with the hostname {hostname}: {len(same)}, not two. Name both: flota node replace OLD NEW"
         )
-    former, node = sorted(same, key=lambda one: one.meta.created_at.ToNanoseconds())
+    former, node = sorted(same, key=lambda one: creation_order(one.meta))
     return former, node

@@ -15,6 +15,7 @@ from flota.cli.output.tables import Column, print_rows
 from flota.client.human import capital, ellipsis, natural, short_id, short_image, since
 from flota.client.summaries import address_text, display_name, protocol_word
 from flota.specs.node_names import node_name
+from flota.specs.order import creation_order
 from flota.specs.services.service_tasks import awaits_restart, is_to_restart
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
@@ -68,7 +69,7 @@ def print_tasks(
     Raises BadFlag for a bad template.
     """
     ordered = sorted(tasks, key=lambda task: task.meta.version.index, reverse=True)
-    ordered.sort(key=lambda task: (task.meta.created_at.seconds, task.meta.created_at.nanos), reverse=True)
+    ordered.sort(key=lambda task: creation_order(task.meta), reverse=True)
     ordered.sort(key=lambda task: natural(display_name(task, no_resolve)))
     rows: list[dict[str, str]] = []
     table = form in (None, "") or str(form).startswith("table")

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from flota.specs.node_names import node_name
+from flota.specs.order import creation_order
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeRole
 
@@ -32,11 +33,11 @@ def mismatch(nodes: Iterable[Node]) -> Mismatch | None:
     if not all(by_version.values()):
         return None
 
-    def weight(version: int) -> tuple[int, int]:
-        oldest = min(one.meta.created_at.ToNanoseconds() for one in by_version[version])
-        return sum(map(_is_manager, by_version[version])), -oldest
+    def rank(version: int) -> tuple[int, tuple[int, int]]:
+        oldest = min(creation_order(one.meta) for one in by_version[version])
+        return -sum(map(_is_manager, by_version[version])), oldest
 
-    rare, usual = sorted(by_version, key=weight)
+    rare, usual = sorted(by_version, key=rank, reverse=True)
     return Mismatch(
         f"overlay traffic uses IPv{rare} on {', '.join(sorted(map(node_name, by_version[rare])))} and IPv{usual} on "
         "the other nodes: unencrypted networks do not connect them",

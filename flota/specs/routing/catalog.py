@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from flota.specs.errors import BadValue, SpecError
+from flota.specs.order import creation_order
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.definitions import read_file
 from flota.specs.syntax.traefik import Sections, is_enabled, sections, takes_labels, traefik_labels
@@ -68,7 +69,7 @@ class _Definitions:
     source: Source
     kinds: Mapping[str, Sections]
     # Of a config: the newest one counts.
-    age: int = 0
+    created: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True)
@@ -161,7 +162,7 @@ class Catalog:
         if source is not None and purpose == MIDDLEWARES:
             # It was checked when it got the label, unless an earlier release led.
             with suppress(SpecError):
-                defined = _Definitions(source, read_file(thing.spec.data).kinds, thing.meta.created_at.ToNanoseconds())
+                defined = _Definitions(source, read_file(thing.spec.data).kinds, creation_order(thing.meta))
         return _put(self._files, thing.id, defined)
 
     @property
@@ -179,7 +180,7 @@ class Catalog:
         """A definition in a config: of the user's own stack, or else the newest."""
         found = [one for one in self._files.values() if name in one.kinds.get(kind, ())]
         usable = [one for one in found if self._may_use(user, one.source)]
-        best = max(usable, key=lambda one: (one.source.stack == user.stack, one.age, one.source.name), default=None)
+        best = max(usable, key=lambda one: (one.source.stack == user.stack, one.created, one.source.name), default=None)
         return Definition(best.kinds[kind][name], Scope(best.source.stack)) if best is not None else None
 
     def entry_points(self, user: Source) -> list[str]:

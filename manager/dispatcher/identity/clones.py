@@ -63,7 +63,10 @@ def note_machine(node: Node, told: NodeDescription, wall: float) -> None:
         del formers[places[0] :]
     elif len(formers) < _MAX_PER_NODE:
         formers.append(lost)
-    if told.confirmed_at > node.description.confirmed_at:
+    # Each machine dates its confirmation by its own clock, so a new one is one that has not been seen.
+    seen = dict.fromkeys(filter(None, [*node.former_confirmations, node.description.confirmed_at]))
+    node.former_confirmations[:] = list(seen)[-_MAX_PER_NODE:]
+    if told.confirmed_at and told.confirmed_at not in seen:
         formers.clear()
     del node.former_machines[:]
     node.former_machines.extend(formers)

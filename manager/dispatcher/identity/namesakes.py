@@ -31,8 +31,8 @@ _MAX_TOLD = 5
 
 
 def is_new(node: Node, now: float) -> bool:
-    """Whether it has just joined."""
-    return now < seconds(node.meta.created_at) + _NEW
+    """Whether it has just joined. A date far in the future is from a clock that has been corrected since."""
+    return abs(now - seconds(node.meta.created_at)) < _NEW
 
 
 def namesakes(node: Node, tables: ReadTables) -> list[Node]:
@@ -44,7 +44,7 @@ def was(node: Node, former: Node, now: float) -> bool:
     """Whether `node` is the machine of its namesake `former`, which is gone and is no manager."""
     joined, status = seconds(node.meta.created_at), former.status
     return (
-        now < joined + _NEW
+        is_new(node, now)
         and node.status.state == NodeState.NODE_STATE_READY
         and status.state == NodeState.NODE_STATE_DOWN
         and NodeRole.NODE_ROLE_MANAGER not in (former.role, former.spec.desired_role)

@@ -8,6 +8,7 @@ comes to the same one.
 
 import hashlib
 
+from flota.specs.order import creation_order
 from flota.v1 import features
 from flota.v1.mac_addresses import four_bytes
 from flota.v1.node_addresses import node_address
@@ -19,7 +20,7 @@ class NodeMacs:
 
     def __init__(self) -> None:
         # Bytes → node → (whether it can use other bytes, when it was created, its address).
-        self._groups: dict[bytes, dict[str, tuple[bool, int, str]]] = {}
+        self._groups: dict[bytes, dict[str, tuple[bool, tuple[int, int], str]]] = {}
         self._group_of: dict[str, bytes] = {}
 
     def set_node(self, node: Node, vtep: str) -> set[str]:
@@ -34,7 +35,7 @@ class NodeMacs:
             key = self._group_of[node.id] = four_bytes(vtep)
             group = self._groups.setdefault(key, {})
             others.update(group)
-            group[node.id] = features.supports(node, features.ASSIGNED_MACS), node.meta.created_at.ToNanoseconds(), vtep
+            group[node.id] = features.supports(node, features.ASSIGNED_MACS), creation_order(node.meta), vtep
         return others
 
     def suffix_of(self, node_id: str) -> int:

@@ -177,6 +177,10 @@ class BackupJobs:
         made = BackUpResponse(repository_id=await repository.prepare(request.expected.ids, request.lost_hosts))
         snapshot = made.snapshot
         snapshot.time.CopyFrom(timestamp(self.clock.now()))
+        # A counter orders the backups if the clock is set back. It starts from the time, because a swarm that was
+        # restored from an older backup does not know the later ones.
+        earlier = (one.last.generation + 1 for one in self.store.backup_statuses if not one.volume)
+        snapshot.generation = max([snapshot.time.seconds, *earlier])
         snapshot.cluster_id = snapshot.origin = request.cluster_id
         snapshot.node = own.description.hostname if own is not None else ""
         # Complete before restic starts: it would store a pipe that breaks as a complete file.

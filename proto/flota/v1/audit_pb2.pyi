@@ -33,6 +33,7 @@ class AuditRecord(_message.Message):
     SUBJECT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
     who: _builtins.str
     """"user ann", "node ID", or "root" for a caller on a manager's socket."""
     address: _builtins.str
@@ -43,6 +44,8 @@ class AuditRecord(_message.Message):
     """Name or id of what it was about."""
     error: _builtins.str
     """Why it was refused or failed; empty when it was done."""
+    index: _builtins.int
+    """The last Raft index before the call, which orders the log. If it is stored as 0, its page's version tells it."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -59,10 +62,11 @@ class AuditRecord(_message.Message):
         subject: _builtins.str = ...,
         error: _builtins.str = ...,
         changes: _abc.Iterable[Global___AuditChange] | None = ...,
+        index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "at", b"at", "call", b"call", "changes", b"changes", "error", b"error", "subject", b"subject", "who", b"who"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "at", b"at", "call", b"call", "changes", b"changes", "error", b"error", "index", b"index", "subject", b"subject", "who", b"who"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

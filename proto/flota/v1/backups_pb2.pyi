@@ -269,7 +269,9 @@ class BackupSnapshot(_message.Message):
     set_id: _builtins.str
     """Backups of several volumes that were taken under one freeze share a set id. Each names the other volumes."""
     epoch: _builtins.int
-    """The volume's state (VolumeLineage). It orders the backups of one origin, as a clock may have been wrong. 0 = unknown."""
+    """The volume's state (VolumeLineage). It orders the backups of one origin, as a clock may have been wrong. 0 = unknown.
+    The swarm's own backups have only a generation, which rises with each of them.
+    """
     generation: _builtins.int
     hole_bytes: _builtins.int
     """How much of `size_bytes` was holes, which take no disk space."""

@@ -695,6 +695,7 @@ class Node(_message.Message):
     CLONES_FIELD_NUMBER: _builtins.int
     FORMER_MACHINES_FIELD_NUMBER: _builtins.int
     DISPLACED_MACHINE_FIELD_NUMBER: _builtins.int
+    FORMER_CONFIRMATIONS_FIELD_NUMBER: _builtins.int
     OBSOLETE_COPIES_FIELD_NUMBER: _builtins.int
     REBOOT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -733,6 +734,10 @@ class Node(_message.Message):
         """The last one that a former machine took the node back from: it has what tasks wrote meanwhile."""
 
     @_builtins.property
+    def former_confirmations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The values of NodeDescription.confirmed_at that its former machines had, the earliest first. Feature level 5."""
+
+    @_builtins.property
     def obsolete_copies(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
         """Its copies of volumes that a user has removed: the copy's name → its created_at. No task waits for them. Feature level 5."""
 
@@ -757,12 +762,13 @@ class Node(_message.Message):
         clones: _abc.Iterable[_builtins.str] | None = ...,
         former_machines: _abc.Iterable[Global___FormerMachine] | None = ...,
         displaced_machine: Global___FormerMachine | None = ...,
+        former_confirmations: _abc.Iterable[_builtins.int] | None = ...,
         obsolete_copies: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
         reboot: _reboots_pb2.NodeReboot | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "displaced_machine", b"displaced_machine", "manager_status", b"manager_status", "meta", b"meta", "reboot", b"reboot", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "obsolete_copies", b"obsolete_copies", "reboot", b"reboot", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_confirmations", b"former_confirmations", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "obsolete_copies", b"obsolete_copies", "reboot", b"reboot", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -171,6 +171,22 @@ def test_no_former_machine_takes_the_node_from_one_that_a_user_has_confirmed() -
     Clones().check(node, chosen, AWAY, live, False, 0, 4)
 
 
+@pytest.mark.parametrize(("earlier", "later"), [(100, 200), (200, 100)])
+def test_the_last_confirmation_counts_whatever_the_clocks_say(earlier: int, later: int) -> None:
+    node, live = had(), Session("w1", "s")
+    first, second = Machine("a", HOME, "x"), Machine("b", AWAY, "y")
+    gets(node, first, 0, confirmed_at=earlier)
+    gets(node, second, 1, confirmed_at=later)
+    live.machine = second
+    with pytest.raises(Unavailable):
+        Clones().check(node, first, HOME, live, False, 0, 2)
+
+    # The first one comes while the second one is off.
+    live.machine = first
+    gets(node, first, 3, confirmed_at=earlier)
+    Clones().check(node, second, AWAY, live, False, 0, 4)
+
+
 @pytest.mark.parametrize(
     ("hardware", "clones", "hours", "is_told"),
     [("y", [], 6, True), ("y", [], 30, False), ("y", [AWAY], 30, True), ("x", [THIRD], 6, True), ("x", [], 6, False)],

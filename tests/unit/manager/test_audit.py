@@ -44,14 +44,26 @@ async def test_a_promotion_names_its_volume_and_its_dry_run_is_not_recorded() ->
     assert [one.subject for one in log._waiting] == ["data"]
 
 
-async def test_the_oldest_go(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("clock_step", [1, -600])
+async def test_the_oldest_go(monkeypatch: pytest.MonkeyPatch, clock_step: int) -> None:
     monkeypatch.setattr(audit, "PAGE", 3)
     monkeypatch.setattr(audit, "PAGES", 2)
     cluster = Cluster()
     await cluster.begin()
     for number in range(1, 11):
-        record = AuditRecord(call=str(number))
-        record.at.seconds = number
+        record = AuditRecord(call=str(number), index=cluster.store.index)
+        record.at.seconds = 10_000 + number * clock_step
         await cluster.store.update(lambda tx, record=record: audit.write(tx, [record]))
     records = (await Audit(cluster.store, cluster.clock).ListAudit(ListAuditRequest(), None)).records
     assert [record.call for record in records] == ["7", "8", "9", "10"]
+
+
+async def test_records_without_an_index_keep_their_order_after_the_clock_was_set_back() -> None:
+    cluster = Cluster()
+    await cluster.begin()
+    log = Audit(cluster.store, cluster.clock)
+    for name, at in (("first", 2e10), ("second", 1e10)):
+        await cluster.store.update(lambda tx, name=name, at=at: audit.write_own(tx, name, audit.Action(name, ""), at))
+    await cluster.store.update(lambda tx: audit.write(tx, [log._record(LOCAL, audit.Action("third", ""))]))
+    records = (await log.ListAudit(ListAuditRequest(), None)).records
+    assert [record.call for record in records] == ["first", "second", "third"]
