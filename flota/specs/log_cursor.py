@@ -1,11 +1,12 @@
 """Tracks how far a stream of logs has come, so that it continues there after a reconnect. Pure.
 
-A position names a task's last line by its timestamp, and the worker continues after that line in the file. The
-timestamp identifies the line; it is not compared with others, because a node's clock may have been set back.
+A position names a task's last line by its timestamp and ordinal, and the worker continues after that line in the file.
+The timestamp is not compared with others, because a node's clock may have been set back.
 """
 
 import copy
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from flota.v1.logs_pb2 import LogMessage, LogOptions, LogPosition
 
@@ -13,26 +14,38 @@ from flota.v1.logs_pb2 import LogMessage, LogOptions, LogPosition
 MAX_POSITIONS = 10_000
 
 
+class Position(NamedTuple):
+    """A LogPosition within one task's log. `time` is in nanoseconds."""
+
+    time: int
+    ordinal: int
+
+
+def position_of(line: LogMessage | LogPosition) -> Position:
+    """Where the line is in its task's log."""
+    return Position(line.timestamp.ToNanoseconds(), line.ordinal)
+
+
 class LogCursor:
     """Call `options` for each stream that is opened, and `advance` for each of its lines."""
 
     def __init__(self, options: LogOptions, positions: Iterable[LogPosition] = ()) -> None:
         self._requested = options
-        # (Node, task) → the timestamp of its last line: now, and when the stream was opened.
-        self._positions = {(one.node_id, one.task_id): one.timestamp.ToNanoseconds() for one in positions}
-        self._opened_at: dict[tuple[str, str], int] = {}
+        # (Node, task) → its last line: now, and when the stream was opened.
+        self._positions = {(one.node_id, one.task_id): position_of(one) for one in positions}
+        self._opened_at: dict[tuple[str, str], Position] = {}
         self._forgotten_until = 0
 
     def advance(self, message: LogMessage) -> bool:
         """False for a line that an earlier stream has brought: workers before 0.3.0 ignore positions."""
-        context, moment = message.context, message.timestamp.ToNanoseconds()
+        context, position = message.context, position_of(message)
         key = (context.node_id, context.task_id)
-        if moment <= self._opened_at.get(key, -1) and not context.resumed:
+        if position <= self._opened_at.get(key, (-1, 0)) and not context.resumed:
             return False
         self._positions.pop(key, None)
-        self._positions[key] = moment
+        self._positions[key] = position
         if len(self._positions) > MAX_POSITIONS:
-            self._forgotten_until = self._positions.pop(next(iter(self._positions))) + 1
+            self._forgotten_until = self._positions.pop(next(iter(self._positions))).time + 1
         return True
 
     def options(self) -> LogOptions:
@@ -41,9 +54,10 @@ class LogCursor:
         self._opened_at = dict(self._positions)
         if self._positions:
             # For tasks without a position. Their lines from before the tail must not come now.
-            since = min(self._positions.values()) if options.HasField("tail") else options.since.ToNanoseconds()
+            since = min(self._positions.values()).time if options.HasField("tail") else options.since.ToNanoseconds()
             options.since.FromNanoseconds(max(since, self._forgotten_until))
             options.ClearField("tail")
-        for (node_id, task_id), moment in self._positions.items():
-            options.resume.positions.add(node_id=node_id, task_id=task_id).timestamp.FromNanoseconds(moment)
+        for (node_id, task_id), (moment, ordinal) in self._positions.items():
+            position = options.resume.positions.add(node_id=node_id, task_id=task_id, ordinal=ordinal)
+            position.timestamp.FromNanoseconds(moment)
         return options

@@ -9,6 +9,7 @@ Everything here blocks: call it in threads.
 import contextlib
 import os
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import BinaryIO
 
@@ -34,7 +35,7 @@ class LogFile:
         *,
         tail: int | None = None,
         since: int = 0,
-        after: int | None = None,
+        first: int | None = None,
         streams: Collection["LogStream.ValueType"] = (),
         parser: Parser | None = None,
         line_filter: LineFilter | None = None,
@@ -43,13 +44,17 @@ class LogFile:
         """`tail` lines from the end, None = all; not before `since` (nanoseconds); of these streams, none = all.
 
         `parser` reads its lines, if they are not conmon's. With a `line_filter` it gives only matching lines, which
-        `tail` does not consider. `moves_to`: where it goes on if the log is archived meanwhile. `after` replaces
-        `since`: it begins after the last line with this timestamp, or with later ones if that line is gone.
+        `tail` does not consider. `moves_to`: where it goes on if the log is archived meanwhile. `first` replaces
+        `since`: it begins with the lines that have this timestamp, or with later ones if they are gone.
         """
         self.path = path
         self._tail = tail
-        self.since = since if after is None else after + 1
-        self._after = after
+        self.since = since if first is None else first + 1
+        self._first = first
+        # The timestamps of earlier parts of the first line, which are read only for the filter.
+        self._skipped: set[int] = set()
+        # The timestamp of the entry before the tail, and how many entries before the tail have it.
+        self.before_tail = (0, 0)
         self._streams = frozenset(streams)
         self._parser = parser or Parser()
         self._filter = line_filter
@@ -108,14 +113,15 @@ class LogFile:
         """The files there are now, if any. They are not read from their beginning if less is wanted."""
         there = self._later()
         begin = (0, 0)
-        if self._after is not None and (found := self._place_after([path for _, path in there])):
+        if self._first is not None and (found := self._place_of_first([path for _, path in there])):
             begin, self.since = found, 0
         elif self.since:
             begin = self._place_since([path for _, path in there])
         if self._tail is not None:
             begin = max(begin, self._place_of_tail([path for _, path in there], self._tail))
+            self.before_tail = self._count_before([path for _, path in there], begin)
         # A file that comes later is wanted whole.
-        self._tail = self._after = None
+        self._tail = self._first = None
         index, position = begin
         for number, path in there[index:]:
             if self._take(number, path, position):
@@ -185,21 +191,42 @@ class LogFile:
         return self._wanted(map(self._parser.entry, block.split(b"\n")[:-1]))
 
     def _wanted(self, found: Iterable[LogEntry | None]) -> list[LogEntry]:
-        return [one for one in found if one is not None and one.time >= self.since and self._wants(one.stream)]
+        return [
+            one
+            for one in found
+            if one is not None and one.time >= self.since and one.time not in self._skipped and self._wants(one.stream)
+        ]
 
     def _wants(self, stream: "LogStream.ValueType") -> bool:
         return not self._streams or stream in self._streams
 
     # Where to begin: in which file, and where in it.
 
-    def _place_after(self, paths: Sequence[Path]) -> tuple[int, int] | None:
-        """The end of the last line with the timestamp `after`."""
+    def _place_of_first(self, paths: Sequence[Path]) -> tuple[int, int] | None:
+        """The beginning of the first line that has a part with the timestamp `first`."""
+        found = False
+        for entry, place in self._entries_before(paths):
+            if entry.time == self._first:
+                found = True
+            elif found:
+                if entry.ends or self._filter is None:
+                    return place
+                self._skipped.add(entry.time)
+        return (0, 0) if found else None
+
+    def _count_before(self, paths: Sequence[Path], place: tuple[int, int]) -> tuple[int, int]:
+        times = (entry.time for entry, _ in self._entries_before(paths[: place[0] + 1], place[1]))
+        return next(((time, sum(1 for _ in same)) for time, same in groupby(times)), (0, 0))
+
+    def _entries_before(
+        self, paths: Sequence[Path], end: int | None = None
+    ) -> Iterator[tuple[LogEntry, tuple[int, int]]]:
+        """Go backwards from `end` in the last file. Each entry comes with the place of its end."""
         for index in range(len(paths) - 1, -1, -1):
             with contextlib.suppress(FileNotFoundError), chain.opened(paths[index]) as file:
-                for entry, end in self._backwards(file):
-                    if entry.time == self._after:
-                        return index, end
-        return None
+                for entry, position in self._backwards(file, end):
+                    yield entry, (index, position)
+            end = None
 
     def _place_since(self, paths: Sequence[Path]) -> tuple[int, int]:
         """The line that is the first one not before `since`, or somewhat before it."""
@@ -270,9 +297,9 @@ class LogFile:
                 return end, seen
         return 0, seen
 
-    def _backwards(self, file: BinaryIO) -> Iterator[tuple[LogEntry, int]]:
+    def _backwards(self, file: BinaryIO, end: int | None = None) -> Iterator[tuple[LogEntry, int]]:
         """The entries of the wanted streams, the last one first, each with the position of its end."""
-        end = os.fstat(file.fileno()).st_size
+        end = os.fstat(file.fileno()).st_size if end is None else end
         rest = b""
         while end > 0:
             begin = max(0, end - CHUNK)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Protocol
 
 from flota.base.wall_time import wall_time_ns
+from flota.specs.log_cursor import Position, position_of
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.files import LogFile
@@ -56,15 +57,17 @@ class Source(Protocol):
     def read_part(self) -> None: ...
 
 
-def positions_of(options: LogOptions) -> dict[str, int]:
-    """Task → the timestamp of the last line that the subscriber has."""
-    return {one.task_id: one.timestamp.ToNanoseconds() for one in options.resume.positions}
+def positions_of(options: LogOptions) -> dict[str, Position]:
+    """Task → the last line that the subscriber has."""
+    return {one.task_id: position_of(one) for one in options.resume.positions}
 
 
 class Reader:
     """One task's log, read for one subscriber. `news` is set when there may be more to read."""
 
-    def __init__(self, log: TaskLog, options: LogOptions, *, is_new: bool = False, after: int | None = None) -> None:
+    def __init__(
+        self, log: TaskLog, options: LogOptions, *, is_new: bool = False, after: Position | None = None
+    ) -> None:
         """`is_new`: the task has started since the subscription began. `after` is its position."""
         tail = options.tail if not is_new and options.HasField("tail") else None
         self._resumes = options.HasField("resume")
@@ -77,13 +80,13 @@ class Reader:
         since = 0 if is_new and self._resumes else max(0, options.since.ToNanoseconds())
         line_filter = LineFilter(options.text, ignore_case=options.ignore_case) if options.text else None
         # The tail of a search is known only at the end of the log.
-        self._last_matches = deque[LogEntry](maxlen=tail) if line_filter and tail is not None else None
+        self._last_matches = deque[tuple[LogEntry, int]](maxlen=tail) if line_filter and tail is not None else None
         self._chunks_at_once = _SEARCH_CHUNKS if line_filter else 1
         self._file = LogFile(
             log.path,
             tail=None if line_filter else tail,
             since=since,
-            after=after,
+            first=after.time if after else None,
             streams=options.streams,
             parser=log.parser(),
             line_filter=line_filter,
@@ -96,6 +99,9 @@ class Reader:
         # Without follow, later lines are left out: a task may write faster than its log is read.
         self._asked_at = TO_THE_END if options.follow else wall_time_ns()
         self._newest = 0
+        self._after = after
+        # The position of the last line that was read.
+        self._last: tuple[int, int] | None = None
 
     def wake(self, subscription: asyncio.Event) -> None:
         """The file may have changed; `subscription` is set, too."""
@@ -139,17 +145,23 @@ class Reader:
             # A line from the future was written before the clock was set back.
             if entry.time > self._until or self._asked_at < entry.time <= now:
                 return False
-            keep(entry)
+            previous, count = self._last or self._file.before_tail
+            ordinal = count + 1 if entry.time == previous else 1
+            self._last = entry.time, ordinal
+            after = self._after
+            if after is None or entry.time != after.time or 0 < after.ordinal < ordinal:
+                keep((entry, ordinal))
         return True
 
     def _release_tail(self) -> None:
-        for entry in self._last_matches or ():
-            self._enqueue(entry)
+        for numbered in self._last_matches or ():
+            self._enqueue(numbered)
         self._last_matches = None
 
-    def _enqueue(self, entry: LogEntry) -> None:
+    def _enqueue(self, numbered: tuple[LogEntry, int]) -> None:
+        entry, ordinal = numbered
         self._newest = max(self._newest, entry.time)
-        message = LogMessage(context=self._context, stream=entry.stream, data=entry.data)
+        message = LogMessage(context=self._context, stream=entry.stream, data=entry.data, ordinal=ordinal)
         message.timestamp.FromNanoseconds(entry.time)
         self.waiting.append((self._newest, message))
 

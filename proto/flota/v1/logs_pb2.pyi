@@ -171,8 +171,11 @@ class LogPosition(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     TIMESTAMP_FIELD_NUMBER: _builtins.int
+    ORDINAL_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     task_id: _builtins.str
+    ordinal: _builtins.int
+    """As in LogMessage. 0 = the last line with this timestamp."""
     @_builtins.property
     def timestamp(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -181,10 +184,11 @@ class LogPosition(_message.Message):
         node_id: _builtins.str = ...,
         task_id: _builtins.str = ...,
         timestamp: _timestamp_pb2.Timestamp | None = ...,
+        ordinal: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "task_id", b"task_id", "timestamp", b"timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "ordinal", b"ordinal", "task_id", b"task_id", "timestamp", b"timestamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -235,9 +239,14 @@ class LogMessage(_message.Message):
     TIMESTAMP_FIELD_NUMBER: _builtins.int
     STREAM_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    ORDINAL_FIELD_NUMBER: _builtins.int
     stream: Global___LogStream.ValueType
     data: _builtins.bytes
     """One line, or a part of a long one, with its newline if it had one."""
+    ordinal: _builtins.int
+    """Lines that were written at once share a timestamp. This numbers those that match the streams and the text, from 1.
+    Workers before feature level 5 send 0.
+    """
     @_builtins.property
     def context(self) -> Global___LogContext: ...
     @_builtins.property
@@ -249,10 +258,11 @@ class LogMessage(_message.Message):
         timestamp: _timestamp_pb2.Timestamp | None = ...,
         stream: Global___LogStream.ValueType = ...,
         data: _builtins.bytes = ...,
+        ordinal: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "data", b"data", "stream", b"stream", "timestamp", b"timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "data", b"data", "ordinal", b"ordinal", "stream", b"stream", "timestamp", b"timestamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -247,3 +247,24 @@ async def test_a_subscriber_continues_where_each_task_was(scene: Scene, position
     behind.write("c")
     assert await new_lines() == [b"b\n"] * 5000 + [b"c\n"]
     assert await new_lines() == []
+
+
+@pytest.mark.parametrize("options", [{}, {"tail": 4}, {"text": "x"}, {"text": "x", "tail": 4}])
+async def test_a_subscriber_continues_among_lines_with_one_timestamp(scene: Scene, options) -> None:
+    one = await scene.task("t1")
+    one.write("x", mark="P")
+    for number in range(6):
+        one.lines = 1
+        one.write(f"x{number}")
+    cursor, received = LogCursor(LogOptions(**options)), []
+
+    async def read():
+        request = SubscribeLogsRequest(selector={"service_ids": ["web"]}, options=cursor.options())
+        await (subscriber := Subscriber(scene.person, request, True)).end()
+        return [message for batch in subscriber.messages for message in batch.messages]
+
+    expected = [message.data for message in await read()]
+    for _ in range(8):
+        # Each stream breaks after one line.
+        received += [message.data for message in (await read())[:1] if cursor.advance(message)]
+    assert received == expected
