@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
+from flota.base.wall_time import wall_time_ns
 from flota.client.reconnect import RECONNECT_SECONDS, is_stream_lost
 from flota.client.session import Session
 from flota.specs.log_cursor import LogCursor
@@ -81,7 +82,7 @@ async def follow(
     """
     import grpc
 
-    cursor = LogCursor(options)
+    cursor = LogCursor(options, wall_time_ns())
     deadline = 0.0
     try:
         while True:

@@ -29,8 +29,10 @@ def position_of(line: LogMessage | LogPosition) -> Position:
 class LogCursor:
     """Call `options` for each stream that is opened, and `advance` for each of its lines."""
 
-    def __init__(self, options: LogOptions, positions: Iterable[LogPosition] = ()) -> None:
-        self._requested = options
+    def __init__(self, options: LogOptions, began: int, positions: Iterable[LogPosition] = ()) -> None:
+        """`began` is the date of the request, in nanoseconds."""
+        self._requested, self._began = options, began
+        self._was_opened = False
         # (Node, task) → its last line: now, and when the stream was opened.
         self._positions = {(one.node_id, one.task_id): position_of(one) for one in positions}
         self._opened_at: dict[tuple[str, str], Position] = {}
@@ -57,6 +59,12 @@ class LogCursor:
             since = min(self._positions.values()).time if options.HasField("tail") else options.since.ToNanoseconds()
             options.since.FromNanoseconds(max(since, self._forgotten_until))
             options.ClearField("tail")
+        elif self._was_opened and options.HasField("tail") and not options.tail:
+            # No line gives a position yet, and the same tail would skip what has been written meanwhile.
+            options.since.FromNanoseconds(max(options.since.ToNanoseconds(), self._began))
+            options.ClearField("tail")
+            options.resume.SetInParent()
+        self._was_opened = True
         for (node_id, task_id), (moment, ordinal) in self._positions.items():
             position = options.resume.positions.add(node_id=node_id, task_id=task_id, ordinal=ordinal)
             position.timestamp.FromNanoseconds(moment)

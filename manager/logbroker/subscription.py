@@ -113,7 +113,7 @@ class Subscription:
     def add(self, node_id: str) -> None:
         """The node has tasks that are selected."""
         if node_id not in self._nodes:
-            cursor = LogCursor(self.options, self._positions.pop(node_id, ()))
+            cursor = LogCursor(self.options, wall_time_ns(), self._positions.pop(node_id, ()))
             self._nodes[node_id] = _NodePart(Part.PENDING, self._time(), cursor)
             self._news.set()
 

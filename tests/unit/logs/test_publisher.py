@@ -229,7 +229,7 @@ async def test_a_worker_continues_after_its_clock_was_set_back(scene: Scene, opt
 @pytest.mark.parametrize("position_is_gone", [False, True])
 async def test_a_subscriber_continues_where_each_task_was(scene: Scene, position_is_gone: bool) -> None:
     ahead, behind = await scene.task("t1"), await scene.task("t2")
-    cursor = LogCursor(LogOptions())
+    cursor = LogCursor(LogOptions(), 0)
 
     async def new_lines() -> list[bytes]:
         request = SubscribeLogsRequest(selector={"service_ids": ["web"]}, options=cursor.options())
@@ -256,7 +256,7 @@ async def test_a_subscriber_continues_among_lines_with_one_timestamp(scene: Scen
     for number in range(6):
         one.lines = 1
         one.write(f"x{number}")
-    cursor, received = LogCursor(LogOptions(**options)), []
+    cursor, received = LogCursor(LogOptions(**options), 0), []
 
     async def read():
         request = SubscribeLogsRequest(selector={"service_ids": ["web"]}, options=cursor.options())
@@ -268,3 +268,16 @@ async def test_a_subscriber_continues_among_lines_with_one_timestamp(scene: Scen
         # Each stream breaks after one line.
         received += [message.data for message in (await read())[:1] if cursor.advance(message)]
     assert received == expected
+
+
+async def test_a_tail_of_zero_gets_the_lines_written_during_a_reconnect(scene: Scene, monkeypatch) -> None:
+    monkeypatch.setattr("flota.manager.logbroker.subscription.wall_time_ns", lambda: BEGIN + 1)
+    one = await scene.task("t1")
+    one.write("old")
+    subscriber = scene.subscribe(follow=True, tail=0)
+    # The worker is asked in order, so the first subscription has reached it when this one is answered.
+    await scene.subscribe(follow=True).until("old\n")
+    await scene.unlisten()
+    one.write("away")
+    await scene.listen()
+    await subscriber.until("away\n")
