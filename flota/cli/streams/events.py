@@ -7,6 +7,7 @@ twice.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +15,7 @@ import click
 
 from flota.base.wall_time import wall_time_ns
 from flota.cli.failures import BadFlag
-from flota.client.reconnect import until_true
+from flota.client import reconnect
 from flota.v1.control_pb2 import EventsRequest
 from flota.v1.store_pb2 import SwarmEvent
 
@@ -132,6 +133,7 @@ async def _follow(session: Session, request: EventsRequest, printer: EventPrinte
 
     async def read(hear: Callable[[], None]) -> bool:
         nonlocal last, told
+        opened = time.monotonic()
         try:
             async for event in session.control.Events(request):
                 hear()
@@ -147,8 +149,11 @@ async def _follow(session: Session, request: EventsRequest, printer: EventPrinte
                 request.since.FromSeconds(0)
             return True
         finally:
+            # A stream without events was open if it lasted.
+            if time.monotonic() - opened > reconnect.RECONNECT_SECONDS:
+                hear()
             # Not from now: an unreachable manager is noticed only after some seconds.
             if not request.HasField("since"):
                 request.since.FromNanoseconds(began)
 
-    await until_true(session, read)
+    await reconnect.until_true(session, read)

@@ -137,3 +137,18 @@ async def test_a_reconnect_brings_the_events_of_a_leader_whose_clock_is_behind()
 
 def test_every_type_of_event_can_be_filtered_for():
     assert set(command._KINDS) == {kind.event_type or kind.word for kind in KINDS.values() if kind.summary}
+
+
+async def test_a_stream_that_was_quiet_from_the_start_is_reopened(monkeypatch) -> None:
+    monkeypatch.setattr("flota.client.reconnect.RECONNECT_SECONDS", 0.01)
+    printed = []
+
+    async def stream(request):
+        if not request.HasField("since"):
+            await asyncio.sleep(0.02)
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+        yield SwarmEvent(id="a")
+
+    session = SimpleNamespace(control=SimpleNamespace(Events=stream), doubt_manager=lambda: None)
+    await events.follow(session, EventsRequest(follow=True), SimpleNamespace(print=printed.append), None)
+    assert len(printed) == 1
