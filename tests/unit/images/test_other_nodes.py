@@ -243,3 +243,11 @@ def test_the_leader_knows_who_has_what() -> None:
     leader.put("down", HeldImages())
     assert leader.find("app:1", "") == leader.find("new", "") == GetImageHoldersResponse()
     assert (leader._by_id, leader._by_name, leader._images) == ({}, {}, {})
+
+
+async def test_an_image_is_not_newer_than_the_one_that_took_its_name(cluster: Cluster, monkeypatch) -> None:
+    one = await cluster.node("n1", "127.0.0.11")
+    await one.load(parts(docker_save([(APP, ["app:latest"])])))
+    monkeypatch.setattr("flota.worker.images.adding.wall_time", lambda: 1000.0)
+    await one.load(parts(docker_save([(MadeImage([BASE], {"Cmd": ["/next"]}), ["app:latest"])])))
+    assert (await one.resolve(PINNED)).named_at.seconds <= (await one.resolve("app")).named_at.seconds == 1000
