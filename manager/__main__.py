@@ -4,17 +4,16 @@ Imports are done before the first line is read, so that a process the daemon kee
 """
 
 import asyncio
-import os
 import signal
 import sys
 from collections.abc import Coroutine
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from typing import Any
 
 import structlog
 from google.protobuf import json_format
 
-from flota.base import child
+from flota.base import child, priority
 from flota.base.background import essential, lasting, reason
 from flota.base.logging import configure
 from flota.base.own_memory import disable_core_dumps, shorten_garbage_collection
@@ -35,9 +34,8 @@ def main() -> int:
     """Wait for the configuration, run a manager until standard input ends; returns the exit status."""
     # The daemon handles a ^C in its terminal, and then stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    with suppress(OSError):
-        # Before other work of the machine: a manager whose heartbeats are late is taken for dead.
-        os.setpriority(os.PRIO_PROCESS, 0, _PRIORITY)
+    # A manager whose heartbeats are late loses its leadership.
+    priority.raise_own(_PRIORITY)
     shorten_garbage_collection()
     line = sys.stdin.buffer.readline()
     if not line.strip():

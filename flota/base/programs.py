@@ -18,6 +18,7 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
 from typing import IO, Any
 
+from flota.base import priority
 from flota.base.background import cancel, to_the_end
 from flota.base.blocking_programs import Result
 
@@ -142,6 +143,7 @@ class Child:
             start_new_session=own_group, bufsize=0,
         )  # fmt: skip
         self.pid = process.pid
+        priority.reset_child(self.pid, leads_group=own_group)
         self.stdout, self.stderr = Output(process.stdout), Output(process.stderr)
         if process.stdin is not None:
             os.set_blocking(process.stdin.fileno(), False)

@@ -20,7 +20,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (LARGEST, LARGEST))
     resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY, _MEMORY))
     signal.alarm(_LIFE)
-    # Not the manager's raised priority, which is for Raft.
+    # Background work must not delay the node's worker or proxy.
     os.setpriority(os.PRIO_PROCESS, 0, 10)
     request = ReadCommitRequest.FromString(sys.stdin.buffer.read())
     request.folder = os.path.realpath(request.folder)

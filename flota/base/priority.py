@@ -1,0 +1,26 @@
+"""Raises this process's CPU priority without passing it on to the programs that it starts.
+
+A child with the manager's priority would get 28 times the processor time of the node's worker and proxy. The kernel's
+SCHED_RESET_ON_FORK does not fit, because it also lowers new threads, which share the interpreter lock.
+"""
+
+import os
+from contextlib import suppress
+
+# The nice value before `raise_own`.
+_inherited: int | None = None
+
+
+def raise_own(nice: int) -> None:
+    """Call it before any thread starts. Without the privilege it changes nothing."""
+    global _inherited
+    _inherited = os.getpriority(os.PRIO_PROCESS, 0)
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, 0, nice)
+
+
+def reset_child(pid: int, *, leads_group: bool) -> None:
+    """Give a program that has just started the priority that this process began with."""
+    if _inherited is not None:
+        with suppress(OSError):
+            os.setpriority(os.PRIO_PGRP if leads_group else os.PRIO_PROCESS, pid, _inherited)
