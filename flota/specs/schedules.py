@@ -23,6 +23,7 @@ ENABLE, CRON, SKIP_RUNNING, REPLICAS = (
 # swarm-cronjob reads its switches with Go's ParseBool.
 TRUE, FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
 FAILURES = (JobRun.STATE_FAILED, JobRun.STATE_TIMED_OUT, JobRun.STATE_MISSED, JobRun.STATE_REFUSED)
+_NOT_STARTED = (JobRun.STATE_SKIPPED, JobRun.STATE_MISSED, JobRun.STATE_REFUSED)
 
 
 def is_enabled_by_labels(spec: ServiceSpec) -> bool:
@@ -109,17 +110,19 @@ def duration_text(run: JobRun, now: float) -> str:
 
 
 def all_runs(status: ScheduleStatus) -> list[JobRun]:
-    """The history and the active run, newest first."""
+    """The history and the active run, newest first. Dates place only the scheduled times that had no run."""
     runs: list[JobRun] = []
-    # A run enters the history when it ends, which is after the scheduled times that were skipped because of it.
-    meanwhile: list[JobRun] = []
     for run in [*status.history, *([status.active] if status.HasField("active") else [])]:
-        if run.iteration:
-            runs += [run, *meanwhile]
-            meanwhile = []
-        else:
-            (meanwhile if meanwhile or run.state == JobRun.STATE_SKIPPED else runs).append(run)
-    return [*runs, *meanwhile][::-1]
+        place = len(runs)
+        # A run enters the history when it ends, after the times that were skipped while it ran or was queued.
+        while run.state not in _NOT_STARTED and place and _was_passed_over_during(runs[place - 1], run):
+            place -= 1
+        runs.insert(place, run)
+    return runs[::-1]
+
+
+def _was_passed_over_during(entry: JobRun, run: JobRun) -> bool:
+    return entry.state in _NOT_STARTED and entry.planned_at.seconds > (run.planned_at.seconds or run.started_at.seconds)
 
 
 def last_result(status: ScheduleStatus) -> JobRun | None:

@@ -117,18 +117,18 @@ def _take_scheduled_time(service: Service, now: float, refusal: str, stepped_to:
     if planned is None or schedule is None:
         return
     still_going = f"run {run_name(status.active)} was still going"
+    # A leader cannot tell a step of its clock from the time in which the only manager was stopped.
+    cause = "the clock was set forward, or no leader was there" if first < stepped_to else "no leader was there"
     if first < planned and status.HasField("active"):
         runs.pass_over(status, JobRun.STATE_SKIPPED, first, still_going)
     elif first < planned:
-        runs.pass_over(
-            status, JobRun.STATE_MISSED, first, "no leader was there; of several runs only the newest is due"
-        )
+        runs.pass_over(status, JobRun.STATE_MISSED, first, f"{cause}; of several runs only the newest is due")
     if planned < stepped_to and any(run.planned_at.seconds == planned and run.iteration for run in all_runs(status)):
         # The clock was far behind for a moment, and its correction has passed this instant a second time.
         return
     catch_up = nanoseconds_of(schedule.catch_up) or CATCH_UP_SECONDS * NANO
     if now - planned > catch_up / NANO:
-        runs.pass_over(status, JobRun.STATE_MISSED, planned, f"no leader was there within {format_duration(catch_up)}")
+        runs.pass_over(status, JobRun.STATE_MISSED, planned, f"{cause} within {format_duration(catch_up)}")
     elif refusal or not status.HasField("active"):
         _start(service, now, planned, refusal)
     elif schedule.overlap == Schedule.OVERLAP_REPLACE:

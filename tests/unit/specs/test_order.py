@@ -15,9 +15,9 @@ EARLIER = {"created_index": 1, "created_at": {"seconds": 90_000}}
 LATER = {"created_index": 2, "created_at": {"seconds": 1000}}
 
 
-@pytest.mark.parametrize("step", [60, -6000])
-def test_runs_and_skipped_times(step):
-    service, times = Service(), [100_000 + number * step for number in range(5)]
+@pytest.mark.parametrize("times", [[100, 200, 300, 400, 500], [90_100, 90_200, 300, 400, 500]])
+def test_runs_and_skipped_times(times):
+    service = Service()
     status = service.schedule_status
     runs.begin_run(service, times[0], times[0])
     runs.pass_over(status, JobRun.STATE_SKIPPED, times[1], "still going")
