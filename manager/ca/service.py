@@ -131,16 +131,19 @@ def certificate_life(cluster: Cluster) -> datetime.timedelta:
     return NODE_LIFE
 
 
+def certificate_end(node: Node) -> float | None:
+    """When the last certificate that was issued to the node expires."""
+    chain = node.certificate.certificate_chain
+    return x509.load_pem_x509_certificate(chain).not_valid_after_utc.timestamp() if chain else None
+
+
 def refusing(cluster: Cluster, node: Node, now: float) -> Cluster:
     """The cluster with the node among the removed ones, for as long as its certificate would be good."""
     changed = copy.deepcopy(cluster)
     expired = sorted((seconds(until), id) for id, until in changed.removed_nodes.items() if seconds(until) < now)
     for _, id in expired[:-KEPT_REMOVALS]:
         del changed.removed_nodes[id]
-    until = now + certificate_life(cluster).total_seconds()
-    if node.certificate.certificate_chain:
-        certificate = x509.load_pem_x509_certificate(node.certificate.certificate_chain)
-        until = max(until, certificate.not_valid_after_utc.timestamp())
+    until = max(now + certificate_life(cluster).total_seconds(), certificate_end(node) or 0.0)
     changed.removed_nodes[node.id].CopyFrom(timestamp(until))
     return changed
 

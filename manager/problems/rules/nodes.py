@@ -1,6 +1,7 @@
 """Problems of nodes that the managers see without the node's help."""
 
 from flota.manager.availability import availability
+from flota.manager.ca.service import certificate_end
 from flota.manager.clock import seconds
 from flota.manager.problems.model import (
     ADVICE,
@@ -100,6 +101,9 @@ def down(view: View, node: Node) -> Findings:
         text = f"node {name} is lost: silent since {utc(seconds(status.silent_since))}"
         if address := _new_manager_address(view, node):
             text, fix = f"{text}, when the managers got new addresses", f"on {name}: flota swarm join {address}"
+        elif (end := certificate_end(node)) is not None and end < view.now:
+            text = f"{text}; by the leader's clock, its certificate expired {utc(end)}"
+            fix = f"check the managers' clocks, then run flota info on {name}; if it is gone: flota node rm {name}"
         else:
             fix = f"start it, and run flota doctor there; if it is gone: flota node rm {name}"
         yield DOWN.problem(node, text, fix, pending=is_expected_back(node))

@@ -3,11 +3,13 @@
 import re
 import time
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 from google.protobuf.text_format import Merge
 
+from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.clock import timestamp
 from flota.manager.problems import catalogue, reference
 from flota.manager.problems.model import CRITICAL, Subject
@@ -453,3 +455,13 @@ async def test_a_task_s_error_stays_one_short_line(swarm):
     (line,) = await swarm.said("service-replicas")
     assert line.isprintable()
     assert len(line) < 700
+
+
+async def test_a_lost_node_whose_certificate_has_expired_points_to_the_clocks(swarm):
+    node = swarm.node("m1")
+    signed = type(node).FromString(node.SerializeToString())
+    chain = Signer(*create_root()).sign(create_request()[0], node.id, MANAGER, "c1", timedelta(days=90))
+    signed.certificate.certificate_chain = chain
+    await swarm.change(signed, "status { state: NODE_STATE_DOWN silent_since { seconds: 1 } }")
+    assert "certificate" not in (await swarm.said("node-down"))[0]
+    assert re.search("certificate expired .* clocks", (await swarm.said("node-down", after=365 * 86400))[0])
