@@ -147,7 +147,9 @@ def is_excused(record, request):
     if request.node in away or any(edge <= request.ended and request.began <= edge + FAULT_SECONDS for edge in edges):
         return True
     # Without managers nothing can start on the nodes that are left.
-    runs = [run for run in record.runs_of(WEB.name) if run.serves(request.began - _LAG)]
+    blackouts = (event.began for event in during if event.powerless and request.node in event.silent)
+    served_at = min([request.began - _LAG, *blackouts])
+    runs = [run for run in record.runs_of(WEB.name) if run.serves(served_at)]
     return bool(runs) and all(run.node in away for run in runs)
 
 

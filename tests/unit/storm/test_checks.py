@@ -34,7 +34,13 @@ DRAIN = Event("drain", 40.0, 60.0, drained=("w1",))
 POWER = Event("power", 50.0, 60.0, powerless=("w1",))
 ROLLED_BACK = Deploy("web", "v0", False, 0, 30, "rollback_completed")
 SUCCEEDED = run("job1.0", started=38.0, ended=43.0, status=0)
+BLACKOUT = Event("blackout", 50.0, 70.0, silent=("w1", "w2"), away=("w1",), powerless=("w1",))
+ONE_NODE_OFF = Event("power", 50.0, 70.0, silent=("w1",), away=("w1",), powerless=("w1",))
+KILLED, LATE = run("web.1", ended=50.5), [Request("w2", 60.0, 65.0, "timed out")]
 CASES = [
+    (checks.requests_failed, 0, record(KILLED, requests=LATE, events=[BLACKOUT])),
+    (checks.requests_failed, 1, record(KILLED, run("web.2", "w3"), requests=LATE, events=[BLACKOUT])),
+    (checks.requests_failed, 1, record(KILLED, requests=LATE, events=[ONE_NODE_OFF])),
     (checks.stopped_without_need, 1, record(stopped("agent.0"), run("agent.0", "w2"), events=[cut(10)])),
     (checks.stopped_without_need, 0, record(stopped("agent.0"), events=[DRAIN])),
     (checks.stopped_without_need, 1, record(stopped("web.1"), run("web.2"), events=[DRAIN])),
