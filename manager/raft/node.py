@@ -522,6 +522,9 @@ class RaftNode:
                 self._catch_up()
                 self.raft.tick()
                 self._send_urgent()
+            if (since := self._disk.busy_since) is not None and time.monotonic() - since >= _DISK_TIMEOUT:
+                # `_loop` waits for the disk. A former leader must not keep its nodes from the new one meanwhile.
+                self._notify()
             self._fail_stalled_proposals()
             self._metrics.commit_index.set(self.raft.log.committed)
             self._metrics.applied_index.set(self.raft.log.applied)

@@ -5,6 +5,7 @@ import copy
 import errno
 import shutil
 import sys
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -358,3 +359,16 @@ async def test_large_entries_are_not_kept_for_slow_followers_beyond_a_size(tmp_p
         assert 5 < log.snapshot.index - log.first_index + 1 <= 10
     finally:
         await machines.down()
+
+
+async def test_a_leader_reports_its_replacement_while_its_disk_hangs(machines: Machines) -> None:
+    await machines.up(3)
+    node, released = (await machines.leader()).node, threading.Event()
+    leadership = node.leadership()
+    assert await anext(leadership)
+    waiting = asyncio.gather(node._disk.thread.call(released.wait), node.propose(b"x"), return_exceptions=True)
+    try:
+        assert not await asyncio.wait_for(anext(leadership), 20)
+    finally:
+        released.set()
+        await waiting
