@@ -52,7 +52,16 @@ def _had_to_stop(record, run, moment):
         return True
     if workload.order == "start-first":
         return False
-    return _drained(record, run, moment) or _outdated(record, run, moment)
+    decisions = _times_of_decision(record, run, moment)
+    return _drained(record, run, moment) or any(_outdated(record, run, decided) for decided in decisions)
+
+
+def _times_of_decision(record, run, moment):
+    """When a stop may have been ordered: a node that returns carries out the orders given before it was missed."""
+    yield moment
+    for event in record.events:
+        if run.node in event.silent and event.covers(moment, _LAG):
+            yield event.began
 
 
 def _lost_power(record, run, moment):

@@ -37,7 +37,12 @@ SUCCEEDED = run("job1.0", started=38.0, ended=43.0, status=0)
 BLACKOUT = Event("blackout", 50.0, 70.0, silent=("w1", "w2"), away=("w1",), powerless=("w1",))
 ONE_NODE_OFF = Event("power", 50.0, 70.0, silent=("w1",), away=("w1",), powerless=("w1",))
 KILLED, LATE = run("web.1", ended=50.5), [Request("w2", 60.0, 65.0, "timed out")]
+AT_THE_CUT, BEFORE_THE_CUT = (Deploy("agent", "broken", True, began, began + 8) for began in (38.0, 30.0))
 CASES = [
+    (checks.stopped_without_need, 0, record(stopped("agent.0"), events=[cut(10)], deploys=[AT_THE_CUT])),
+    (checks.stopped_without_need, 1, record(stopped("agent.0"), events=[cut(10)], deploys=[BEFORE_THE_CUT])),
+    (checks.stopped_without_need, 1, record(stopped("agent.0", node="w2"), events=[cut(10)], deploys=[AT_THE_CUT])),
+    (checks.stopped_without_need, 1, record(stopped("agent.0", 60.0), events=[cut(10)], deploys=[AT_THE_CUT])),
     (checks.requests_failed, 0, record(KILLED, requests=LATE, events=[BLACKOUT])),
     (checks.requests_failed, 1, record(KILLED, run("web.2", "w3"), requests=LATE, events=[BLACKOUT])),
     (checks.requests_failed, 1, record(KILLED, requests=LATE, events=[ONE_NODE_OFF])),
