@@ -3,6 +3,8 @@
 import sys
 from pathlib import Path
 
+from flota.lab import Lab
+from tests.cluster.swarm import Swarm
 from tests.storm import faults
 from tests.storm.features import Features
 from tests.storm.storm import Storm
@@ -19,6 +21,18 @@ class ReleasedFeatures(Features):
 
 class UpgradeStorm(Storm):
     features_kind = ReleasedFeatures
+
+    def _take_inventory(self):
+        """Releases differ in their firewall rules: an upgraded node may have as many as a new one of this release."""
+        super()._take_inventory()
+        (folder := self.folder / "reference").mkdir()
+        with Lab.up(f"{self.lab.name}n", 1, 0) as lab, Swarm(lab) as swarm:
+            reference = Storm(swarm, folder, seed=0)
+            reference._take_inventory()
+        for thing, count in reference._inventories["m1"].items():
+            if " of table " in thing:
+                for before in self._inventories.values():
+                    before[thing] = count
 
     def _series(self, chosen, end):
         """One node is upgraded before each of the first faults, however long that takes."""
