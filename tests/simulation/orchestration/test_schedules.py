@@ -423,6 +423,7 @@ async def test_a_clock_that_was_far_ahead_does_not_end_the_schedule():
         await asyncio.sleep(2)
         await world.until_time("01:30:00")
         assert world.started() == ["2027-01-01T00:00:00Z", "2026-01-01T01:00:00Z"]
+        assert world.service().schedule_status.history[0].message.startswith("the clock was set forward")
 
 
 @on_virtual_time

@@ -2,13 +2,14 @@
 
 import pytest
 
+from flota.cli.output.tasks import print_tasks
 from flota.manager.controllers.unjoined_nodes import unjoined
 from flota.manager.dispatcher.identity.namesakes import is_new
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.manager.operations import runs
 from flota.specs.routing.catalog import MIDDLEWARES, PURPOSE, Catalog, Source
 from flota.specs.schedules import all_runs
-from flota.v1.objects_pb2 import Config, Node, Service
+from flota.v1.objects_pb2 import Config, Node, Service, Task
 from flota.v1.schedules_pb2 import JobRun
 
 EARLIER = {"created_index": 1, "created_at": {"seconds": 90_000}}
@@ -48,3 +49,8 @@ def test_a_node_does_not_stay_new_until_the_clock_has_caught_up():
     node = Node(meta=EARLIER)
     assert (is_new(node, 90_001), unjoined([node], 90_001)) == (True, [])
     assert (is_new(node, 1000), unjoined([node], 1000)) == (False, [node])
+
+
+def test_service_ps_lists_the_later_task_first(capsys):
+    print_tasks([Task(id="old", slot=1, meta=EARLIER), Task(id="new", slot=1, meta=LATER)], {}, quiet=True)
+    assert capsys.readouterr().out.split() == ["new", "old"]
