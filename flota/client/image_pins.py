@@ -12,7 +12,6 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from flota.base.wall_time import wall_time_ns
 from flota.client.compat.calls import is_unimplemented
 
 if TYPE_CHECKING:
@@ -27,8 +26,6 @@ if TYPE_CHECKING:
 _LIMIT = 10.0
 # Concurrent requests.
 _AT_ONCE = 4
-# Nanoseconds by which a node's clock may be ahead of this one. A later date says nothing about an image's age.
-_MAX_SKEW = 60 * 10**9
 _KEEPS_VARIANTS = "keeps its images for several architectures (to replace them: flota stack deploy --build)"
 
 
@@ -171,9 +168,7 @@ async def _why_kept(session: Session, spec: ServiceSpec, image: str, found: _Pin
         return f"keeps the image of its own stack: the node's {name} was built for stack {found.built_for}"
     if is_ambiguous and current.built_for == found.built_for == stack:
         return f"keeps its image: the node's {name} may have been built for another service"
-    named_at = current.named_at.ToNanoseconds()
-    is_misdated = found.named_at <= wall_time_ns() + _MAX_SKEW < named_at
-    is_newer = named_at > found.named_at and not is_misdated
+    is_newer = current.named_at.ToNanoseconds() > found.named_at
     return f"keeps its image, which is newer than the node's {name}" if is_newer else ""
 
 

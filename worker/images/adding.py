@@ -1,6 +1,6 @@
 """Puts images into the store: pulled, loaded, imported, committed or built."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from concurrent.futures import Executor
 from dataclasses import replace
 from typing import BinaryIO
@@ -28,11 +28,19 @@ from flota.worker.images.uploads import make_plain, receive
 class Adding:
     """Unpacks an image's missing layers, then records it in the index."""
 
-    def __init__(self, index: IndexStore, layers: Layers, platform: MachinePlatform, threads: Executor) -> None:
+    def __init__(
+        self,
+        index: IndexStore,
+        layers: Layers,
+        platform: MachinePlatform,
+        threads: Executor,
+        date_tags: Callable[[Collection[str]], Awaitable[dict[str, float]]],
+    ) -> None:
         self._index = index
         self._layers = layers
         self._platform = platform
         self._threads = threads
+        self._date_tags = date_tags
 
     async def load(self, data: AsyncIterator[bytes]) -> list[Image]:
         """Load all images for this machine from a tar of an OCI layout or of `docker save`, plain or compressed.
@@ -78,7 +86,7 @@ class Adding:
             used=wall_time(),
             built=wall_time() if built else 0.0,
             tags=tags,
-            named={} if pulled else dict.fromkeys(tags, wall_time()),
+            named={} if pulled else await self._date_tags(tags),
             digests=frozenset(f"{name.name}@{digest}" for name in image.names for digest in image.digests),
             manifest=image.digests[-1] if image.manifest else "",
             index=image.digests[0] if image.indexes else "",

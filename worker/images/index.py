@@ -69,7 +69,7 @@ class ImageRecord:
     replaced: bool = False
     # When it was last built here, in seconds since 1970; 0 = it was not, or was loaded since.
     built: float = 0.0
-    # Tag → when the image was last built, loaded or tagged under it here, in seconds since 1970.
+    # Tag → when the image was last built, loaded or tagged under it here, in seconds since 1970 (naming.py).
     named: Mapping[str, float] = field(default_factory=dict, hash=False)
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)

@@ -164,14 +164,8 @@ class PullPolicy:
         held = await nodes.find(name.digest) if nodes is not None else None
         if nodes is None or held is None or held.id != name.digest:
             return None
-        tag = replace(name, digest="").tagged()
-        by_tag = await nodes.find(str(tag))
-        named_at, record = held.named_at, self._index.catalogue.index.images.get(held.id)
-        if by_tag is not None and by_tag.id == held.id:
-            named_at = by_tag.named_at
-        elif record is not None and str(tag) in record.named and (successor := self._own(tag)):
-            # This node has passed the name on, so the image is not the newer one, even if the clock was set back.
-            named_at.FromMicroseconds(min(named_at.ToMicroseconds(), int(self._named_at(tag, successor) * 1e6)))
+        by_tag = await nodes.find(str(replace(name, digest="").tagged()))
+        named_at = by_tag.named_at if by_tag is not None and by_tag.id == held.id else held.named_at
         return ResolveImageResponse(
             digest=held.id, media_type=CONFIG, platforms=[held.platform], named_at=named_at, built_for=held.built_for
         )

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from flota.base.background import to_the_end
-from flota.base.wall_time import wall_time
 from flota.rpc.errors import InvalidArgument
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import (
@@ -46,6 +45,7 @@ from flota.worker.images.gc_policy import Rules
 from flota.worker.images.index import ImageRecord
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.layers import Layers
+from flota.worker.images.naming import next_dates
 from flota.worker.images.nodes.serving import SharedImages
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.progress import Report, ignore
@@ -94,7 +94,7 @@ class ImageStore:
         self._registries = Registries(insecure_registries, pull_limit, self._fetching, self._index.manifest)
         self._rules = rules
         self._saving = saving.Images(self._layers.directory, self._layers.recipes)
-        self._adding = Adding(self._index, self._layers, self._platform, self._threads)
+        self._adding = Adding(self._index, self._layers, self._platform, self._threads, self._date_tags)
         self._exporting = Exporting(self._index, self._layers, self._saving, self._registries, self._threads)
         self._puller = Puller(self._registries, self._layers, self._platform, self._partial_blobs, self._adding.pulled)
         self._sources = Sources(self._index, self._registries, self._puller, self._platform)
@@ -361,12 +361,16 @@ class ImageStore:
             raise InvalidArgument.of("target", target, str(error)) from None
         if name.digest:
             raise InvalidArgument.of("target", target, "a digest cannot be chosen: NAME[:TAG]")
+        named = await self._date_tags([str(name)])
         async with self._index.changing:
             image_id = self._index.catalogue.find(source).image.id
             index = self._index.catalogue.index
-            record = replace(index.images[image_id], tags=frozenset({str(name)}), named={str(name): wall_time()})
+            record = replace(index.images[image_id], tags=frozenset(named), named=named)
             with as_api_errors():
                 await self._index.change(index.with_image(image_id, record, {}))
+
+    async def _date_tags(self, tags: Collection[str]) -> dict[str, float]:
+        return await next_dates(tags, self._index.catalogue.index, self.nodes)
 
     def inspect(self, reference: str) -> InspectImageResponse:
         """The details of an image. Raises ImageNotFound, Internal (its configuration is damaged)."""

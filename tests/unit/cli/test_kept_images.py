@@ -11,9 +11,9 @@ HOUR = 3600 * 10**9
 
 
 @pytest.mark.parametrize(
-    ("running", "built", "is_kept"), [(-1, -2, True), (-2, -1, False), (5, 0, False), (5, 4, True)]
+    ("running", "built", "is_kept"), [(-1, -2, True), (-2, -1, False), (5, 0, True), (5, 6, False), (5, 4, True)]
 )
-async def test_an_image_from_the_future_does_not_outrank_a_later_build(monkeypatch, running, built, is_kept):
+async def test_the_later_image_is_kept_whatever_the_clients_clock_says(monkeypatch, running, built, is_kept):
     now, current = wall_time_ns(), ResolveImageResponse()
     current.named_at.FromNanoseconds(now + running * HOUR)
 

@@ -245,9 +245,15 @@ def test_the_leader_knows_who_has_what() -> None:
     assert (leader._by_id, leader._by_name, leader._images) == ({}, {}, {})
 
 
-async def test_an_image_is_not_newer_than_the_one_that_took_its_name(cluster: Cluster, monkeypatch) -> None:
-    one = await cluster.node("n1", "127.0.0.11")
-    await one.load(parts(docker_save([(APP, ["app:latest"])])))
-    monkeypatch.setattr("flota.worker.images.adding.wall_time", lambda: 1000.0)
-    await one.load(parts(docker_save([(MadeImage([BASE], {"Cmd": ["/next"]}), ["app:latest"])])))
-    assert (await one.resolve(PINNED)).named_at.seconds <= (await one.resolve("app")).named_at.seconds == 1000
+@pytest.mark.parametrize("builder", [0, 1])
+async def test_the_last_image_of_a_name_is_the_newest_after_a_step_back(cluster: Cluster, monkeypatch, builder) -> None:
+    nodes = [await cluster.node(f"n{number}", f"127.0.0.1{number}") for number in (1, 2, 3)]
+    await nodes[0].load(parts(docker_save([(APP, ["app:latest"])])))
+    first, successor = await nodes[2].resolve("app"), MadeImage([BASE], {"Cmd": ["/next"]})
+    monkeypatch.setattr("flota.worker.images.naming.wall_time", lambda: 1000.0)
+    await nodes[builder].load(parts(docker_save([(successor, ["app:latest"])])))
+    second = await nodes[2].resolve("app")
+    await nodes[0].tag(APP.id, "app")
+    third = await nodes[2].resolve("app")
+    assert (second.digest, third.digest) == (successor.id, APP.id)
+    assert first.named_at.ToNanoseconds() < second.named_at.ToNanoseconds() < third.named_at.ToNanoseconds()
