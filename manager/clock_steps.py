@@ -52,10 +52,9 @@ class ClockSteps:
         try:
             while True:
                 stepped.clear()
+                reached = self._clock.now()
                 self._follow()
-                if not await self._clamp():
-                    await asyncio.sleep(_POLL_INTERVAL)
-                    continue
+                await self._clamp(reached)
                 async with TaskGroup() as group:
                     running = group.create_task(loops())
                     await stepped.wait()
@@ -74,11 +73,12 @@ class ClockSteps:
         if step or (is_new and abs(self._clock.now() - store.proposed_at) > _MAX_LAG):
             store.waits_restart_at = self._clock.now()
 
-    async def _clamp(self) -> bool:
-        try:
-            if count := await stored_times.clamp(self._store, self._clock.now()):
-                _log.warning("clamped stored times that were in the future", objects=count)
-        except (StoreError, RaftError, FlotaError) as error:
-            _log.warning("cannot clamp stored times, retrying", reason=str(error))
-            return False
-        return True
+    async def _clamp(self, reached: float) -> None:
+        while True:
+            try:
+                if count := await stored_times.clamp(self._store, self._clock.now(), reached):
+                    _log.warning("clamped stored times that were in the future", objects=count)
+                return
+            except (StoreError, RaftError, FlotaError) as error:
+                _log.warning("cannot clamp stored times, retrying", reason=str(error))
+            await asyncio.sleep(_POLL_INTERVAL)

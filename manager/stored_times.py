@@ -17,15 +17,15 @@ from flota.manager.steps import go_through
 from flota.manager.store import Store, Transaction
 from flota.manager.store.schema import StoreObject
 from flota.v1.notifications_pb2 import Notifier
-from flota.v1.objects_pb2 import Task, VolumeHome
+from flota.v1.objects_pb2 import Cluster, Task, VolumeHome
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.stack_pb2 import StackBatch, StackRun
 
 # The beginnings and ends of waits, by the leader's clock. These are clamped.
 WAITS = frozenset({
     "Acknowledgement.until", "Alert.absent_since", "BackupStatus.checked_at", "BackupStatus.damaged_at",
-    "BackupStatus.failed_at", "BrowserSession.expires_at", "CertificateRetry.failed_at", "FollowStatus.failed_at",
-    "FollowStatus.looked_at", "FormerMachine.lost_at", "Gate.counted_since", "Gate.since", "Invitation.expires_at",
+    "BackupStatus.failed_at", "CertificateRetry.failed_at", "FollowStatus.failed_at",
+    "FollowStatus.looked_at", "FormerMachine.lost_at", "Gate.counted_since", "Gate.since",
     "JobRun.started_at", "NodeStatus.back_by", "NodeStatus.replace_after", "NodeStatus.returned_at",
     "NodeStatus.silent_since", "NodeStatus.since", "Notice.at", "Notifier.announced", "Notifier.failed_at",
     "Notifier.paid_until", "Notifier.sent_at", "Problem.since", "RestoreTest.failed_at", "RestoreTest.passed_at",
@@ -35,6 +35,8 @@ WAITS = frozenset({
     "VolumeMove.ready_at", "VolumeMove.since", "VolumeMove.stopped_at",
     "Task.confirmation_asked_at", "Task.confirmed_until", "NodeReboot.since", "NodeReboot.back_since",
 })  # fmt: skip
+# The ends of credentials. Unlike a wait, their life must never start again.
+EXPIRIES = frozenset({"BrowserSession.expires_at", "Invitation.expires_at"})
 # Ages that promise how little data is lost. Clamping would make a copy look newer, so its age becomes unknown.
 AGES = frozenset({"VolumeCopy.taken_at"})
 # Times of day, and what is compared with the dates of certificates or backups. Schedules and backup plans follow a
@@ -59,12 +61,14 @@ _TIMED_BY_META = (Task, Notifier, StackRun, StackBatch)
 _TICK = 1e-6
 
 
-async def clamp(store: Store, now: float) -> int:
+async def clamp(store: Store, now: float, reached: float = 0.0) -> int:
     """Rewrite the waits of all objects that were written in the future, and return how many objects there were.
 
     An event in the future is taken to happen now, and a due time is as far ahead as it was when it was written. So a
-    wait may start again, but is never cut short.
+    wait may start again, but is never cut short. A credential keeps the life that it had left at `reached`, the
+    leader's time before the step, or else at the last transaction.
     """
+    reached = max(reached, store.proposed_at)
     ahead: list[StoreObject] = []
     events: set[float] = set()
 
@@ -74,15 +78,17 @@ async def clamp(store: Store, now: float) -> int:
             if written_at > now + MAX_SKEW and (isinstance(thing, _TIMED_BY_META) or _has_waits(thing.DESCRIPTOR)):
                 ahead.append(thing)
                 events.update(at for at in map(seconds, _waits(thing)) if now < at <= written_at)
+            elif reached > now + MAX_SKEW and _expiries(thing):
+                ahead.append(thing)
             yield
 
     await go_through(find())
     clamped = {at: now + rank * _TICK for rank, at in enumerate(sorted(events))}
-    await store.batch(partial(_rewrite, found=thing, clamped=clamped, now=now) for thing in ahead)
+    await store.batch(partial(_rewrite, found=thing, clamped=clamped, now=now, reached=reached) for thing in ahead)
     return len(ahead)
 
 
-def _rewrite(tx: Transaction, found: StoreObject, clamped: dict[float, float], now: float) -> None:
+def _rewrite(tx: Transaction, found: StoreObject, clamped: dict[float, float], now: float, reached: float) -> None:
     thing = copy.deepcopy(tx.table(type(found)).get(found.id))
     if thing is None:
         return
@@ -96,7 +102,16 @@ def _rewrite(tx: Transaction, found: StoreObject, clamped: dict[float, float], n
             stamp.CopyFrom(timestamp(now + at - written_at))
         elif at in clamped:
             stamp.CopyFrom(timestamp(clamped[at]))
+    for end in _expiries(thing):
+        end.CopyFrom(timestamp(now + seconds(end) - max(reached, written_at)))
     tx.update(thing)
+
+
+def _expiries(thing: StoreObject) -> list[Timestamp]:
+    if not isinstance(thing, Cluster):
+        return []
+    invitations = [user.invitation.expires_at for user in thing.users.values() if user.HasField("invitation")]
+    return invitations + [session.expires_at for session in thing.sessions.values()]
 
 
 def _waits(message: Message) -> Iterator[Timestamp]:

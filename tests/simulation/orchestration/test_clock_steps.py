@@ -1,6 +1,7 @@
 """A wall clock steps, or a new leader's differs from the last one's, in the middle of every kind of wait."""
 
 import asyncio
+import copy
 from random import Random
 
 import pytest
@@ -135,3 +136,23 @@ async def test_updates_and_jobs_finish_once_under_a_series_of_steps(world, seed)
 @pytest.mark.parametrize("seed", seeds(2))
 def test_a_storm_keeps_the_promises_while_the_workers_clocks_step(seed):
     run(weather(seed, clock_steps=True))
+
+
+@each_way
+@pytest.mark.parametrize("seconds", BACK)
+@story(1)
+async def test_a_step_back_neither_revives_nor_prolongs_a_credential(world, how, seconds):
+    clock, cluster = LeadersClock(world), copy.deepcopy(world.store.cluster)
+    cluster.users["ann"].invitation.expires_at.seconds = int(world.clock.now()) + 60
+    cluster.sessions["bob"].expires_at.seconds = int(world.clock.now()) + 3600
+    await world.store.update(lambda tx: tx.update(cluster))
+    await asyncio.sleep(65)
+    if how == "fail_over":
+        # A new leader knows the last one's clock only from its transactions.
+        await world.deploy(world.spec("web"))
+
+    await getattr(clock, how)(seconds)
+    await asyncio.sleep(3)
+    cluster, now = world.store.cluster, world.clock.now()
+    assert cluster.users["ann"].invitation.expires_at.seconds < now
+    assert 3520 < cluster.sessions["bob"].expires_at.seconds - now < 3535

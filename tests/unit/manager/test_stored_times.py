@@ -11,7 +11,7 @@ from flota.manager.clock import seconds
 from flota.manager.controllers.notifications.deploys import Deploy, announce
 from flota.manager.controllers.stacks.lock import Followers, locked_by
 from flota.manager.store import LocalProposer, Store
-from flota.manager.stored_times import AGES, CALENDAR, DISPLAY, WAITS, clamp, timestamp_fields
+from flota.manager.stored_times import AGES, CALENDAR, DISPLAY, EXPIRIES, WAITS, clamp, timestamp_fields
 from flota.specs.notifications import DEPLOYED
 from flota.stacks.records import HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.v1 import features
@@ -37,7 +37,7 @@ WALL_CLOCK_READERS = {
 
 
 def test_every_stored_timestamp_is_in_one_list_of_stored_times_py():
-    lists = (WAITS, AGES, CALENDAR, DISPLAY)
+    lists = (WAITS, EXPIRIES, AGES, CALENDAR, DISPLAY)
     assert sorted(timestamp_fields(Object.DESCRIPTOR)) == sorted(name for names in lists for name in names)
 
 
