@@ -95,13 +95,15 @@ async def follow(
                     answered = True
                     for warning in answer.warnings:
                         writer.warn(warning)
+                    for start in answer.starts:
+                        cursor.start_at(start)
                     for message in answer.messages:
                         if cursor.advance(message):
                             await writer.write(message)
                     writer.flush()
                 return
             except grpc.aio.AioRpcError as error:
-                # A stream without lines was open if it lasted; else errors of the first attempt are reported at once.
+                # A leader before 0.3.0 does not confirm a stream. Errors of the first attempt are reported at once.
                 if answered or time.monotonic() > began + RECONNECT_SECONDS:
                     deadline = time.monotonic() + RECONNECT_SECONDS
                 gone = is_stream_lost(error) and options.follow

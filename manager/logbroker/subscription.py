@@ -40,6 +40,8 @@ _LAST_LINES = 3.0
 _ORDER = 1.0
 # Warnings that wait for a subscriber, beyond one for each node.
 _MAX_NOTES = 100
+# Bytes. A position has two ids and a timestamp.
+_MAX_POSITION_SIZE = 256
 # So that a moment that is waited for has passed.
 _MOMENT = 0.001
 
@@ -97,6 +99,7 @@ class Subscription:
         self._leaving = False
         self._nodes: dict[str, _NodePart] = {}
         self._warnings: list[str] = []
+        self._starts: list[LogPosition] = []
         # The lines that are next, which are merged as they are sent, and their number.
         self._merged: Iterator[tuple[int, LogMessage]] = iter(())
         self._ready = 0
@@ -202,6 +205,15 @@ class Subscription:
         asked.caught_up = asked.caught_up or caught_up
         self._news.set()
 
+    def put_starts(self, node_id: str, publisher: object, starts: Iterable[LogPosition]) -> None:
+        """The positions of the node's tasks that had no line to send."""
+        asked = self._nodes[node_id]
+        for start in starts if asked.publisher is publisher else ():
+            start.node_id = node_id
+            if start.ByteSize() <= _MAX_POSITION_SIZE and asked.cursor.start_at(start) and self.options.resumable:
+                self._starts.append(start)
+                self._news.set()
+
     def done(self, node_id: str, publisher: object) -> None:
         """The node has sent all it will."""
         asked = self._nodes[node_id]
@@ -225,13 +237,15 @@ class Subscription:
 
     async def messages(self) -> AsyncIterator[SubscribeLogsMessage]:
         """The subscriber's stream. Raises what `end` was given, and NotFound for a name that no node knows."""
+        if self.options.resumable:
+            yield SubscribeLogsMessage()
         while True:
             if self._error is not None:
                 raise self._error
             if self._until is not None and self._follows and self._past(self._until):
                 self.leave()
             self._merge()
-            if self._ready or self._warnings:
+            if self._ready or self._warnings or self._starts:
                 yield self._next()
             elif self._ended or self._is_over():
                 if self.selection.sole_name and not self._has_logs:
@@ -269,7 +283,8 @@ class Subscription:
         return wall_time_ns() > moment
 
     def _next(self) -> SubscribeLogsMessage:
-        message = SubscribeLogsMessage(warnings=self._warnings)
+        message = SubscribeLogsMessage(warnings=self._warnings, starts=self._starts[:_MAX_LINES])
+        del self._starts[:_MAX_LINES]
         self._warnings = []
         size = 0
         for _ in range(min(self._ready, _MAX_LINES)):

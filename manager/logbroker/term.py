@@ -180,6 +180,7 @@ class Term:
                     subscription.found_logs()
                 for warning in request.warnings:
                     subscription.note(node_id, plain(warning[:_MAX_WARNING]))
+                subscription.put_starts(node_id, this_call, request.starts)
                 lines = self._own(node_id, request.messages)
                 await subscription.put(node_id, this_call, lines, caught_up=request.caught_up)
                 if request.close:

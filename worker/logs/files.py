@@ -70,6 +70,10 @@ class LogFile:
         entries = self._read()
         return self._read() if entries is None and self._follow_move() else entries
 
+    def last_time(self) -> int:
+        """Before the first `read`: the timestamp of the log's last entry, or 0. Raises OSError."""
+        return next((entry.time for entry, _ in self._entries_before([path for _, path in self._later()])), 0)
+
     def unfinished(self) -> list[LogEntry]:
         """At the end of the log: the lines without a newline that its filter has held back."""
         return self._wanted(self._filter.unfinished()) if self._filter is not None else []

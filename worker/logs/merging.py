@@ -16,7 +16,7 @@ from typing import Protocol
 
 from flota.base.wall_time import wall_time_ns
 from flota.specs.log_cursor import Position, position_of
-from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions
+from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogPosition
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.files import LogFile
 from flota.worker.logs.retention import Origin
@@ -69,7 +69,7 @@ class Reader:
         self, log: TaskLog, options: LogOptions, *, is_new: bool = False, after: Position | None = None
     ) -> None:
         """`is_new`: the task has started since the subscription began. `after` is its position."""
-        tail = options.tail if not is_new and options.HasField("tail") else None
+        tail = options.tail if not is_new and after is None and options.HasField("tail") else None
         self._resumes = options.HasField("resume")
         self.news = asyncio.Event()
         self.news.set()
@@ -102,6 +102,11 @@ class Reader:
         self._after = after
         # The position of the last line that was read.
         self._last: tuple[int, int] | None = None
+        # A stream of all lines needs no start: it can begin again.
+        self._needs_start = (
+            options.resumable and after is None and (options.HasField("tail") or options.since.seconds > 0)
+        )
+        self._start: LogPosition | None = None
 
     def wake(self, subscription: asyncio.Event) -> None:
         """The file may have changed; `subscription` is set, too."""
@@ -119,8 +124,16 @@ class Reader:
         """Whether it may have unread lines."""
         return not self.waiting and not self.finished and self.news.is_set()
 
+    def take_start(self) -> LogPosition | None:
+        """Only once, when it needs no more: where the log ended, if none of its lines was wanted."""
+        start, self._start = self._start, None
+        return None if self._newest else start
+
     def read_part(self) -> None:
         """Read on. Blocks; raises OSError."""
+        if self._needs_start:
+            self._needs_start, self._start = False, LogPosition(task_id=self._context.task_id)
+            self._start.timestamp.FromNanoseconds(self._file.last_time())
         for _ in range(self._chunks_at_once):
             ended = self.ended
             self.news.clear()

@@ -268,6 +268,8 @@ class _Subscription:
                 await loop.run_in_executor(self._threads, reader.read_part)
                 if time.monotonic() > self._sent_at + _KEEPALIVE:
                     await self._send(PublishLogsMessage())
+        if starts := [start for reader in self._readers.values() if (start := reader.take_start()) is not None]:
+            await self._send(PublishLogsMessage(starts=starts))
         messages = merged(readers)
         for part in parts(messages, _MAX_BYTES):
             await self._send(PublishLogsMessage(messages=part))

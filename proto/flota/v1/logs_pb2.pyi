@@ -88,6 +88,7 @@ class LogOptions(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     IGNORE_CASE_FIELD_NUMBER: _builtins.int
     RESUME_FIELD_NUMBER: _builtins.int
+    RESUMABLE_FIELD_NUMBER: _builtins.int
     follow: _builtins.bool
     """Go on as new lines come, also from tasks that the service gets later."""
     tail: _builtins.int
@@ -100,6 +101,8 @@ class LogOptions(_message.Message):
     """Only lines that contain this text, each in one message; `tail` counts these. Feature level 5."""
     ignore_case: _builtins.bool
     """`text` matches ASCII letters of either case."""
+    resumable: _builtins.bool
+    """The subscriber will resume a stream that breaks. It gets an empty message when the stream is open, and `starts`."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -127,10 +130,11 @@ class LogOptions(_message.Message):
         text: _builtins.str = ...,
         ignore_case: _builtins.bool = ...,
         resume: Global___LogResume | None = ...,
+        resumable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "resume", b"resume", "since", b"since", "tail", b"tail", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "resume", b"resume", "since", b"since", "streams", b"streams", "tail", b"tail", "text", b"text", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "resumable", b"resumable", "resume", b"resume", "since", b"since", "streams", b"streams", "tail", b"tail", "text", b"text", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tail: _TypeAlias = _typing.Literal["tail"]  # noqa: Y015
     _WhichOneofArgType__tail: _TypeAlias = _typing.Literal["_tail", b"_tail"]  # noqa: Y015
@@ -298,6 +302,7 @@ class SubscribeLogsMessage(_message.Message):
 
     MESSAGES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    STARTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogMessage]:
         """In order of time: what had been written when it was asked for over all tasks and nodes, what comes later as it comes.
@@ -308,15 +313,20 @@ class SubscribeLogsMessage(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For people: nodes whose lines are missing, and why."""
 
+    @_builtins.property
+    def starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogPosition]:
+        """With LogOptions.resumable: the positions of followed tasks that had no line to send. Time 0 = the log was empty."""
+
     def __init__(
         self,
         *,
         messages: _abc.Iterable[Global___LogMessage] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        starts: _abc.Iterable[Global___LogPosition] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "starts", b"starts", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -385,6 +395,7 @@ class PublishLogsMessage(_message.Message):
     CAUGHT_UP_FIELD_NUMBER: _builtins.int
     HAS_LOGS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    STARTS_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
     close: _builtins.bool
     """This node has sent all it will: without follow everything it has (also when that is nothing), with follow nothing
@@ -404,6 +415,10 @@ class PublishLogsMessage(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For people: logs that the node could not read."""
 
+    @_builtins.property
+    def starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogPosition]:
+        """As in SubscribeLogsMessage."""
+
     def __init__(
         self,
         *,
@@ -413,10 +428,11 @@ class PublishLogsMessage(_message.Message):
         caught_up: _builtins.bool = ...,
         has_logs: _builtins.bool = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        starts: _abc.Iterable[Global___LogPosition] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "close", b"close", "has_logs", b"has_logs", "messages", b"messages", "subscription_id", b"subscription_id", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "close", b"close", "has_logs", b"has_logs", "messages", b"messages", "starts", b"starts", "subscription_id", b"subscription_id", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

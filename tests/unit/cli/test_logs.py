@@ -118,7 +118,7 @@ def test_a_stream_that_breaks_is_opened_where_it_broke_off(swarm: Daemon, tasks:
     assert [line.rpartition(" ")[2] for line in done.lines] == ["0", "1", "late", "2", "3"]
     assert done.err == "flota: Error response from daemon: the service was removed\n"
     again = swarm.logs.requests[-1].options
-    assert (again.since.seconds, again.HasField("tail"), again.follow) == (1_700_000_001, False, True)
+    assert (again.since.seconds, again.HasField("tail"), again.follow) == (1_700_000_000, False, True)
 
 
 def test_the_first_failure_is_told_at_once(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:

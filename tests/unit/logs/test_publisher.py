@@ -8,6 +8,7 @@ import pytest
 
 from flota.specs.log_cursor import LogCursor
 from flota.v1.logs_pb2 import LogOptions, LogStream, SubscribeLogsRequest
+from flota.v1.logs_pb2_grpc import LogsStub
 from flota.v1.types_pb2 import TaskState
 from flota.worker.logs import TaskLog, changes, merging
 from flota.worker.logs.entries import LogEntry
@@ -281,3 +282,24 @@ async def test_a_tail_of_zero_gets_the_lines_written_during_a_reconnect(scene: S
     one.write("away")
     await scene.listen()
     await subscriber.until("away\n")
+
+
+@pytest.mark.parametrize("options", [{"tail": 0}, {"tail": 3, "text": "away"}, {"since": {"seconds": 2**32}}])
+@pytest.mark.parametrize("began", [0, BEGIN + 10**15])
+async def test_quiet_tasks_continue_where_they_were_whatever_the_clocks_say(scene: Scene, options, began) -> None:
+    quiet, empty = await scene.task("t1"), await scene.task("t2")
+    quiet.lines = 600_000
+    quiet.write("old")
+    cursor = LogCursor(LogOptions(follow=True, **options), began)
+
+    def request():
+        return SubscribeLogsRequest(selector={"service_ids": ["web"]}, options=cursor.options())
+
+    call = LogsStub(scene.person).SubscribeLogs(request(), timeout=TIMEOUT)
+    assert not (await call.read()).ByteSize(), "the leader confirms the stream"
+    assert [cursor.start_at(start) for start in (await call.read()).starts] == [True, True]
+    call.cancel()
+    quiet.lines = 0
+    quiet.write(*["away"] * 5)
+    empty.write("away, too")
+    await Subscriber(scene.person, request(), True).until(*["away\n"] * 5, "away, too\n")
