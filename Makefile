@@ -94,7 +94,7 @@ proto: python ## regenerate the messages of all .proto files
 	  --plugin=protoc-gen-mypy=.venv/bin/protoc-gen-mypy --plugin=protoc-gen-mypy_grpc=.venv/bin/protoc-gen-mypy_grpc \
 	  --mypy_out=quiet:proto --mypy_grpc_out=quiet:proto $(PROTOS)
 	@$(PYTHON) -m grpc_tools.protoc -I . --python_out=. --plugin=protoc-gen-mypy=.venv/bin/protoc-gen-mypy \
-	  --mypy_out=quiet:. flota/gateway/buildkit/messages.proto
+	  --mypy_out=quiet:. flota/docker_api/buildkit/messages.proto
 
 docs: python ## the reference pages that are made from the code
 	@$(PYTHON) -m flota.cli.reference docs/reference/commands.md

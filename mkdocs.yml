@@ -128,7 +128,7 @@ nav:
           - reference/lab.md
   - Internals:
       - walk.md
-      - rooms.md
+      - architecture.md
       - internals/raft.md
       - internals/orchestration.md
       - internals/dispatcher.md

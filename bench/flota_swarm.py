@@ -153,7 +153,9 @@ class FlotaSwarm:
         return used_seconds(self.lab, self.hostname(index))
 
     def limits(self) -> dict[str, float]:
-        limits: dict[str, float] = json.loads(self._nodes[-1].exec([sys.executable, "-m", "bench.limit"]).stdout)
+        limits: dict[str, float] = json.loads(
+            self._nodes[-1].exec([sys.executable, "-m", "bench.container_baseline"]).stdout
+        )
         return limits
 
     def down(self) -> None:

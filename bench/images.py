@@ -24,7 +24,7 @@ from flota.worker.images.compression import plain
 from flota.worker.images.store import ImageStore
 from flota.worker.images.unpack import unpack
 from tests.cluster.images.registry import Registry
-from tests.unit.images.making import MadeImage
+from tests.unit.worker.images.making import MadeImage
 
 _SOURCES = ("usr/lib/python3.11", "usr/lib/systemd", "usr/sbin", "etc")
 _FINDS = 1000

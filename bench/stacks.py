@@ -22,7 +22,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from bench.processor import seconds_by_program
-from flota.client import hosts
+from flota.client import route_hosts
 from flota.client.session import Session, connect
 from flota.client.stacks import actions
 from flota.client.stacks.reporting import Options
@@ -30,7 +30,7 @@ from flota.lab import Lab
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.translation.stack import translate
 from flota.v1.control_pb2 import CreateSecretRequest, RemoveSecretRequest
-from flota.v1.front_door import CERTIFICATE, PURPOSE
+from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE
 from tests.certificates import certificate_for
 
 GOAL = 1.5
@@ -202,7 +202,7 @@ def main() -> None:
     with (
         Lab.up(f"b{os.getpid()}", managers=1, workers=2) as lab,
         # A deploy checks where its hosts lead. The machine's name server is no part of the measurement.
-        patch.object(hosts, "look_up", lambda host: [lab.nodes["m1"].address]),
+        patch.object(route_hosts, "look_up", lambda host: [lab.nodes["m1"].address]),
     ):
         asyncio.run(report(lab, asked))
 

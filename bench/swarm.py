@@ -2,7 +2,8 @@
 
 Both sides run bench/workload.py on three managers and two workers in network namespaces and are driven over their APIs.
 Needs root, and Debian's docker.io for Docker Swarm (installed when missing). Everything started is removed again. The
-column "limit" is the least time that the machine needs for the containers of a row (bench/limit.py), in the same lab.
+column "limit" is the least time that the machine needs for the containers of a row (bench/container_baseline.py), in
+the same lab.
 """
 
 import argparse

@@ -29,7 +29,7 @@ from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import IpamConfig, NetworkAttachment, Peer, TaskState
 from flota.worker.images.unpack import unpack
 from tests.cluster.worker.machine import Cluster, Machine, eventually, seconds
-from tests.unit.dispatcher.swarm import Swarm
+from tests.unit.manager.dispatcher.swarm import Swarm
 
 SINGLES, ROUNDS, MANY, STOPPED = 15, 3, 50, 100
 RUNNING, REMOVE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_REMOVE

@@ -1,4 +1,4 @@
-"""flota, a cluster scheduler. docs/rooms.md describes its packages."""
+"""flota, a cluster scheduler. docs/architecture.md describes its packages."""
 
 import sys
 

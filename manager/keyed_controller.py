@@ -23,8 +23,8 @@ from flota.base.backoff import doubled
 from flota.base.fairness import FairLimiter
 from flota.manager.clock import Clock
 from flota.manager.loop_health import LoopHealth
-from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, StoreError, WatchClosed
+from flota.manager.time_slicing import go_through
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FlotaError
 

@@ -30,7 +30,7 @@ from flota.manager.nodecalls.registry import keep_image
 from flota.manager.operations import Operations
 from flota.manager.operations.rollbacks import rollback_refusal
 from flota.manager.orchestrator.enforcer import ConstraintEnforcer
-from flota.manager.orchestrator.equipment import Equipment
+from flota.manager.orchestrator.inline_scheduling import Equipment
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.lost_nodes.orphans import Orphans
 from flota.manager.orchestrator.reaper import TaskReaper

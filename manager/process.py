@@ -29,7 +29,7 @@ from flota.manager.clock import SteadyClock
 from flota.manager.clock_steps import ClockSteps
 from flota.manager.control.event_summaries import summarize
 from flota.manager.control.servicer import Control
-from flota.manager.controllers.addresses import FloatingAddresses
+from flota.manager.controllers.floating_addresses import FloatingAddresses
 from flota.manager.controllers.git_sync.builders import Builders
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.git_sync.repository import Repositories

@@ -13,9 +13,9 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.clock import MAX_SKEW, seconds, timestamp
-from flota.manager.steps import go_through
 from flota.manager.store import Store, Transaction
 from flota.manager.store.schema import StoreObject
+from flota.manager.time_slicing import go_through
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Task, VolumeHome
 from flota.v1.schedules_pb2 import JobRun

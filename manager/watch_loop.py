@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import ClassVar
 
 from flota.manager.clock import Clock
-from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, WatchClosed, Watcher
+from flota.manager.time_slicing import go_through
 
 # Seconds before a transaction that consensus could not take is proposed again.
 RETRY_DELAY = 0.2

@@ -18,7 +18,7 @@ import structlog
 from flota.overlay.ingress.loader import Publisher
 from flota.overlay.kernel.netlink_monitor import NetlinkMonitor
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads
-from flota.overlay.refusals import applying
+from flota.overlay.kernel_errors import applying
 from flota.overlay.vxlan.segments import Segments
 from flota.v1.objects_pb2 import Network
 

@@ -26,7 +26,7 @@ from flota.overlay.attached_tasks import AttachedTasks
 from flota.overlay.data_path.listeners import ListenerCheck
 from flota.overlay.data_path.prober import DataPathProber
 from flota.overlay.desired_state import DesiredState
-from flota.overlay.diagnostics.checkup import View
+from flota.overlay.diagnostics.node_checks import View
 from flota.overlay.dns.task_servers import TaskServers
 from flota.overlay.dns.upstream import HostConfiguration
 from flota.overlay.errors import OverlayError

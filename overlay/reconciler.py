@@ -18,10 +18,10 @@ from flota.overlay.desired_state import DesiredState
 from flota.overlay.errors import OverlayError
 from flota.overlay.ingress.loader import Publisher
 from flota.overlay.kernel.threads import KernelThread
-from flota.overlay.load_balancing.growth import QUIET, Growth
+from flota.overlay.kernel_errors import Attempt, applying
 from flota.overlay.load_balancing.loader import Balancer
+from flota.overlay.load_balancing.reload_pacing import QUIET, Growth
 from flota.overlay.policy.loader import Policies
-from flota.overlay.refusals import Attempt, applying
 from flota.overlay.vxlan.segments import Segments, Uplinks
 from flota.overlay.wireguard.encryption import Encryption
 

@@ -9,8 +9,8 @@ from flota.specs.limits import MAX_TASKS
 from flota.specs.settings.row import Setting
 from flota.specs.settings.values import assign, syntax_of, value_of
 from flota.specs.volumes.copy_rules import MAX_COPIES
-from flota.stacks.compose.canonical import entries, leaves
-from flota.stacks.compose.canonical.leaves import Reader
+from flota.stacks.compose.canonical import entries, simple_values
+from flota.stacks.compose.canonical.simple_values import Reader
 
 EXTENSION = "x-flota"
 # Of a secret.
@@ -31,37 +31,37 @@ class _Form(NamedTuple):
 
 
 def _number(least: int = 0, *most: int) -> _Form:
-    return _Form("count", leaves.count(least, *most), int, int)
+    return _Form("count", simple_values.count(least, *most), int, int)
 
 
-_DURATION = _Form("duration", leaves.duration)
+_DURATION = _Form("duration", simple_values.duration)
 # By a row's `syntax`, or else its `value`.
 _FORMS: Mapping[str, _Form] = {
-    "": _Form("flag", leaves.flag, bool, lambda _: True),
-    "ADDRESS": _Form("text_or_texts", leaves.addresses, list, list),
-    "COMMAND": _Form("command", leaves.words, list, list),
+    "": _Form("flag", simple_values.flag, bool, lambda _: True),
+    "ADDRESS": _Form("text_or_texts", simple_values.addresses, list, list),
+    "COMMAND": _Form("command", simple_values.words, list, list),
     "COPIES": _number(1, MAX_COPIES),
     "COUNT": _Form("count"),
-    "CPUS": _Form("amount", leaves.cpus),
-    "DOMAIN": _Form("text_or_texts", leaves.search_domains, list, list),
+    "CPUS": _Form("amount", simple_values.cpus),
+    "DOMAIN": _Form("text_or_texts", simple_values.search_domains, list, list),
     "DURATION": _DURATION,
     "DURATION|never": _Form("duration"),
-    "FLOAT": _Form("amount", leaves.ratio),
+    "FLOAT": _Form("amount", simple_values.ratio),
     "INTEGER": _number(),
-    "KEY=VALUE": _Form("pairs", leaves.pairs(), dict, dict),
+    "KEY=VALUE": _Form("pairs", simple_values.pairs(), dict, dict),
     "MODE": _Form("count", entries.file_mode),
     "NUMBER": _Form("text"),
-    "OPTION": _Form("texts", leaves.addresses, list, list),
+    "OPTION": _Form("texts", simple_values.addresses, list, list),
     "PERCENT": _Form("text"),
-    "SIZE": _Form("amount", leaves.size),
+    "SIZE": _Form("amount", simple_values.size),
     "command line": _Form("text_or_texts"),
     "duration or never": _DURATION,
     "http target": _Form("text"),
-    "on|off": _Form("flag", leaves.flag, lambda is_on: "on" if is_on else "off", lambda word: word == "on"),
+    "on|off": _Form("flag", simple_values.flag, lambda is_on: "on" if is_on else "off", lambda word: word == "on"),
     "optional duration": _DURATION,
     "port or none": _number(1, 65535),
-    "process limit": _Form("count", leaves.count(-1), lambda limit: max(0, limit), int),
-    "size or unlimited": _Form("amount", leaves.size_or_unlimited),
+    "process limit": _Form("count", simple_values.count(-1), lambda limit: max(0, limit), int),
+    "size or unlimited": _Form("amount", simple_values.size_or_unlimited),
     "task count": _number(0, MAX_TASKS),
 }
 
@@ -72,10 +72,10 @@ def _form(setting: Setting) -> _Form:
     if form := _FORMS.get(setting.syntax or setting.value):
         return form
     if setting.repeated:
-        return _Form("texts", leaves.unique_texts, list, list)
+        return _Form("texts", simple_values.unique_texts, list, list)
     if setting.choices:
         # schema.json, or else the managers' rules, check the words of the keys in the Compose Specification.
-        return _Form("", leaves.one_of(setting) if ".x-" in f".{setting.key}" else leaves.text, str)
+        return _Form("", simple_values.one_of(setting) if ".x-" in f".{setting.key}" else simple_values.text, str)
     return _Form("string")
 
 
@@ -91,7 +91,9 @@ def extension_schema(settings: Iterable[Setting]) -> Tree:
 def readers(settings: Iterable[Setting], others: Tree) -> Tree:
     """Build the tree of readers for `leaves.fields`: one for each setting's Compose key, merged with `others`."""
     keyed = (each for each in settings if each.key)
-    return merged(others, _nested((each, _form(each).read or leaves.in_syntax(syntax_of(each))) for each in keyed))
+    return merged(
+        others, _nested((each, _form(each).read or simple_values.in_syntax(syntax_of(each))) for each in keyed)
+    )
 
 
 def fill(settings: Iterable[Setting], spec: Any, tree: Mapping[str, Any]) -> None:

@@ -1,6 +1,7 @@
 """The plan of a deploy: compares a stack with its current objects. Pure.
 
-Both sides are converted to Compose keys (translation/back.py), flattened to `key: value`, and compared. So the user
+Both sides are converted to Compose keys (translation/to_compose.py), flattened to `key: value`, and compared. So the
+user
 reads `deploy.replicas: 2 → 3`, and files with the same meaning show no differences. Each step also has the
 spec that it writes, so what is shown is what is executed (changes.py).
 """
@@ -24,8 +25,15 @@ from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.difference import Baseline, by_names
 from flota.stacks.model import Stack, StackState
 from flota.stacks.pruning import deployed, entry
-from flota.stacks.translation.adapting import adapted, network_differences
-from flota.stacks.translation.back import mounts_of, network_tree, service_tree, short_name, unsupported, volume_tree
+from flota.stacks.translation.existing_objects import adapted, network_differences
+from flota.stacks.translation.to_compose import (
+    mounts_of,
+    network_tree,
+    service_tree,
+    short_name,
+    unsupported,
+    volume_tree,
+)
 from flota.stacks.versions import (
     GENERATED,
     OBJECT,

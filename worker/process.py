@@ -1,7 +1,8 @@
 """Assembles the worker process: images, runtime, overlay, containers and tasks, and the local socket.
 
     start    all of that, once; what earlier workers left is taken up
-    become   a member of a cluster (enrolment.py), or a machine without one: then the cluster's tasks end, and so do
+    become   a member of a cluster (cluster_components.py), or a machine without one: then the cluster's tasks end, and
+    so do
              containers on its networks; all others run on
 
 Stopping happens in reverse order and touches no container.
@@ -19,11 +20,11 @@ import structlog
 
 from flota.base import conditions
 from flota.base.background import cancel, essential, lasting
-from flota.door.proxy import close as close_door
 from flota.overlay import Network
-from flota.overlay.diagnostics.checkup import NetworkChecks
+from flota.overlay.diagnostics.node_checks import NetworkChecks
 from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.network import NO_ENDPOINT, VXLAN_PORT
+from flota.reverse_proxy.haproxy import close as close_door
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
 from flota.rpc.servers import local_server
@@ -61,12 +62,12 @@ from flota.worker.calls.reboots import RebootServicer
 from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.calls.tasks import TaskServicer
 from flota.worker.calls.upgrades import UpgradeServicer
+from flota.worker.cluster_components import Enrolment
 from flota.worker.container_metrics import ContainerMetrics, Observer
 from flota.worker.disk.guard import DiskGuard
-from flota.worker.disk.survey import Survey
+from flota.worker.disk.usage_scan import Survey
 from flota.worker.engine_events import RecordEvent
 from flota.worker.engine_metrics import EngineMetrics
-from flota.worker.enrolment import Enrolment
 from flota.worker.handover import TIMEOUT, Handover
 from flota.worker.images.calls import ImageCalls
 from flota.worker.images.garbage_collection import needs_unknown, no_needs
@@ -78,6 +79,7 @@ from flota.worker.logs.calls import LogCalls
 from flota.worker.logs.changes import Changes
 from flota.worker.logs.retention import Origin
 from flota.worker.memory import MemoryGuard
+from flota.worker.restore_tests.calls import RestoreTestServicer
 from flota.worker.runtime.container import Phase
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.saved_networks import SavedNetworks
@@ -95,7 +97,6 @@ from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.state_machine import is_over
 from flota.worker.tasks.tasks import Tasks
 from flota.worker.tasks.template import NodeFacts, as_it_runs
-from flota.worker.verification.calls import RestoreTestServicer
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.calls import VolumeCalls
 from flota.worker.volumes.copies.calls import RoundCalls

@@ -11,7 +11,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.cli.session import Session
 from flota.cli.volumes.backups import last_verified
-from flota.client.human import natural
+from flota.client.formatting import natural
 from flota.client.names import STACK_LABEL
 from flota.client.problems import list_problems
 from flota.rpc.errors import FlotaError

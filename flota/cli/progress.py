@@ -139,7 +139,7 @@ async def wait_for(
     history: Sequence[Task] = (),
     hint: str = "",
     rollback_wanted: bool = False,
-    standstill: float | None = None,
+    stall_timeout: float | None = None,
 ) -> None:
     """Wait until `services` are stable, with a progress display unless `quiet`. Ctrl-C ends the wait, not the work.
 
@@ -148,7 +148,7 @@ async def wait_for(
     if not services:
         return
     display = None if quiet else new_display(several=len(services) > 1)
-    waiter = Waiter(session, services, display, rollback_wanted, standstill=standstill)
+    waiter = Waiter(session, services, display, rollback_wanted, stall_timeout=stall_timeout)
     waiter.history(history)
     try:
         await waiter.run()

@@ -6,8 +6,8 @@ which give the same answers; a test compares the two.
 
 import os
 
-from flota.client.choice import choose
-from flota.rpc import direct
+from flota.client.target_selection import choose
+from flota.rpc import blocking_read
 from flota.rpc.wire import values_of
 
 # By command: the kinds of names that its argument takes, and whether it takes several.
@@ -77,7 +77,7 @@ def _names(socket: str, kinds: list[str]) -> set[str] | None:
     try:
         timeout_seconds = float(os.environ.get("FLOTA_COMPLETION_SECONDS") or TIMEOUT)
         began = time.monotonic()
-        answer = direct.read(socket, f"/flota.v1.Control/{_LISTS[kinds[0]][0]}", b"", timeout_seconds)
+        answer = blocking_read.read(socket, f"/flota.v1.Control/{_LISTS[kinds[0]][0]}", b"", timeout_seconds)
     except (ValueError, OverflowError):
         return None
     if answer is None:

@@ -66,7 +66,7 @@ def reads(function: Callable[Concatenate[Session, P], Coroutine[Any, Any, None]]
         if settings.consistency or given >= _MANY or not target.address.startswith("unix://"):
             talks(function)(*args, **kwargs)
             return
-        from flota.client.direct import DirectSession
+        from flota.client.blocking_session import DirectSession
 
         session = DirectSession(target, warn, _warn_stale)
         session.run(function(session, *args, **kwargs))

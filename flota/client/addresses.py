@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from flota.client.choice import DEFAULT_HOST as DEFAULT_HOST
 from flota.client.errors import InvalidInput
+from flota.client.target_selection import DEFAULT_HOST as DEFAULT_HOST
 
 TCP, SSH = "tcp://", "ssh://"
 MANAGER_PORT = 2377

@@ -14,12 +14,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from flota.client import choice
+from flota.client import target_selection
 from flota.client.addresses import address_of
 from flota.client.errors import ClientError, Conflict, InvalidInput, Missing
 
-DEFAULT = choice.DEFAULT_CONTEXT
-current = choice.current_context
+DEFAULT = target_selection.DEFAULT_CONTEXT
+current = target_selection.current_context
 _NAME = r"[a-zA-Z0-9][a-zA-Z0-9_.+-]{0,62}"
 _FILE = "context.json"
 
@@ -49,7 +49,7 @@ class Context(NamedTuple):
 
 
 def home() -> Path:
-    return Path(choice.home())
+    return Path(target_selection.home())
 
 
 def check_name(name: str) -> None:
@@ -91,7 +91,7 @@ def load(name: str) -> Context:
 
 
 def _missing(name: str) -> Missing:
-    from flota.client.human import suggestion
+    from flota.client.formatting import suggestion
 
     return Missing(f"no such context: {name}{suggestion(name, [DEFAULT, *names()]) or ' (flota context ls)'}")
 
@@ -132,7 +132,7 @@ def use(name: str) -> None:
     """Send later commands to this context. Raises Missing."""
     if name != DEFAULT:
         load(name)
-    replace_file(Path(choice.current_file()), f"{name}\n".encode())
+    replace_file(Path(target_selection.current_file()), f"{name}\n".encode())
 
 
 def replace_file(path: Path, data: bytes) -> None:

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from flota.client.errors import ClientError, Missing, status_of
-from flota.client.human import suggestion
+from flota.client.formatting import suggestion
 from flota.specs.ownership import STACK
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ import os
 from typing import TYPE_CHECKING, NamedTuple
 
 from flota.client.addresses import address_of
-from flota.client.choice import choose
 from flota.client.errors import InvalidInput
+from flota.client.target_selection import choose
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -55,13 +55,17 @@ class Waiter:
         display: Display | None = None,
         rollback_wanted: bool = False,
         goals: Mapping[str, Goal] | None = None,
+        stall_timeout: float | None = None,
+        *,
         standstill: float | None = None,
     ) -> None:
-        """`goals` by the services' ids; without one, a service shall be stable.
+        """`goals` maps service ids to goals; the default goal is STABLE.
 
-        The wait is given up after `standstill` seconds without progress, plus the time for which an update may pause by
-        design; None = never.
+        The wait fails after `stall_timeout` seconds without progress, plus the update's configured pauses. None means
+        no limit. `standstill` is the released name of the same parameter.
         """
+        if stall_timeout is None:
+            stall_timeout = standstill
         self._session = session
         self._services = {
             service.id: Convergence(
@@ -73,7 +77,7 @@ class Waiter:
             for service in services
         }
         self._display = display or Display()
-        self._stability = Stability(self._services, time.monotonic(), standstill)
+        self._stability = Stability(self._services, time.monotonic(), stall_timeout)
 
     def history(self, tasks: Sequence[Task]) -> None:
         """Earlier tasks: their failures do not count."""

@@ -11,7 +11,7 @@ import grpc
 from aiohttp import web
 
 from flota.client.errors import ClientError
-from flota.client.human import capital
+from flota.client.formatting import capital
 from flota.client.session import failure_of
 from flota.dashboard.pages import CLUSTER, visitor_of
 

@@ -10,12 +10,12 @@ import grpc
 from aiohttp import web
 
 from flota.base.wall_time import wall_time
-from flota.client.human import seconds_of
+from flota.client.formatting import seconds_of
 from flota.client.site_certificates import certificate_for
 from flota.dashboard.cluster import Watched
 from flota.v1.control_pb2 import ListRoutesRequest, ListRoutesResponse
-from flota.v1.front_door import BY_SERVER_NAME, place_of
 from flota.v1.objects_pb2 import Service
+from flota.v1.reverse_proxy import BY_SERVER_NAME, place_of
 from flota.v1.routes_pb2 import HttpRoute
 
 # The leader resolves all routes for an answer, so pages share one for this many seconds.

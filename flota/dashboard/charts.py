@@ -9,8 +9,8 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from flota.client.human import ago, decimal_size
-from flota.dashboard.figures import FAR, FAR_STEP, NEAR, STEP, Requests, Used
+from flota.client.formatting import ago, decimal_size
+from flota.dashboard.usage_history import FAR, FAR_STEP, NEAR, STEP, Requests, Used
 
 WIDTH, HEIGHT = 600, 120
 

@@ -19,7 +19,7 @@ from flota.base.background import TaskGroup, lasting
 from flota.base.wall_time import wall_time
 from flota.client.problems import list_problems
 from flota.client.session import failure_of
-from flota.dashboard.storage import Storage, read_storage
+from flota.dashboard.polled_state import Storage, read_storage
 from flota.rpc.staleness import stale_reason
 from flota.specs.node_names import node_name
 from flota.v1.control_pb2 import (

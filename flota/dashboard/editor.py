@@ -17,7 +17,7 @@ import grpc
 from aiohttp import web
 
 from flota.client.errors import ClientError
-from flota.client.human import capital
+from flota.client.formatting import capital
 from flota.client.stacks import actions
 from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import inventory

@@ -16,14 +16,14 @@ from cryptography import x509
 
 from flota.client.errors import ClientError
 from flota.dashboard.access import Visitors
+from flota.dashboard.authentication import PersonSession
 from flota.dashboard.cluster import Watched
 from flota.dashboard.pages import CLUSTER
-from flota.dashboard.people import PersonSession
 from flota.dashboard.serving import VISITORS, make_app
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import MANAGER_NAME
-from flota.v1.front_door import IS_CURRENT, MAX_HEADER_BYTES
 from flota.v1.local_pb2 import InfoRequest
+from flota.v1.reverse_proxy import IS_CURRENT, MAX_HEADER_BYTES
 
 if TYPE_CHECKING:
     from flota.client.session import Session

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 from aiohttp import web
 
-from flota.client.human import seconds_of
+from flota.client.formatting import seconds_of
 from flota.dashboard.actions import done
 from flota.dashboard.pages import session_of, show
 from flota.specs.notifications import open_alerts, status_text, topics_text

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from flota.base.wall_time import wall_time
-from flota.client.human import natural, seconds_of
+from flota.client.formatting import natural, seconds_of
 from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
-from flota.dashboard.figures import ALL
 from flota.dashboard.headline import alert, summarize
 from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, segment, show, visitor_of
+from flota.dashboard.usage_history import ALL
 from flota.dashboard.view_models import NodeView, ServiceView
 from flota.specs.problems import may_see
 from flota.v1.stack_records import is_record

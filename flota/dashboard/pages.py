@@ -28,12 +28,12 @@ import grpc
 import jinja2
 from aiohttp import web
 
-from flota.client.human import capital, short_id
+from flota.client.formatting import capital, short_id
 from flota.dashboard.access import Visitor
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
-from flota.dashboard.figures import Figures
-from flota.dashboard.storage import web_page_of
+from flota.dashboard.polled_state import web_page_of
+from flota.dashboard.usage_history import Figures
 from flota.dashboard.view_models import Views
 
 if TYPE_CHECKING:

@@ -8,15 +8,15 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from flota.client.human import natural, seconds_of
+from flota.client.formatting import natural, seconds_of
 from flota.dashboard.cluster import Watched
 from flota.dashboard.pages import CLUSTER, show, visitor_of
 from flota.specs.ownership import BACKUP_SECRET, SHARED
 from flota.specs.syntax.traefik import sections, traefik_labels
 from flota.stacks import versions
 from flota.stacks.translation.names import NAMESPACE
-from flota.v1.front_door import PAGE, PURPOSE, USERS
 from flota.v1.objects_pb2 import Service
+from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.v1.stack_records import is_record
 from flota.v1.types_pb2 import Mount, PortConfig
 

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from flota.client import lookup
 from flota.client.errors import ClientError, InvalidInput
-from flota.client.human import capital
+from flota.client.formatting import capital
 from flota.client.image_pins import pin
 from flota.dashboard.actions import done, field_of, reason_of
 from flota.dashboard.pages import CLUSTER, require, session_of, show, visitor_of

@@ -10,15 +10,15 @@ from typing import Any
 from aiohttp import web
 
 from flota.base.wall_time import date_before, wall_time
-from flota.client.human import seconds_of
+from flota.client.formatting import seconds_of
 from flota.client.logs import last_lines
 from flota.client.rollout import release_facts
-from flota.dashboard import details
+from flota.dashboard import service_details
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.charts import charts, replica_chart, request_charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
+from flota.dashboard.polled_state import following
 from flota.dashboard.services import Editable, ended, facts, find, is_hook, replicas_of, runs, unreachable_waits
-from flota.dashboard.storage import following
 from flota.dashboard.view_models import FRESH_SECONDS
 from flota.dashboard.volumes import volume_rows
 from flota.specs.schedules import schedule_facts
@@ -47,7 +47,7 @@ async def service(request: web.Request) -> web.StreamResponse:
         stored, tasks = tables.services[found.id], list(tables.of_service.get(found.id, {}).values())
         spec, names = stored.spec, {node.id: node.name for node in app[VIEWS].nodes(tables)}
         since = 0.0 if found.tone == "bad" and found.has_crashed else date_before(FRESH_SECONDS)
-        crash = details.last_crash(tasks, since, should_run=not may_end(stored))
+        crash = service_details.last_crash(tasks, since, should_run=not may_end(stored))
         if found.is_scheduled and found.tone == "ok" and not stored.schedule_status.HasField("active"):
             # Its last run has not failed; the table of runs has the earlier ones.
             crash = None
@@ -68,13 +68,15 @@ async def service(request: web.Request) -> web.StreamResponse:
             "waits": await unreachable_waits(request, found.cells),
             "crash": crash,
             "last_lines": lines.get(crash.task_id) if crash is not None else None,
-            "addresses": [(one, details.figures(figures.lately(found.id, one.place))) for one in addresses],
+            "addresses": [(one, service_details.figures(figures.lately(found.id, one.place))) for one in addresses],
             "facts": facts(spec, {key: each.spec.annotations.name for key, each in tables.networks.items()}),
-            "command": details.command(spec),
-            "environment": details.environment(spec),
-            "limits": details.limits(spec),
-            "mounts": details.mounts(spec),
-            "volumes": [row for row in volume_rows(cluster) if found.name in row.users] if details.mounts(spec) else [],
+            "command": service_details.command(spec),
+            "environment": service_details.environment(spec),
+            "limits": service_details.limits(spec),
+            "mounts": service_details.mounts(spec),
+            "volumes": [row for row in volume_rows(cluster) if found.name in row.users]
+            if service_details.mounts(spec)
+            else [],
             "git": from_git and following(from_git),
             "schedule": schedule_facts(stored),
             "next_run": seconds_of(stored.schedule_status.next_at),
@@ -88,7 +90,7 @@ async def service(request: web.Request) -> web.StreamResponse:
             "far": far,
             "replicas": None if spec.autoscale.max_replicas else replicas_of(spec),
             "releases": [(topic, text) for topic, text in release_facts(stored) if topic != "canary"],
-            "canary": details.canary(stored),
+            "canary": service_details.canary(stored),
             "hook": any(is_hook(each, found.id) for each in tables.configs.values()),
         }
 

@@ -12,16 +12,16 @@ from aiohttp import web
 from flota.base.wall_time import wall_time
 from flota.client import lookup
 from flota.client.errors import ClientError
-from flota.client.human import natural, seconds_of, short_image
+from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.services import change, restart_tasks, revisions_of, set_replicas, start_tasks, stop_tasks
 from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show, visitor_of
 from flota.dashboard.view_models import Cell, ServiceView
-from flota.specs.order import creation_order
 from flota.specs.ownership import HOOK, HOOK_SERVICE, STACK
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
+from flota.specs.sort_keys import creation_order
 from flota.stacks.plan import differences
 from flota.v1.control_pb2 import (
     CheckChangesRequest,
@@ -202,7 +202,7 @@ def facts(spec: ServiceSpec, networks: Mapping[str, str]) -> list[tuple[str, str
 
 
 def is_hook(config: Config, service_id: str) -> bool:
-    """Whether a config is the webhook of this service (newest.py)."""
+    """Whether a config is the webhook of this service (image_updates.py)."""
     labels = config.spec.annotations.labels
     return labels.get(RECORD) == HOOK and labels.get(HOOK_SERVICE) == service_id
 

@@ -1,6 +1,7 @@
 """The web server: access control, security headers, and background tasks for the pages.
 
-It listens on loopback only, or on a manager for users and front doors (people.py). A request needs a Host header of
+It listens on loopback only, or on a manager for users and front doors (authentication.py). A request needs a Host
+header of
 this server (against DNS rebinding), a session cookie or a certificate, and, if it changes something, the session's CSRF
 token. Routes named `open.…` need no session.
 """
@@ -20,13 +21,14 @@ from flota.base.background import lasting
 from flota.base.unused_memory import give_back_memory
 from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError
-from flota.client.human import capital
+from flota.client.formatting import capital
 from flota.dashboard import (
-    command_line,
+    cli_login,
     editor,
-    entrance,
     git_hooks,
-    newest,
+    image_updates,
+    log_pages,
+    login,
     nodes,
     notifications,
     overview,
@@ -37,7 +39,6 @@ from flota.dashboard import (
     services,
     shell,
     stacks,
-    tailing,
     usage_file,
     users,
     volume_recovery,
@@ -46,9 +47,9 @@ from flota.dashboard import (
 from flota.dashboard.access import Visitors, is_right
 from flota.dashboard.actions import JOBS, Jobs, done, own_path, reason_of, unsent
 from flota.dashboard.addresses import ADDRESSES, Addresses
+from flota.dashboard.authentication import PEOPLE, SESSION_COOKIE, People
 from flota.dashboard.cluster import Watched
-from flota.dashboard.entrance import closed
-from flota.dashboard.figures import STEP, Figures
+from flota.dashboard.login import closed
 from flota.dashboard.pages import (
     CLUSTER,
     FIGURES,
@@ -60,8 +61,8 @@ from flota.dashboard.pages import (
     prepare,
     read_assets,
 )
-from flota.dashboard.people import PEOPLE, SESSION_COOKIE, People
 from flota.dashboard.rights import Rights
+from flota.dashboard.usage_history import STEP, Figures
 from flota.dashboard.view_models import Views
 from flota.dashboard.volume_sizes import SIZES, VolumeSizes
 from flota.specs.dashboard import host_of
@@ -131,7 +132,7 @@ def make_app(
     app.router.add_get("/assets/{mark}/{name}", _asset, name="open.asset")
     app.router.add_get("/enter/{word}", _enter, name="open.link")
     app.router.add_post("/leave", _leave, name="leave")
-    entrance.add_to(app)
+    login.add_to(app)
     for part in (
         overview,
         services,
@@ -139,8 +140,8 @@ def make_app(
         service_form,
         secret_forms,
         users,
-        command_line,
-        newest,
+        cli_login,
+        image_updates,
         git_hooks,
         stacks,
         editor,
@@ -149,7 +150,7 @@ def make_app(
         resources,
         volumes,
         volume_recovery,
-        tailing,
+        log_pages,
         shell,
     ):
         app.router.add_routes(part.routes)
@@ -339,7 +340,7 @@ async def _leave(request: web.Request) -> web.StreamResponse:
         except grpc.aio.AioRpcError:
             why = "This browser is logged out. The managers did not answer, and keep the session until it expires."
             response = closed(request, why, 200)
-        response.del_cookie(SESSION_COOKIE, **entrance.COOKIE_FLAGS)
+        response.del_cookie(SESSION_COOKIE, **login.COOKIE_FLAGS)
         return response
     request.app[VISITORS].leave(request.cookies.get(request.app[COOKIE], ""))
     response = closed(request)

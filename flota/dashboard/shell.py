@@ -11,7 +11,7 @@ import grpc
 from aiohttp import WSMsgType, web
 
 from flota.base.wall_time import wall_time
-from flota.client.human import seconds_of, short_image
+from flota.client.formatting import seconds_of, short_image
 from flota.client.summaries import display_name, state_word_of, waiting_note
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, require, session_of, show

@@ -8,7 +8,7 @@ from typing import Any
 from aiohttp import web
 
 from flota.client.errors import ClientError
-from flota.client.human import natural, seconds_of
+from flota.client.formatting import natural, seconds_of
 from flota.client.stacks import actions
 from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import find_revision, history, services_of
@@ -16,7 +16,7 @@ from flota.client.stacks.releases import decide, release_of
 from flota.client.stacks.reporting import Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
 from flota.dashboard.pages import CLUSTER, VIEWS, require, segment, session_of, show, visitor_of
-from flota.dashboard.storage import following
+from flota.dashboard.polled_state import following
 from flota.dashboard.view_models import ServiceView
 from flota.specs import stack_releases
 from flota.specs.dashboard import host_of

@@ -1,4 +1,4 @@
-"""Keeps the series of figures.py in a file, so that they survive a restart. It is a cache: a bad one is ignored."""
+"""Caches the series of usage_history.py in a file, so that they survive a restart. A damaged file is ignored."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import structlog
 
-from flota.dashboard.figures import Figures
+from flota.dashboard.usage_history import Figures
 
 _log = structlog.get_logger("dashboard")
 _VERSION = 1

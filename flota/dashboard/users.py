@@ -9,7 +9,7 @@ from aiohttp import web
 
 from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError
-from flota.client.human import seconds_of
+from flota.client.formatting import seconds_of
 from flota.client.invitations import Invitation
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.audit_sentences import change_sentence, sentence

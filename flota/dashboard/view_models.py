@@ -11,15 +11,15 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from flota.base.wall_time import age_of
-from flota.client.human import natural, seconds_of, short_image
+from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
 from flota.specs.docker_api.values import word
 from flota.specs.schedules import FAILURES, last_result, state_word
 from flota.specs.services.convergence import Convergence
 from flota.specs.services.service_tasks import at_rest, is_asleep, is_outdated, is_scheduled
 from flota.stacks.translation.names import NAMESPACE
-from flota.v1.front_door import place_of
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.reverse_proxy import place_of
 from flota.v1.task_states import is_one_off, is_presumed_lost, is_release, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, TaskState, UpdateStatus
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from flota.client.human import natural, seconds_of
+from flota.client.formatting import natural, seconds_of
 from flota.dashboard.actions import JOBS, Job, done
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched

@@ -24,14 +24,14 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from flota.base import blocking_programs
-from flota.lab import busybox, cgroups, layout, machine, routers, wire
+from flota.lab import busybox, cgroups, layout, machine, network, routers
 from flota.lab.errors import LabError, NoSuchLab
 from flota.lab.init import Boot
 from flota.lab.sites import HOME, Site, ports_of
 from flota.worker.runtime import cgroup_tuning
 
 if TYPE_CHECKING:
-    from flota.lab.forming import Member
+    from flota.lab.swarm_setup import Member
 
 # Begins to make the machine of that name.
 BootMachine = Callable[[str, Boot], machine.Booting]
@@ -238,7 +238,7 @@ class Lab:
         """The node loses power: its link is cut, then everything in it is killed, containers and all."""
         self.node(node)
         switch = self._switch()
-        wire.cut(switch, node)
+        network.cut(switch, node)
         machine.kill(self.name, [node])
         (layout.run_directory(self.name) / node / "run").unlink(missing_ok=True)
         cgroups.remove(layout.cgroup(self.name, node))
@@ -248,7 +248,7 @@ class Lab:
         if self.node(node).running:
             raise LabError(f"node {node} of lab {self.name} is running")
         # The cable of a node that has switched itself off may still be there.
-        wire.cut(self._switch(), node)
+        network.cut(self._switch(), node)
         self._boot([node])
 
     def upgrade(self, node: str, environment: Path) -> None:
@@ -257,7 +257,7 @@ class Lab:
         Returns when the node is a sound part of its swarm again. Raises LabError.
         """
         # Imported here, as in _form.
-        from flota.lab import forming
+        from flota.lab import swarm_setup
 
         one, python = self.node(node), environment.absolute() / "bin/python"
         process = one.pid
@@ -270,7 +270,7 @@ class Lab:
         layout.set_interpreter(one.disk, python)
         (one.disk / "ends").unlink(missing_ok=True)
         os.kill(process, signal.SIGHUP)
-        asyncio.run(forming.until_back(self.name, self._member(one), lambda: one.daemon not in ("", before)))
+        asyncio.run(swarm_setup.until_back(self.name, self._member(one), lambda: one.daemon not in ("", before)))
 
     def partition(self, a: Collection[str], b: Collection[str], *, one_way: bool = False) -> None:
         """No packet passes between a node of `a` and one of `b`; with `one_way` none from `a` to `b`.
@@ -283,7 +283,7 @@ class Lab:
             raise LabError(f"a node cannot be on both sides: {', '.join(sorted(both))}")
         if not a or not b:
             raise LabError("a partition needs a node on either side")
-        wire.partition(self._switch(), ports_of(a, self.sites), ports_of(b, self.sites), one_way=one_way)
+        network.partition(self._switch(), ports_of(a, self.sites), ports_of(b, self.sites), one_way=one_way)
 
     def renumber(self, node: str) -> str:
         """The router of a node's home gets another public address, which is returned. Raises LabError."""
@@ -296,12 +296,12 @@ class Lab:
 
     def heal(self) -> None:
         """End all partitions."""
-        wire.heal(self._switch())
+        network.heal(self._switch())
 
     def down(self) -> None:
         """Remove everything. No error when parts are gone already."""
         machine.kill(self.name)
-        wire.remove_host_link(self.name)
+        network.remove_host_link(self.name)
         cgroups.remove(f"{layout.CGROUP}/{self.name}")
         for directory in (layout.STATE / self.name, layout.run_directory(self.name)):
             shutil.rmtree(directory, ignore_errors=True)
@@ -340,7 +340,7 @@ class Lab:
         config = Boot(hostname=layout.SWITCH, cgroup=layout.cgroup(self.name, layout.SWITCH))
         switch = boot(layout.SWITCH, config)
         switch.wait_until_ready()
-        wire.lay(self.name, self.plan, switch.pid)
+        network.lay(self.name, self.plan, switch.pid)
         return switch
 
     def _boot_routers(self, boot: BootMachine, switch: int) -> None:
@@ -369,7 +369,7 @@ class Lab:
                 node.run_directory.parent.mkdir(exist_ok=True)
                 node.run_directory.unlink(missing_ok=True)
                 node.run_directory.symlink_to(f"/proc/{one.pid}/root/run")
-                wire.plug(switch, one.name, one.pid, node.local_address, node.site)
+                network.plug(switch, one.name, one.pid, node.local_address, node.site)
                 one.go()
         except BaseException:
             for one in booting:
@@ -395,17 +395,17 @@ class Lab:
         )
 
     def _member(self, node: LabNode) -> "Member":
-        from flota.lab.forming import Member
+        from flota.lab.swarm_setup import Member
 
         return Member(node.name, node.address, node.host, node.name.startswith("m"))
 
     def _form(self, load: Sequence[Path], swarm: bool, heartbeat: float, say: Callable[[str], None]) -> None:
         # Imported here: it takes a tenth of a second (gRPC, messages), during which the nodes boot.
-        from flota.lab import forming
+        from flota.lab import swarm_setup
 
         members = [self._member(node) for node in self.nodes.values()]
         # Among the lab's own files, so that it goes with them when this process is killed.
         with tempfile.TemporaryDirectory(prefix="images-", dir=layout.run_directory(self.name)) as folder:
             archive = Path(folder) / f"{busybox.REFERENCE}.tar"
             busybox.write_archive(archive)
-            asyncio.run(forming.form(self.name, members, [archive, *load], swarm, heartbeat, say))
+            asyncio.run(swarm_setup.form(self.name, members, [archive, *load], swarm, heartbeat, say))

@@ -1,6 +1,6 @@
 """The routers of a lab's sites: machines without a daemon, with a cable to the Internet and one to their site."""
 
-from flota.lab import wire
+from flota.lab import network
 from flota.lab.sites import HOME, INTERNET, Site
 
 _FORWARDING = "echo 1 >/proc/sys/net/ipv4/ip_forward; echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects"
@@ -8,7 +8,7 @@ _FORWARDING = "echo 1 >/proc/sys/net/ipv4/ip_forward; echo 0 | tee /proc/sys/net
 
 def connect(switch: int, pid: int, site: Site) -> None:
     """Give the router whose process 1 is `pid` its cables, addresses and rules."""
-    wire.ip(
+    network.ip(
         [
             f"link add name {site.router} type veth peer name wan netns {pid}",
             f"link add name {site.router}-lan type veth peer name lan netns {pid}",
@@ -18,7 +18,7 @@ def connect(switch: int, pid: int, site: Site) -> None:
         switch,
     )
     public = [site.router_addresses[0]] if site.kind == HOME else [site.address(node) for node in site.nodes]
-    wire.ip(
+    network.ip(
         [
             *(f"address add {address}/24 dev wan" for address in public),
             f"address add {site.gateway}/24 dev lan",
@@ -26,16 +26,16 @@ def connect(switch: int, pid: int, site: Site) -> None:
         ],
         pid,
     )
-    wire.inside(pid, ["sh", "-ec", _FORWARDING])
-    wire.inside(pid, ["nft", "-f", "-"], _rules(site))
+    network.inside(pid, ["sh", "-ec", _FORWARDING])
+    network.inside(pid, ["nft", "-f", "-"], _rules(site))
 
 
 def renumber(pid: int, site: Site) -> str:
     """Give a home's router its other public address, which is returned. It forgets all connections."""
     first, second = site.router_addresses
-    has_first = f" {first}/" in wire.inside(pid, ["ip", "-brief", "address", "show", "dev", "wan"])
+    has_first = f" {first}/" in network.inside(pid, ["ip", "-brief", "address", "show", "dev", "wan"])
     old, new = (first, second) if has_first else (second, first)
-    wire.ip([f"address delete {old}/24 dev wan", f"address add {new}/24 dev wan"], pid)
+    network.ip([f"address delete {old}/24 dev wan", f"address add {new}/24 dev wan"], pid)
     return new
 
 

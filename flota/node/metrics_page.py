@@ -16,7 +16,6 @@ from prometheus_client.registry import Collector
 import flota.manager
 import flota.worker
 from flota.base.exposition import WrittenFamily
-from flota.door.metrics import DoorMetrics
 from flota.manager.clock import SteadyClock
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
@@ -24,6 +23,7 @@ from flota.manager.problems.loop import Problems
 from flota.manager.problems.metrics import ProblemMetrics
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.store import Store
+from flota.reverse_proxy.metrics import ProxyMetrics
 from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import TaskStatus
@@ -101,7 +101,7 @@ def worker_rows() -> list[Row]:
     collectors = (
         TaskStates(lambda: {"running": 1}),
         EngineMetrics(lambda: {"running": 1}, lambda: identity),
-        DoorMetrics(lambda: _STATISTICS, lambda: {"b": "shop.example.com"}),
+        ProxyMetrics(lambda: _STATISTICS, lambda: {"b": "shop.example.com"}),
         ContainerMetrics(lambda: [Running(task, TaskStatus(), stats)]),
     )
     return _rows([*collectors, *_of_modules(flota.worker)])

@@ -20,7 +20,7 @@ import structlog
 from flota.base.durable_files import sync_directory
 from flota.base.wall_time import wall_time
 from flota.manager.ca.join import IssuedIdentity
-from flota.manager.ca.own_signature import sign_for_itself
+from flota.manager.ca.self_renewal import sign_for_itself
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 from flota.manager.raft.storage import Storage
@@ -29,7 +29,7 @@ from flota.node import record as records
 from flota.node.autolock import LOCKED, Keys, is_sealed
 from flota.node.child_config import BootstrapOptions
 from flota.node.dashboard import Dashboard
-from flota.node.gateway import Gateway
+from flota.node.docker_socket import Gateway
 from flota.node.options import DaemonOptions
 from flota.node.paths import NodePaths
 from flota.node.process import ChildFailed, Launch, execute, program, until_predecessor_ended
@@ -58,7 +58,7 @@ class Programs:
 
     worker: list[str] = field(default_factory=lambda: program("flota.worker"))
     manager: list[str] = field(default_factory=lambda: program("flota.manager"))
-    gateway: list[str] = field(default_factory=lambda: program("flota.gateway"))
+    gateway: list[str] = field(default_factory=lambda: program("flota.docker_api"))
     dashboard: list[str] = field(default_factory=lambda: program("flota.dashboard"))
 
 

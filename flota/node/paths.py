@@ -21,7 +21,7 @@ class CannotStart(Exception):
 
 @dataclass(frozen=True)
 class NodePaths:
-    """The paths below the two directories (docs/rooms.md has them too)."""
+    """The paths below the two directories (docs/architecture.md has them too)."""
 
     state: Path
     run: Path

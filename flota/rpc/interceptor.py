@@ -1,7 +1,7 @@
 """The interceptor for every RPC, on every server.
 
 It looks up the method in the contract, authenticates and authorizes the caller, and forwards the call to the leader
-where the contract says so, even if the leader changes meanwhile. answering.py runs the handlers of this process.
+where the contract says so, even if the leader changes meanwhile. handler_runner.py runs the handlers of this process.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from typing import Any, Protocol
 import grpc
 import grpc.aio
 
-from flota.rpc.answering import Audit, Check, encode, guarded
 from flota.rpc.auth.callers import LOCAL, Authenticator, Caller, UserRemoved, host_of_peer
 from flota.rpc.auth.rights import RECORDED, check_call
 from flota.rpc.contract import Method, methods
@@ -29,9 +28,10 @@ from flota.rpc.forward import (
     forwarding_handler,
     rpc_handler,
 )
+from flota.rpc.handler_runner import Audit, Check, encode, guarded
 from flota.rpc.idempotency import IDEMPOTENCY_KEY
 from flota.rpc.open_streams import Calling, OpenStreams
-from flota.rpc.rates import Rates
+from flota.rpc.rate_limits import Rates
 from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, STALE
 from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, forwarded_trailers, has_trailer, trailers_of
 from flota.v1.auth_pb2 import Caller as Kind
@@ -190,7 +190,8 @@ class Interceptor(grpc.aio.ServerInterceptor):
     def _check(self, method: Method, context: Any, metadata: dict[str, Any]) -> Caller:
         """The caller. Raises Unauthenticated, PermissionDenied, TurnedAway.
 
-        A user's role is checked where the call is answered (answering.py), so that the leader records a refusal with
+        A user's role is checked where the call is answered (handler_runner.py), so that the leader records a refusal
+        with
         its object. That goes for a removed user, too, who has no role.
         """
         if self._authenticate is None:

@@ -7,7 +7,7 @@ busy event loop is not taken for dead. Pings would do, but gRPC's servers close 
 import select
 import socket
 
-from flota.rpc.direct import ACK, PING, PREFACE, SETTINGS, frame
+from flota.rpc.blocking_read import ACK, PING, PREFACE, SETTINGS, frame
 
 _GOAWAY = 7
 # Seconds between two questions.

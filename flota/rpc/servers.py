@@ -16,11 +16,11 @@ import grpc.aio
 
 from flota.base.port_holders import holder
 from flota.base.socket_files import root_only
-from flota.rpc.answering import LARGEST_TAKEN, Audit
 from flota.rpc.auth.callers import Authenticator, Caller, Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES
 from flota.rpc.grpc_workarounds.accepting import AcceptingServer
+from flota.rpc.handler_runner import LARGEST_TAKEN, Audit
 from flota.rpc.interceptor import Interceptor, Router
 
 _OPTIONS: list[tuple[str, int]] = [

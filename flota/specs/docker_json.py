@@ -15,10 +15,10 @@ from typing import Any, NamedTuple, Protocol
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from flota.specs.enum_names import words, words_of
 from flota.specs.networks.policy import inherit_allow
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.units import duration_message, nanoseconds_of
-from flota.specs.words import words, words_of
 from flota.v1.auth_pb2 import flota_only
 from flota.v1.types_pb2 import ConfigReference, FileTarget, GenericResource, Mount, PortConfig, SecretReference
 

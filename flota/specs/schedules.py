@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.specs.enum_names import word
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
-from flota.specs.words import word
 from flota.v1.objects_pb2 import ScheduleStatus, Service
 from flota.v1.schedules_pb2 import JobRun, Schedule
 from flota.v1.specs_pb2 import ServiceSpec

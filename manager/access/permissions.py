@@ -8,8 +8,8 @@ from flota.rpc.auth.rights import role_word
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import BACKUP_SECRET, SHARED, STACK
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.front_door import PAGE, PURPOSE, USERS
 from flota.v1.objects_pb2 import Secret
+from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.v1.types_pb2 import Annotations
 from flota.v1.users_pb2 import UserRole
 

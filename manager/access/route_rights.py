@@ -13,8 +13,8 @@ from flota.specs.routing.catalog import can_be_asked
 from flota.specs.routing.middlewares import list_items
 from flota.specs.rules.routes import route_key
 from flota.specs.syntax.traefik import is_enabled, sections, traefik_labels
-from flota.v1.front_door import BY_SERVER_NAME, place_of
 from flota.v1.objects_pb2 import Service
+from flota.v1.reverse_proxy import BY_SERVER_NAME, place_of
 from flota.v1.route_order import normal_path, rank
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec

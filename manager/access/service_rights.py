@@ -1,6 +1,7 @@
 """Judges the change from a service's stored spec to its new, resolved one.
 
-A service with a hold on a node (holds.py) can be scaled, restarted and stopped by operators, but what runs with the
+A service with a hold on a node (privileged_settings.py) can be scaled, restarted and stopped by operators, but what
+runs with the
 hold is the admin's. Objects of other stacks that a service has already may stay; new ones must be shared.
 """
 
@@ -8,7 +9,6 @@ from collections.abc import Iterator
 
 from flota.manager.access import image_rights, route_rights, traffic_rights, volume_rights
 from flota.manager.access.fields import first_difference
-from flota.manager.access.holds import holds
 from flota.manager.access.permissions import (
     check_annotations_change,
     is_admin,
@@ -18,6 +18,7 @@ from flota.manager.access.permissions import (
     sharing_advice,
     stack_of,
 )
+from flota.manager.access.privileged_settings import holds
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import PermissionDenied

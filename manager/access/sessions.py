@@ -16,10 +16,10 @@ from flota.manager.access.owners import current_rights
 from flota.manager.ca.service import roots_of
 from flota.manager.clock import SystemClock, WallClock, seconds, timestamp
 from flota.manager.store import Store, Transaction
-from flota.rpc.answering import Audit
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.contract import methods
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from flota.rpc.handler_runner import Audit
 from flota.specs.dashboard import CHALLENGE, USER_NAME, challenge_of, host_of, invitation_url, rights_of
 from flota.v1 import features, sessions_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind

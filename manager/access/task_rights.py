@@ -1,11 +1,12 @@
 """Who may enter a task: with `exec`, `run`, `debug` or `forward`.
 
-Operators may enter the tasks of their stacks that have no hold on a node (holds.py). The task's own spec decides, not
+Operators may enter the tasks of their stacks that have no hold on a node (privileged_settings.py). The task's own spec
+decides, not
 its service's: a task of an earlier version keeps what that version was given.
 """
 
-from flota.manager.access.holds import holds
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
+from flota.manager.access.privileged_settings import holds
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.v1.objects_pb2 import Task

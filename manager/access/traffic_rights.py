@@ -17,7 +17,7 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.dashboard import host_of
-from flota.specs.words import word
+from flota.specs.enum_names import word
 from flota.v1.node_reach import TUNNEL_PORT, has_tunnels, is_inside
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, PortConfig

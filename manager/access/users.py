@@ -17,11 +17,11 @@ from flota.manager.ca.service import roots_of
 from flota.manager.clock import SystemClock, WallClock, timestamp
 from flota.manager.store import Store, Transaction, TransactionTooLarge
 from flota.manager.store.references import INDEX, USER
-from flota.rpc.answering import Audit
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.auth.rights import RECORDED, check_call_here
 from flota.rpc.contract import methods
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from flota.rpc.handler_runner import Audit
 from flota.specs.dashboard import USER_NAME
 from flota.specs.ownership import HOOK_USER
 from flota.v1 import features, users_pb2_grpc

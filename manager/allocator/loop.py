@@ -17,8 +17,8 @@ from flota.manager.allocator.networks import Full
 from flota.manager.allocator.state import Allocation, NotThere, NotYet
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
-from flota.manager.steps import do_at_once
 from flota.manager.store import Event, Store
+from flota.manager.time_slicing import do_at_once
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.ownership import queue_owner
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task

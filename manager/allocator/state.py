@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from flota.manager.allocator.addresses import Taken
 from flota.manager.allocator.networks import Networks, may_grow, version_of
 from flota.manager.allocator.ports import Ports
-from flota.manager.allocator.retired import with_retired_in_use
+from flota.manager.allocator.retired_subnets import with_retired_in_use
 from flota.manager.allocator.slots import KeptAddresses
 from flota.manager.clock import timestamp
-from flota.manager.steps import sorted_in_steps
 from flota.manager.store import ReadTables
+from flota.manager.time_slicing import sorted_in_steps
 from flota.specs.networks.subnets import Pools, awaits_renumbering, bridges_of
-from flota.specs.order import creation_order
+from flota.specs.sort_keys import creation_order
 from flota.v1.address_ranges import ranges_of
 from flota.v1.network_options import PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Network, Service, Task

@@ -11,7 +11,7 @@ from flota.manager.access.redaction import shown_cluster
 from flota.manager.bootstrap import default_spec
 from flota.manager.ca import rotation
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.addresses.grants import fits
+from flota.manager.controllers.floating_addresses.leases import fits
 from flota.manager.operations.dashboard import admit_dashboard
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_cluster_spec

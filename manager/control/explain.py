@@ -19,7 +19,7 @@ from flota.manager.scheduler.node_snapshot import NodeSnapshot, snapshot_of
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.specs.notifications import alerts_about
-from flota.specs.order import creation_order
+from flota.specs.sort_keys import creation_order
 from flota.v1.control_pb2 import (
     ExplainServiceRequest,
     ExplainServiceResponse,

@@ -12,15 +12,15 @@ from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.access.redaction import shown_task
 from flota.manager.access.task_rights import check_entry
 from flota.manager.control.base import ControlBase
-from flota.manager.nodecalls.finding import running_task
-from flota.manager.operations.logins import login_for
+from flota.manager.nodecalls.task_lookup import running_task
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.registries import check_registry_allowed
+from flota.manager.operations.registry_logins import login_for
 from flota.manager.operations.rules import check_image
 from flota.manager.operations.signatures import check_signed
 from flota.manager.orchestrator import one_offs
-from flota.manager.orchestrator.tasks import is_heard, make_command, new_task
+from flota.manager.orchestrator.tasks import is_node_ready, make_command, new_task
 from flota.manager.store import Transaction
 from flota.manager.volumes.homes import mounting
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unsupported
@@ -75,7 +75,7 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
     check_entry(tx, caller, task, "run")
     if request.volumes:
         task.one_off.sole_volumes.extend(_sole_volumes(tx, service, task))
-    nodes = [node for node in tx.nodes if is_heard(node) and task_fits(task, node)]
+    nodes = [node for node in tx.nodes if is_node_ready(node) and task_fits(task, node)]
     if nodes and not any(features.supports(node, features.ONE_OFF_TASKS) for node in nodes):
         raise Unsupported(features.node_refusal(nodes[0], features.ONE_OFF_TASKS))
     tx.require(service)
@@ -91,7 +91,7 @@ def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRe
     service, node = tx.services.get(target.service_id), tx.nodes.get(target.node_id)
     if service is None or target.one_off.target_id:
         raise FailedPrecondition(f"task {task_name(target)} cannot be debugged: name a task of a service")
-    if node is None or not is_heard(node):
+    if node is None or not is_node_ready(node):
         raise FailedPrecondition(f"the node of task {task_name(target)} does not answer")
     if not features.supports(node, features.ONE_OFF_TASKS):
         raise Unsupported(features.node_refusal(node, features.ONE_OFF_TASKS))

@@ -5,8 +5,8 @@ from typing import Any, TypeVar
 from flota.manager.access.redaction import shown_secret
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.controllers.stacks import history
-from flota.manager.operations.files import CONFIG, SECRET, Kind, create_file, relabel_file, remove_file
 from flota.manager.operations.lookup import candidates, find, matching
+from flota.manager.operations.secrets_and_configs import CONFIG, SECRET, Kind, create_file, relabel_file, remove_file
 from flota.rpc.errors import NotFound
 from flota.v1 import control_pb2 as api
 from flota.v1.objects_pb2 import Config, Secret

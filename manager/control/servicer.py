@@ -1,8 +1,8 @@
 """The Control service on the leader, put together from one module per kind."""
 
 from flota.manager.control.backups import Backups
-from flota.manager.control.checking import Checking
 from flota.manager.control.cluster import ClusterCalls
+from flota.manager.control.dry_run import Checking
 from flota.manager.control.events import Events
 from flota.manager.control.explain import Explaining
 from flota.manager.control.git_sync import GitSync

@@ -10,7 +10,7 @@ from typing import Any
 from flota.manager.access.permissions import check_stack
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.stacks import history, lock, members, release
-from flota.manager.controllers.stacks.accepting import Submission
+from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.controllers.stacks.planning import Refusal, first_refusal, make_plan
 from flota.manager.store import WatchClosed, Watcher
 from flota.rpc.auth.callers import current_caller

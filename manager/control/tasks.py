@@ -12,10 +12,10 @@ from typing import Any
 from flota.manager.access.redaction import shown_task
 from flota.manager.control.base import ControlBase
 from flota.manager.operations.lookup import find, matching
-from flota.manager.orchestrator.confirming import unconfirmed
+from flota.manager.orchestrator.confirmation_requests import unconfirmed
 from flota.manager.orchestrator.lost_nodes.replacing import waiting_in_words
 from flota.manager.store import Store
-from flota.rpc.answering import Encoded
+from flota.rpc.handler_runner import Encoded
 from flota.v1.control_pb2 import (
     ConfirmTasksRequest,
     ConfirmTasksResponse,

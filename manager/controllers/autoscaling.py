@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.restart import ended_by_itself
-from flota.manager.orchestrator.started import ran_since
+from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.tasks import has_no_room, serves
 from flota.manager.orchestrator.update import update_status
 from flota.specs.services.replicas import cpu_base, replicas_of, within_bounds

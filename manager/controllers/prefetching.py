@@ -15,7 +15,7 @@ from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.orchestrator.decision_log import UPDATE, note
-from flota.manager.orchestrator.tasks import is_heard
+from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.orchestrator.update import prefetch
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.store import Event, Store
@@ -146,7 +146,7 @@ class Prefetcher(KeyedController[_Key]):
                 await self._nodes.ask(node_id, "/flota.v1.Agent/PrefetchImages", asked, PrefetchImagesResponse)
             except FlotaError as error:
                 # A node that does not answer has not failed: it returns, or goes down and is not waited for.
-                attempts += is_heard(self._store.nodes.get(node_id))
+                attempts += is_node_ready(self._store.nodes.get(node_id))
                 if attempts == _ATTEMPTS or not isinstance(error, Unavailable | DeadlineExceeded):
                     return str(error)[:_MAX_ERROR_LENGTH] or type(error).__name__
             else:

@@ -1,6 +1,7 @@
 """Puts idle services to sleep: those with `sleep_after` for which no node's front door saw a request for so long.
 
-Nodes say when the last request came, and when one waits (door/sleeping.py). It is remembered here only: a new leader
+Nodes say when the last request came, and when one waits (reverse_proxy/sleeping.py). It is remembered here only: a new
+leader
 counts from when it began. While it has not heard of a node, which may have had requests, it puts nothing to sleep.
 The orchestrator does the rest: a service that is asleep wants no tasks (`is_idle`).
 """
@@ -18,8 +19,8 @@ from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.services.service_tasks import is_idle, without_one_offs
 from flota.v1.dispatcher_pb2 import ReportRequestsRequest, ReportRequestsResponse
 from flota.v1.dispatcher_pb2_grpc import SleepingServicesServicer
-from flota.v1.front_door import report_interval
 from flota.v1.objects_pb2 import Service
+from flota.v1.reverse_proxy import report_interval
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeState, TaskState
 

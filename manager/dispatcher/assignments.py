@@ -3,7 +3,7 @@
 A node needs its own tasks; the secrets, configs and networks that those of them need which have not ended; and, for
 each such network, every peer and service on it, wherever they are. While any service publishes a port in ingress mode,
 every node that is not DOWN needs the ingress network too, and is a peer on it itself (entry_nodes.py): published ports
-are answered everywhere. front_doors.py says what their front doors need besides. Each of these things has a key:
+are answered everywhere. reverse_proxies.py says what their front doors need besides. Each of these things has a key:
 
     ("task", id)  ("secret", id)  ("config", id)  ("network", id)  ("service", network, id)  ("peer", network, task)
 
@@ -21,10 +21,7 @@ from typing import NamedTuple
 
 from flota.manager.confirmations import is_asked
 from flota.manager.dispatcher.networks.entry_nodes import EntryNodes
-from flota.manager.dispatcher.networks.front_doors import FrontDoors
-from flota.manager.dispatcher.networks.front_doors import Key as Key
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
-from flota.manager.dispatcher.networks.nodes_apart import NodesApart
 from flota.manager.dispatcher.networks.peers import (
     Endpoint,
     as_sent,
@@ -37,6 +34,9 @@ from flota.manager.dispatcher.networks.peers import (
     services_of,
     without_restricted_ports,
 )
+from flota.manager.dispatcher.networks.reverse_proxies import Key as Key
+from flota.manager.dispatcher.networks.reverse_proxies import ReverseProxies
+from flota.manager.dispatcher.networks.tunnel_isolation import NodesApart
 from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.store import Event, ReadTables
 from flota.specs.dashboard import as_service
@@ -109,7 +109,7 @@ class Assignments:
         self._publishing: set[str] = set()
         self._able: set[str] = set()
         self._entries = EntryNodes()
-        self._doors = FrontDoors(self._hold, self._release)
+        self._doors = ReverseProxies(self._hold, self._release)
         self._wan = WanNodes(lambda nodes, keys: touch(nodes, keys, Urgency.SPREAD))
         self._apart = NodesApart()
         self._macs = NodeMacs()

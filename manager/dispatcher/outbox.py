@@ -12,7 +12,7 @@ import math
 from collections.abc import AsyncIterator, Iterable, Iterator
 
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
-from flota.manager.dispatcher.loop_share import LoopShare
+from flota.manager.dispatcher.loop_rate_limit import LoopShare
 from flota.manager.dispatcher.metrics import CHANGES, MESSAGES
 from flota.rpc.errors import FlotaError
 from flota.v1.dispatcher_pb2 import AssignmentChange, AssignmentsMessage

@@ -19,10 +19,10 @@ from flota.manager.clock import Clock, seconds
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
 from flota.manager.dispatcher.attachment_tasks import take_place
 from flota.manager.dispatcher.identity.clones import Clones, Machine
-from flota.manager.dispatcher.identity.namesakes import Namesakes, is_new
+from flota.manager.dispatcher.identity.duplicate_hostnames import Namesakes, is_new
 from flota.manager.dispatcher.images.access import ImageAccess
 from flota.manager.dispatcher.liveness.presence import RESTART_WITHIN, TOLD_WITHIN, Presence
-from flota.manager.dispatcher.loop_share import LoopShare
+from flota.manager.dispatcher.loop_rate_limit import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
 from flota.manager.dispatcher.networks.connection_draining import ConnectionDraining
 from flota.manager.dispatcher.node_writer import NodeWriter, State, StatusChange
@@ -31,8 +31,8 @@ from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.session_contents import SessionContents, affects_sessions
 from flota.manager.dispatcher.status import StatusWriter, Update
-from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, WatchClosed, Watcher
+from flota.manager.time_slicing import go_through
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.specs.networks.ip_versions import mismatch_at_join

@@ -9,9 +9,7 @@ from typing import Any
 from flota.base.background import TaskGroup
 from flota.base.wall_time import seconds_until
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.nodecalls.port_trials import asker_of, own_ports_by_asker, ports_of
-from flota.manager.nodecalls.refusals import refusals_of
-from flota.manager.nodecalls.trials import (
+from flota.manager.nodecalls.network_probes import (
     as_seen_by,
     failed_trials,
     may_probe,
@@ -19,6 +17,8 @@ from flota.manager.nodecalls.trials import (
     trials_of,
     without_passing_tasks,
 )
+from flota.manager.nodecalls.policy_denials import refusals_of
+from flota.manager.nodecalls.port_probes import asker_of, own_ports_by_asker, ports_of
 from flota.manager.operations.lookup import find
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller

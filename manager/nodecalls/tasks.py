@@ -9,8 +9,8 @@ from google.protobuf.message import Message
 from flota.manager.access.permissions import is_admin, needs_role
 from flota.manager.access.task_rights import check_entry, check_own_task
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.nodecalls.finding import ready_task, running_task
-from flota.manager.nodecalls.rounds import Rounds
+from flota.manager.nodecalls.task_lookup import ready_task, running_task
+from flota.manager.nodecalls.task_stats import Rounds
 from flota.manager.store import ReadTables, Store
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument, Unsupported

@@ -3,9 +3,9 @@
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, InvalidArgument
 from flota.specs.constraints import reservations_named
+from flota.specs.enum_names import word
 from flota.specs.limits import ALL_OF_NODE
 from flota.specs.services.worker_features import needed_feature
-from flota.specs.words import word
 from flota.v1 import features
 from flota.v1.network_options import BRIDGE, PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Service

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-from flota.manager.operations.claims import Claims
+from flota.manager.operations.reference_locks import Claims
 from flota.manager.operations.references import publishes
 from flota.manager.store import Transaction
 from flota.manager.store.references import (
@@ -28,8 +28,8 @@ from flota.specs.dashboard import host_of
 from flota.specs.image_ownership import image_key
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
-from flota.v1.front_door import CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
+from flota.v1.reverse_proxy import CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.task_states import is_replica, is_wanted
 
 _NAMED = 10

@@ -15,9 +15,9 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from flota.specs.errors import did_you_mean
 from flota.specs.notifications import ALL, CHOICES, DEPLOYED, HEARTBEAT, PAGERS
 from flota.v1 import features
-from flota.v1.front_door import NOTIFIER, PURPOSE
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Secret
+from flota.v1.reverse_proxy import NOTIFIER, PURPOSE
 
 MAX_NOTIFIERS, MAX_URL = 32, 8192
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,39}")

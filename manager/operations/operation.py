@@ -10,9 +10,9 @@ from typing import TypeVar
 from flota.manager.access.audit import Action, Audit
 from flota.manager.access.owners import current_rights
 from flota.manager.clock import Clock
-from flota.manager.operations.claims import Claim, Claims
-from flota.manager.operations.growth import DiskFull, refuse_growth
-from flota.manager.operations.pins import Registry, pin_all, resolve
+from flota.manager.operations.full_disk import DiskFull, refuse_growth
+from flota.manager.operations.image_pins import Registry, pin_all, resolve
+from flota.manager.operations.reference_locks import Claim, Claims
 from flota.manager.operations.registries import check_allowed
 from flota.manager.operations.rules import check_image
 from flota.manager.operations.signatures import Proofs, Unproven, Wanted, prove
@@ -43,7 +43,7 @@ class Operations:
     audit: Audit | None = None
     # HOST:PORT of each manager: Raft knows them, the store does not.
     manager_addresses: Callable[[], Sequence[str]] = tuple
-    # Whether Raft writes to its reserved space; see growth.py.
+    # Whether Raft writes to its reserved space; see full_disk.py.
     is_disk_full: Callable[[], bool] = lambda: False
     claims: Claims = field(default_factory=Claims)
     # See `Operation.serialize`. Only the leader writes, so a lock in memory is enough.

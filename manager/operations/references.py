@@ -6,7 +6,7 @@ time the service is there.
 
 from typing import TypeVar
 
-from flota.manager.operations.claims import Claim
+from flota.manager.operations.reference_locks import Claim
 from flota.manager.operations.rules import check_files
 from flota.manager.store import Transaction, View
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound

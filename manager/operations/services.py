@@ -16,12 +16,12 @@ from flota.manager.operations import runs
 from flota.manager.operations.admission import check_enforceable, check_known_to_all, check_ports_free
 from flota.manager.operations.backup_targets import require_targets
 from flota.manager.operations.load import keep_scale, scale_rollback_target
-from flota.manager.operations.logins import login_for
 from flota.manager.operations.lookup import find
 from flota.manager.operations.name_claims import claim_names
 from flota.manager.operations.operation import Operation, check_version
 from flota.manager.operations.references import resolve
 from flota.manager.operations.registries import check_registry_allowed
+from flota.manager.operations.registry_logins import login_for
 from flota.manager.operations.revisions import go_to, is_scaling, record, revision_of
 from flota.manager.operations.rollbacks import has_unsigned_target
 from flota.manager.operations.routes import check_routes_free
@@ -38,7 +38,7 @@ from flota.specs.rollout.canaries import comparison
 from flota.specs.rules.routes import route_key
 from flota.specs.services.service_tasks import is_job, is_outdated, is_scheduled
 from flota.v1 import features
-from flota.v1.made_up_names import made_up_name
+from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec

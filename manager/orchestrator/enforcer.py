@@ -14,8 +14,8 @@ from flota.manager.availability import availability
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
 from flota.manager.orchestrator.decision_log import ENFORCER
-from flota.manager.orchestrator.leaving import has_limit_per_node
-from flota.manager.orchestrator.own_spec import fits_its_node
+from flota.manager.orchestrator.relocation_policy import has_limit_per_node
+from flota.manager.orchestrator.task_version import fits_its_node
 from flota.manager.orchestrator.tasks import is_news_for_tasks, serves, wanted
 from flota.manager.scheduler.demand import GenericPool
 from flota.manager.store import Event, ReadTables, Store
@@ -23,7 +23,7 @@ from flota.manager.volumes.homes import read_elsewhere
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.constraints import node_fits
 from flota.specs.defaults import mode_of
-from flota.specs.order import creation_order
+from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState

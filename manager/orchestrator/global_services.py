@@ -6,8 +6,8 @@ so leaves a pending task on each node of another one.
 """
 
 from flota.manager.availability import availability
-from flota.manager.orchestrator.own_spec import awaits_update, version_for_new_slots
 from flota.manager.orchestrator.slots import Decision, World, by_slot, drop, end_trials, fill, give_up, reconcile
+from flota.manager.orchestrator.task_version import awaits_update, version_for_new_slots
 from flota.manager.orchestrator.tasks import must_leave
 from flota.manager.orchestrator.update import updater
 from flota.specs.node_names import node_name

@@ -16,11 +16,11 @@ from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
 from flota.manager.confirmations import asked
 from flota.manager.orchestrator import dependencies, global_services, jobs, one_offs, replicated, runs
-from flota.manager.orchestrator.equipment import Equipment
+from flota.manager.orchestrator.inline_scheduling import Equipment
 from flota.manager.orchestrator.lost_nodes import returned
-from flota.manager.orchestrator.own_spec import updated_in_place
 from flota.manager.orchestrator.rollout import gate
 from flota.manager.orchestrator.slots import Decision, World, drop
+from flota.manager.orchestrator.task_version import updated_in_place
 from flota.manager.orchestrator.tasks import is_gone, is_news_for_tasks
 from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Event, ReadTables, Store

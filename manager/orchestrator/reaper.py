@@ -11,13 +11,13 @@ from itertools import islice
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, seconds
 from flota.manager.orchestrator.relocation import failed_to_move
-from flota.manager.orchestrator.update.verdicts import witness
+from flota.manager.orchestrator.update.verdicts import first_new_task
 from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR
-from flota.manager.steps import do_at_once
 from flota.manager.store import Event, ReadTables, Store
+from flota.manager.time_slicing import do_at_once
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.specs.order import creation_order, slot_order
 from flota.specs.services.service_tasks import is_job, is_scheduled
+from flota.specs.sort_keys import creation_order, slot_order
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_one_off, is_terminal
@@ -89,7 +89,7 @@ def _still_needed(service: Service, slot: Sequence[Task]) -> set[str]:
     if resumed:
         # A resumed task ranks after its replacement, although it was created earlier.
         needed.add(max(resumed, key=slot_order).id)
-    if (first := witness(service, slot)) is not None:
+    if (first := first_new_task(service, slot)) is not None:
         needed.add(first.id)
     if is_job(service):
         needed |= {task.id for task in slot if task.status.state == TaskState.TASK_STATE_COMPLETE}

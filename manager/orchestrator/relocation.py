@@ -1,11 +1,13 @@
 """Moves running tasks to other nodes, in their service's update order and at its pace.
 
-Moves for drains, reboots and evictions begin here (leaving.py says which), a rebalance's in rebalance/loop.py. The new
+Moves for drains, reboots and evictions begin here (relocation_policy.py says which), a rebalance's in
+rebalance/loop.py. The new
 task (`Task.moves`) is on standby until it has a node and its turn has come: at most `parallelism` slots are changing at
 a time, by a move or by an update, and each counts for `delay` after its new task runs.
 
 - stop-first: the old task is told to stop, and the restart rules start the new one when it has.
-- start-first: the new task starts, and the old one stops when that has started (started.py). If the new one fails, the
+- start-first: the new task starts, and the old one stops when that has started (start_time.py). If the new one fails,
+the
   old one runs on: a drain or an eviction tries again after the restart delay, a rebalance does not.
 
 Pure. Only replicated services move: a global service's task belongs to its node. (Docker's drain stops all tasks at
@@ -18,8 +20,7 @@ from flota.manager.availability import awaits_reboot
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import MOVE, short
-from flota.manager.orchestrator.leaving import is_moved, starts_first
-from flota.manager.orchestrator.own_spec import awaits_gate
+from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.restart import (
     ended_by_itself,
     ran_for,
@@ -30,7 +31,8 @@ from flota.manager.orchestrator.restart import (
     why_ended,
 )
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, successor_of
-from flota.manager.orchestrator.started import monitor_of, ran_since
+from flota.manager.orchestrator.start_time import monitor_of, ran_since
+from flota.manager.orchestrator.task_version import awaits_gate
 from flota.manager.orchestrator.tasks import has_no_room, wanted
 from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan

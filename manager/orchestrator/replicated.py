@@ -5,9 +5,9 @@ manager/orchestrator/replicated.
 """
 
 from flota.manager.orchestrator import relocation
-from flota.manager.orchestrator.own_spec import version_for_new_slots
 from flota.manager.orchestrator.scale_down import keep_order
 from flota.manager.orchestrator.slots import Decision, Key, World, by_slot, drop, fill, reconcile
+from flota.manager.orchestrator.task_version import version_for_new_slots
 from flota.manager.orchestrator.update import updater
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service

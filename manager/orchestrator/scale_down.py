@@ -3,8 +3,8 @@
 from collections import Counter
 
 from flota.manager.orchestrator.slots import Slot, World, has_ended
-from flota.manager.orchestrator.started import ran_since
-from flota.manager.orchestrator.tasks import has_no_room, is_heard, serves
+from flota.manager.orchestrator.start_time import ran_since
+from flota.manager.orchestrator.tasks import has_no_room, is_node_ready, serves
 from flota.manager.volumes.homes import local_volumes, own_home
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
@@ -49,7 +49,7 @@ def _use(task: Task, world: World) -> int:
         return _NO_NODE
     if not serves(task):
         return _ENDED if has_ended(task, world) or task.restarts.short_runs else _STARTS
-    if task.status.unready or not is_heard(node):
+    if task.status.unready or not is_node_ready(node):
         return _UNREACHABLE
     if task.restarts.short_runs and world.now - ran_since(task) < STABLE_AFTER:
         return _CRASHES

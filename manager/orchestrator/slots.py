@@ -14,9 +14,8 @@ from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
 from flota.manager.confirmations import is_asked, is_confirmed
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
-from flota.manager.orchestrator.leaving import is_moved, leaves_with_its_volume
 from flota.manager.orchestrator.lost_nodes import replacing
-from flota.manager.orchestrator.own_spec import awaits_gate, version_for
+from flota.manager.orchestrator.relocation_policy import is_moved, leaves_with_its_volume
 from flota.manager.orchestrator.restart import (
     may_start_at,
     no_restart_in_words,
@@ -28,12 +27,13 @@ from flota.manager.orchestrator.restart import (
     waits,
     why_ended,
 )
-from flota.manager.orchestrator.started import ran_since, started_at
+from flota.manager.orchestrator.start_time import ran_since, started_at
+from flota.manager.orchestrator.task_version import awaits_gate, version_for
 from flota.manager.orchestrator.tasks import (
     Desired,
     has_no_room,
     is_gone,
-    is_heard,
+    is_node_ready,
     must_leave,
     new_task,
     serves,
@@ -42,9 +42,9 @@ from flota.manager.orchestrator.tasks import (
 )
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import ReadTables
-from flota.specs.order import slot_order
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
+from flota.specs.sort_keys import slot_order
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
@@ -115,7 +115,7 @@ class Decision:
         return False
 
     def has_started(self, task: Task, monitor: float, world: World) -> bool:
-        """Whether the task may take another's place (started.py); if not, the decision is made again when it may."""
+        """Whether the task may take another's place (start_time.py); if not, the decision is made again when it may."""
         at = started_at(task, monitor)
         if at is None:
             return False
@@ -283,7 +283,7 @@ def _is_settled(task: Task, world: World) -> bool:
     if not serves(task) or task.on_trial or task.evicted:
         return False
     node = world.node(task.node_id)
-    return is_heard(node) and not must_leave(node)
+    return is_node_ready(node) and not must_leave(node)
 
 
 def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> float:

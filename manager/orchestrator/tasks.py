@@ -175,6 +175,6 @@ def may_run(task: Task, node: Node | None) -> bool:
     return node is not None and not (node.status.state == NodeState.NODE_STATE_DOWN and is_given_up(node))
 
 
-def is_heard(node: Node | None) -> bool:
+def is_node_ready(node: Node | None) -> bool:
     """Whether what the store says of the node's tasks is up to date."""
     return node is not None and node.status.state == NodeState.NODE_STATE_READY

@@ -22,7 +22,6 @@ import structlog
 from flota.base.background import TaskGroup, essential
 from flota.manager.raft import bootstrap, core, membership
 from flota.manager.raft.core import Config, Raft, Ready, Role
-from flota.manager.raft.finder import Finder
 from flota.manager.raft.incoming_snapshot import IncomingSnapshot
 from flota.manager.raft.interface import (
     MembershipRefused,
@@ -36,6 +35,7 @@ from flota.manager.raft.interface import (
 )
 from flota.manager.raft.log import RaftLog
 from flota.manager.raft.log_writer import LogWriter
+from flota.manager.raft.member_discovery import Finder
 from flota.manager.raft.membership_service import GroupChanges
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.proposals import Proposals

@@ -23,9 +23,9 @@ from cryptography.exceptions import InvalidTag
 from flota.base.durable_files import sync_directory
 from flota.base.small_files import write_all
 from flota.base.stored import newer, release
+from flota.manager.raft.disk_reserve import Reserve
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt
-from flota.manager.raft.reserve import Reserve
 from flota.v1.raft_pb2 import LogFileHeader
 
 VERSION = 1

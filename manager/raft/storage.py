@@ -21,7 +21,7 @@ from pathlib import Path
 
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.stored import Unreadable, existing, json_text, read_json
-from flota.manager.raft import reserve
+from flota.manager.raft import disk_reserve
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.files import settle
 from flota.manager.raft.interface import StorageCorrupt
@@ -69,7 +69,7 @@ class Storage:
         self._hard_state = HardState()
         # Index of the snapshot that has replaced all records so far, which the next record must say; 0: none has.
         self._restored = 0
-        # Whether the disk was too full to refill the reserve (reserve.py), so that records use it up.
+        # Whether the disk was too full to refill the reserve (disk_reserve.py), so that records use it up.
         self.is_on_reserve = False
 
     @classmethod
@@ -206,7 +206,7 @@ class Storage:
         try:
             if self._writer is None:
                 if self._segments:
-                    reserve.release(self._segments[-1].path)
+                    disk_reserve.release(self._segments[-1].path)
                 self._writer = SegmentWriter(self._log_directory, self._next_number, self.keys)
                 self._segments.append(_Segment(self._writer.path))
                 # At once: another writer may be waiting for the space that was just released.

@@ -155,7 +155,7 @@ class RaftTransport:
         self.servicer = TransportServicer(node_id, lambda: self.addresses(connected=True))
         self._own: Receiver | None = None
         self._peers: dict[int, _Peer] = {}
-        # As the configuration has them; and where some were found instead (finder.py), until that changes.
+        # As the configuration has them; and where some were found instead (member_discovery.py), until that changes.
         self._members: dict[int, Member] = {}
         self._found: dict[int, str] = {}
         self._tasks: TaskGroup | None = None

@@ -12,7 +12,7 @@ from google.protobuf.empty_pb2 import Empty
 from flota.base.background import to_the_end
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations import Operations
-from flota.manager.recovery import holds, planning, replacements
+from flota.manager.recovery import held_services, planning, replacements
 from flota.manager.recovery.placement import name_for, node_for
 from flota.manager.store import Transaction, WatchClosed
 from flota.manager.volumes.backups.calls import BackupCalls
@@ -171,7 +171,9 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         await self._recovery()
         now, rng, missing = self._operations.clock.now(), self._operations.rng, set(request.missing_images)
         for id in [service.id for service in self._store.services]:
-            await self._store.update(partial(holds.release, service_id=id, missing_images=missing, now=now, rng=rng))
+            await self._store.update(
+                partial(held_services.release, service_id=id, missing_images=missing, now=now, rng=rng)
+            )
 
         def start(tx: Transaction, recovery: Recovery) -> None:
             recovery.started = True

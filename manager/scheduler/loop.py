@@ -23,20 +23,20 @@ from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand, bound_volumes
 from flota.manager.scheduler.flapping import avoided_by, avoiding, has_time
-from flota.manager.scheduler.kept_room import KeptRoom
 from flota.manager.scheduler.metrics import DECISIONS, LATENCY, PASS
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.placement import Group, Outcome, Placed, Placement, Why
-from flota.manager.scheduler.successions import Successions, waits_for_addresses
-from flota.manager.steps import go_through, sorted_in_steps
+from flota.manager.scheduler.replacement_fit import Successions, waits_for_addresses
+from flota.manager.scheduler.slot_reservations import KeptRoom
 from flota.manager.store import Event, Store, StoreError, Transaction
+from flota.manager.time_slicing import go_through, sorted_in_steps
 from flota.manager.volumes import homes
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.node_names import node_name
-from flota.specs.order import creation_order
 from flota.specs.ownership import queue_owner
+from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.store_pb2 import StoreAction

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from flota.manager.availability import availability, stable_from
 from flota.manager.clock import seconds
 from flota.manager.scheduler.demand import Demand, GenericPool, Port, counted_as, host_ports
-from flota.manager.scheduler.sides import Sides
+from flota.manager.scheduler.network_partitions import Sides
 from flota.specs.constraints import is_admitted, node_fits
 from flota.specs.networks.required_tunnels import ALONE, standing_of
 from flota.specs.node_memory import allocatable
-from flota.specs.order import creation_order
+from flota.specs.sort_keys import creation_order
 from flota.v1 import features
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Cluster, Node, Task

@@ -1,7 +1,7 @@
 """The index of references: which stored objects use a secret, config, network, image or user. Pure.
 
 Each kind in FIELDS has the store's index INDEX, whose keys are (what is referred to, its id or name). A field that
-refers to one of these needs a row here; tests/unit/store/test_references.py finds those that lack one.
+refers to one of these needs a row here; tests/unit/manager/store/test_references.py finds those that lack one.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Mapping

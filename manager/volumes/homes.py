@@ -19,8 +19,8 @@ from flota.manager.volumes import external_volumes, forgotten_copies, lineages, 
 from flota.manager.volumes.planned_targets import backup_targets
 from flota.specs.constraints import task_fits
 from flota.specs.node_names import node_name
-from flota.specs.order import slot_order
 from flota.specs.services.task_templates import expand
+from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_only_writer, lasting_volumes, on_loss, written_alone
 from flota.v1 import features

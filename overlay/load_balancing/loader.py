@@ -14,7 +14,7 @@ from flota.overlay.kernel.conntrack import end_connections
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.load_balancing import messages as balance_rules
 from flota.overlay.load_balancing import rules as balance
-from flota.overlay.load_balancing.growth import may_wait
+from flota.overlay.load_balancing.reload_pacing import may_wait
 from flota.overlay.load_balancing.rules import Balance, Rows
 
 

@@ -14,9 +14,9 @@ from flota.overlay.errors import OverlayError
 from flota.overlay.firewall.rules import remove_table
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.threads import NamespaceThreads
+from flota.overlay.kernel_errors import applying
 from flota.overlay.model import Model
 from flota.overlay.policy import rules as policy
-from flota.overlay.refusals import applying
 from flota.v1.checks_pb2 import ListRefusalsResponse
 from flota.v1.objects_pb2 import Task
 

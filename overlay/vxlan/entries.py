@@ -11,7 +11,7 @@ from flota.overlay.firewall import rules as firewall
 from flota.overlay.kernel import libnftables, namespaces, netlink
 from flota.overlay.kernel.links import default_route, family, mark_rule, mark_rule_removal, table_removal
 from flota.overlay.kernel.netlink import Message, RouteSocket
-from flota.overlay.refusals import run_all
+from flota.overlay.kernel_errors import run_all
 from flota.overlay.vxlan.forwarding import Forwarding, ForwardingChange, difference
 from flota.overlay.vxlan.marks import assign, hop_of
 

@@ -58,7 +58,7 @@ from flota.overlay.kernel.netlink import Interface, RouteSocket
 from flota.overlay.kernel.rtnetlink import Attribute
 from flota.overlay.vxlan.entries import Entries
 from flota.overlay.vxlan.forwarding import Forwarding
-from flota.overlay.vxlan.refitting import set_mtu
+from flota.overlay.vxlan.mtu_change import set_mtu
 from flota.overlay.vxlan.renumbering import kept_gateways, prune_bridge, release_gateways, route_bridge
 from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, unfragmented_mtu, versions
 from flota.overlay.wireguard.keys import SMALLEST_MTU_IPV6

@@ -26,7 +26,7 @@ from flota.overlay.firewall.node_namespace import NodeNamespace
 from flota.overlay.kernel import namespaces
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.spare_namespaces import SpareNamespaces
-from flota.overlay.refusals import run_all
+from flota.overlay.kernel_errors import run_all
 from flota.overlay.vxlan.forwarding import Forwarding
 from flota.overlay.vxlan.renumbering import layout
 from flota.overlay.vxlan.segment import Segment

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from flota.base.background import cancel, lasting
 from flota.overlay.kernel.threads import KernelThread
+from flota.overlay.kernel_errors import applying
 from flota.overlay.model import Model
-from flota.overlay.refusals import applying
 from flota.overlay.vxlan.underlay import Underlay
 from flota.overlay.wireguard.key_rotation import Rotation
 from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys, newest

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from flota.base.wall_time import seconds_until, wall_time
-from flota.overlay.refusals import applying
+from flota.overlay.kernel_errors import applying
 from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys
 
 _log = structlog.get_logger("overlay")

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 
 from flota.stacks.compose.confidential import derived
 from flota.stacks.compose.interpolation import BadTemplate, Variables
-from flota.stacks.compose.notes import note, note_quotes
 from flota.stacks.compose.tree import Place
+from flota.stacks.compose.value_warnings import note, note_quotes
 from flota.stacks.errors import ComposeError
 
 _KEY = re.compile(r"(?:export[ \t]+)?([\w./\[\]-]+)[ \t]*")

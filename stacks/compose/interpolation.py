@@ -12,8 +12,8 @@ from collections.abc import Mapping
 
 from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.confidential import Confidential, derived
-from flota.stacks.compose.notes import note
 from flota.stacks.compose.tree import Items, Map, Place, Spot
+from flota.stacks.compose.value_warnings import note
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _OPERATOR = re.compile(r":?[-?+]")

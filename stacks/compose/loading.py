@@ -14,17 +14,17 @@ from typing import Any
 from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical.document import make_canonical
-from flota.stacks.compose.canonical.leaves import keeping_variables
+from flota.stacks.compose.canonical.simple_values import keeping_variables
 from flota.stacks.compose.confidential import Confidential, derived
 from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import is_to_be_read, may_read_files, read_text
-from flota.stacks.compose.finishing import finish, name_built_images
+from flota.stacks.compose.finalization import finish, name_built_images
 from flota.stacks.compose.interpolation import Variables, interpolate
 from flota.stacks.compose.merging import merge
-from flota.stacks.compose.notes import collecting
 from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.tree import Items, Map, Place, Spot, copy
 from flota.stacks.compose.validation import validate
+from flota.stacks.compose.value_warnings import collecting
 from flota.stacks.errors import ComposeError
 
 _SECTIONS = ("services", "networks", "volumes", "secrets", "configs")

@@ -14,9 +14,9 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
-from flota.stacks.compose.notes import NO_BREAK, WEB_SPACE, note_quotes
-from flota.stacks.compose.scanning import TabScanner
 from flota.stacks.compose.tree import Items, Map, Place, WrittenFloat, WrittenInt
+from flota.stacks.compose.value_warnings import NO_BREAK, WEB_SPACE, note_quotes
+from flota.stacks.compose.yaml_tabs import TabScanner
 from flota.stacks.errors import ComposeError
 
 MAX_CHARACTERS = 4 << 20

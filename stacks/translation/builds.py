@@ -10,7 +10,7 @@ from typing import Any
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
 from flota.specs.errors import did_you_mean
 from flota.stacks.compose.canonical.builds import SERVICE_CONTEXT, is_remote
-from flota.stacks.compose.finishing import name_built_images
+from flota.stacks.compose.finalization import name_built_images
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, Spot, copy
 from flota.stacks.translation.objects import data_of

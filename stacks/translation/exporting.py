@@ -10,7 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from flota.stacks.translation.back import (
+from flota.stacks.translation.names import NAMESPACE
+from flota.stacks.translation.to_compose import (
     Tree,
     mounts_of,
     network_tree,
@@ -21,7 +22,6 @@ from flota.stacks.translation.back import (
     unsupported,
     volume_tree,
 )
-from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.versions import name_of
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Config, Network

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_file_spec
 from flota.specs.rules.network import check_network
 from flota.stacks.compose.files import read_bytes
-from flota.stacks.compose.notes import note
 from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.value_warnings import note
 from flota.stacks.encodings import warning_of_mark
 from flota.stacks.fields import GENERATE
 from flota.stacks.translation.names import labels, object_name
-from flota.stacks.translation.refusals import FILE, NETWORK, refusing
+from flota.stacks.translation.spec_errors import FILE, NETWORK, refusing
 from flota.stacks.versions import GENERATED
 from flota.v1.network_options import MTU_OPTION
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec

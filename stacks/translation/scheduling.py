@@ -7,9 +7,9 @@ from typing import Any
 
 from flota.specs import constraints
 from flota.specs.defaults import PARALLELISM
+from flota.specs.enum_names import words
 from flota.specs.syntax.devices import GPU
 from flota.specs.syntax.ports import ALLOW, INTERFACE, PROXY_PROTOCOL, host_address
-from flota.specs.words import words
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.translation.gpus import gpu_count
 from flota.v1.specs_pb2 import ServiceSpec

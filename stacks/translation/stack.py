@@ -15,8 +15,8 @@ from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import left_to, routes_of_labels, traefik_labels, web_port
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.compose.loading import Project, explained
-from flota.stacks.compose.notes import collecting
 from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.value_warnings import collecting
 from flota.stacks.errors import ComposeError
 from flota.stacks.extension import LABELS, set_extension
 from flota.stacks.fields import EXTENSION, fill
@@ -27,11 +27,11 @@ from flota.stacks.translation.ignored import ignored_keys
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
 from flota.stacks.translation.objects import config_spec, network_spec, secret_spec
 from flota.stacks.translation.ordering import CONDITIONS, Cycle, in_order
-from flota.stacks.translation.refusals import SERVICE, refusing
 from flota.stacks.translation.scheduling import set_deploy
-from flota.v1.front_door import AUTH_ONLY
+from flota.stacks.translation.spec_errors import SERVICE, refusing
 from flota.v1.network_options import PREDEFINED
 from flota.v1.network_policy import parse_entry
+from flota.v1.reverse_proxy import AUTH_ONLY
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, NetworkAttachmentConfig, RestartPolicy
 

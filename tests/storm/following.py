@@ -16,9 +16,9 @@ from flota.stacks.records import unpack
 from flota.v1.following_pb2 import ListFollowedStacksRequest
 from flota.v1.stack_pb2 import GetStackRequest
 from tests.addresses import free_address
-from tests.cluster.following.repository import Repository
+from tests.cluster.git_sync.repository import Repository
 from tests.cluster.images.registry import Registry
-from tests.unit.images.making import MadeImage, tar
+from tests.unit.worker.images.making import MadeImage, tar
 
 _PERIOD = 25.0
 _COMPOSE = """

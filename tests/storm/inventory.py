@@ -7,7 +7,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from flota.lab import cgroups, layout, wire
+from flota.lab import cgroups, layout, network
 
 # How much more of each a process may have after a storm: pools and caches grow to a limit.
 _ALLOWED_GROWTH = {"descriptors": 40, "threads": 60, "MiB of memory": 100}
@@ -67,12 +67,12 @@ def _is_of_flota(path, node):
 
 
 def _links(pid):
-    links = json.loads(wire.inside(pid, ["ip", "-json", "-details", "link"]))
+    links = json.loads(network.inside(pid, ["ip", "-json", "-details", "link"]))
     return [f"of kind {link.get('linkinfo', {}).get('info_kind', link['link_type'])}" for link in links]
 
 
 def _rules(pid):
-    for entry in json.loads(wire.inside(pid, ["nft", "--json", "list", "ruleset"]))["nftables"]:
+    for entry in json.loads(network.inside(pid, ["nft", "--json", "list", "ruleset"]))["nftables"]:
         for kind, thing in entry.items():
             if "table" in thing:
                 yield f"firewall {kind}s of table {thing['table']}"

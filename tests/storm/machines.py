@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from unittest import mock
 
-from flota.lab import Lab, cgroups, kernel, layout, machine, wire
+from flota.lab import Lab, cgroups, kernel, layout, machine, network
 from tests.cluster import labs
 from tests.cluster.waiting import wait_until
 from tests.storm import image
@@ -115,7 +115,7 @@ class Machines:
         """The nodes lose power at the same time, and their disks lose the writes that were not synced."""
         # The end of a node's mount namespace does not flush its disk, because the storm still has it mounted.
         for node in nodes:
-            wire.cut(self._switch(), node)
+            network.cut(self._switch(), node)
         machine.kill(self._lab.name, nodes)
         for node in nodes:
             self.disks[node].lose_power()
@@ -141,11 +141,11 @@ class Machines:
     def losing_packets(self, node, percent):
         rules = "".join(f'{side} "{node}" numgen random mod 100 < {percent} drop; ' for side in ("iifname", "oifname"))
         table = f"table bridge loss {{ chain forward {{ type filter hook forward priority 0; {rules}}}; }}"
-        wire.inside(self._switch(), ["nft", table])
+        network.inside(self._switch(), ["nft", table])
         try:
             yield
         finally:
-            wire.inside(self._switch(), ["nft", "delete table bridge loss"])
+            network.inside(self._switch(), ["nft", "delete table bridge loss"])
 
     @contextmanager
     def limited_memory(self, node, spare):

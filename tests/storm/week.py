@@ -15,13 +15,13 @@ from typing import NamedTuple
 
 from flota.lab import busybox
 from tests.addresses import free_address
-from tests.cluster.following.repository import Repository
+from tests.cluster.git_sync.repository import Repository
 from tests.cluster.images.registry import Registry
 from tests.storm import checks
 from tests.storm.record import Record, now
 from tests.storm.storm import Storm, repeated
 from tests.storm.workloads import PSQL, WORKLOADS
-from tests.unit.images.making import MadeImage, tar
+from tests.unit.worker.images.making import MadeImage, tar
 
 # Seconds after its last heartbeat for which a container counts as running.
 _HEARTBEAT_TIMEOUT = 4.0

@@ -1,10 +1,12 @@
-"""The structure that docs/rooms.md promises: rooms import downwards only, and every list of them agrees."""
+"""The structure that docs/architecture.md promises: packages import downwards only, and every list of them agrees."""
 
 import ast
 import functools
 import graphlib
 import importlib
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -14,7 +16,7 @@ from flota.former_names import MOVED as FORMER_NAMES
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = {f"flota.{init.parent.name}": init.parent.resolve() for init in ROOT.glob("flota/*/__init__.py")}
 
-# What each room may import beside itself. The table in docs/rooms.md says the same to people.
+# What each package may import beside itself. The table in docs/architecture.md says the same to people.
 MAY_IMPORT = {
     "flota.v1": set(),
     "flota.base": {"flota.v1"},
@@ -23,40 +25,41 @@ MAY_IMPORT = {
     "flota.stacks": {"flota.specs", "flota.v1"},
     "flota.templates": set(),
     "flota.overlay": {"flota.rpc", "flota.v1"},
-    "flota.door": {"flota.rpc", "flota.v1"},
-    "flota.worker": {"flota.door", "flota.overlay", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
+    "flota.reverse_proxy": {"flota.rpc", "flota.v1"},
+    "flota.worker": {"flota.reverse_proxy", "flota.overlay", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.manager": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
-    "flota.node": {"flota.door", "flota.manager", "flota.worker", "flota.overlay", "flota.rpc", "flota.v1"},
+    "flota.node": {"flota.reverse_proxy", "flota.manager", "flota.worker", "flota.overlay", "flota.rpc", "flota.v1"},
     "flota.lab": {"flota.worker", "flota.rpc", "flota.v1"},
     "flota.simulation": {"flota.manager", "flota.stacks", "flota.specs", "flota.v1"},
-    "flota.gateway": {"flota.specs", "flota.rpc", "flota.v1"},
+    "flota.docker_api": {"flota.specs", "flota.rpc", "flota.v1"},
     "flota.client": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.checkout": {"flota.client", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.dashboard": {"flota.client", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.cli": {"flota.client", "flota.stacks", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
 }
-for room, below in MAY_IMPORT.items():
-    if room == "flota.rpc" or "flota.rpc" in below:
+for package, below in MAY_IMPORT.items():
+    if package == "flota.rpc" or "flota.rpc" in below:
         below.add("flota.base")
 
 # Names that programs of others import: each says only where its content is now.
 MOVED = {"flota/node/lab/__init__.py", "proto/flota/v1/security_options.py", "proto/flota/v1/service_defaults.py"}
 
 # Commands that run another front end.
-ALSO = {"flota/cli/commands/migrate.py": {"flota.gateway"}, "flota/cli/commands/dashboard.py": {"flota.dashboard"}}
+ALSO = {"flota/cli/commands/migrate.py": {"flota.docker_api"}, "flota/cli/commands/dashboard.py": {"flota.dashboard"}}
 
-# The order inside a room, from the bottom. A module imports only from its own entry and earlier ones. An entry covers
+# The order inside a package, from the bottom. A module imports only from its own entry and earlier ones. An entry
+# covers
 # everything below its name that has no entry of its own.
 LAYERS = {
     "flota.manager": """
-        clock steps store raft routing autolock availability task_status watch_loop loop_health keyed_controller
+        clock time_slicing store raft routing autolock availability task_status watch_loop loop_health keyed_controller
         confirmations
         ca access bootstrap
         scheduler.demand volumes.users volumes.external_volumes volumes.lineages volumes.lost_volumes
         volumes.forgotten_copies volumes.planned_targets volumes.homes scheduler
         orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
         allocator.addresses allocator.networks
-        controllers.acme.dns_command controllers.acme.facts controllers.acme.settings
+        controllers.acme.dns_command controllers.acme.certificate_info controllers.acme.settings
         operations changes allocator orchestrator dispatcher nodecalls logbroker volumes recovery controllers
         problems controllers.notifications control metrics
         stored_times clock_steps leader_loops leadership process __main__
@@ -65,16 +68,18 @@ LAYERS = {
         chroot labels metrics overlayfs private_directories tars engine_events engine_metrics kept_packages
         saved_conditions saved_networks agent logs images.json_documents images.config
         runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
-        runtime.shares runtime.user_namespace
-        images volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.marks volumes.identities
+        runtime.network_shares runtime.user_namespace
+        images volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.storage_markers
+        volumes.identities
         volumes.filling volumes.origins
         volumes.store volumes.leases
-        runtime volumes tasks disk verification building calls standalone
-        addresses autonomy container_metrics handover load memory enrolment process __main__
+        runtime volumes tasks disk restore_tests building calls standalone
+        floating_addresses local_failure_detection container_metrics handover
+        load_reports memory cluster_components process __main__
     """.split(),  # noqa: SIM905
 }
 
-# Programs of other rooms that a room starts as child processes. An import check cannot see these dependencies.
+# Programs of other packages that a package starts as child processes. An import check cannot see these dependencies.
 STARTS = {
     "flota.cli": {"flota.lab", "flota.node", "flota.simulation"},
     "flota.lab": {"flota.cli", "flota.node"},
@@ -98,26 +103,35 @@ def imports_of(file: Path) -> set[str]:
 @functools.cache
 def modules() -> dict[str, Path]:
     return {
-        ".".join((room, *file.relative_to(folder).with_suffix("").parts)).removesuffix(".__init__"): file
-        for room, folder in FOLDERS.items()
+        ".".join((package, *file.relative_to(folder).with_suffix("").parts)).removesuffix(".__init__"): file
+        for package, folder in FOLDERS.items()
         for file in folder.rglob("*.py")
     }
 
 
-def room_of(module: str) -> str:
+def package_of(module: str) -> str:
     return ".".join(module.split(".")[:2])
 
 
-def test_every_room_is_known_in_every_list() -> None:
+def test_every_package_is_known_in_every_list() -> None:
     assert set(FOLDERS) == set(MAY_IMPORT)
-    table = (ROOT / "docs/rooms.md").read_text()
-    for room in MAY_IMPORT:
-        assert f"`{room}`" in table
+    table = (ROOT / "docs/architecture.md").read_text()
+    for package in MAY_IMPORT:
+        assert f"`{package}`" in table
 
 
 def test_former_import_names_give_the_current_modules() -> None:
-    for former, current in {**FORMER_NAMES, "manager.acme.loop": "manager.controllers.acme.loop"}.items():
+    for former, current in {**FORMER_NAMES, "gateway.endpoints.exec": "docker_api.endpoints.exec"}.items():
         assert importlib.import_module(f"flota.{former}") is importlib.import_module(f"flota.{current}")
+
+
+def test_an_older_daemon_can_start_a_program_by_its_former_name() -> None:
+    old, new = (
+        subprocess.run([sys.executable, "-P", "-m", name, "--help"], input=b"", capture_output=True, timeout=60)
+        for name in ("flota.gateway", "flota.docker_api")
+    )
+    assert (old.returncode, old.stdout) == (new.returncode, new.stdout)
+    assert old.stdout
 
 
 def test_flota_uses_no_former_import_names() -> None:
@@ -126,41 +140,41 @@ def test_flota_uses_no_former_import_names() -> None:
     assert [module for module in used if f"{module}.".startswith(former)] == []
 
 
-@pytest.mark.parametrize("room", sorted(MAY_IMPORT))
-def test_imports_point_down(room: str) -> None:
+@pytest.mark.parametrize("package", sorted(MAY_IMPORT))
+def test_imports_point_down(package: str) -> None:
     wrong = [
         f"{file.relative_to(ROOT)} imports {module}"
-        for file in sorted((ROOT / FOLDERS[room]).rglob("*.py"))
+        for file in sorted((ROOT / FOLDERS[package]).rglob("*.py"))
         for module in sorted(imports_of(file))
-        if room_of(module) not in MAY_IMPORT[room] | {room} | ALSO.get(str(file.relative_to(ROOT)), set())
+        if package_of(module) not in MAY_IMPORT[package] | {package} | ALSO.get(str(file.relative_to(ROOT)), set())
         and str(file.relative_to(ROOT)) not in MOVED
     ]
     assert wrong == []
 
 
-@pytest.mark.parametrize("room", sorted(LAYERS))
-def test_imports_inside_a_room_follow_the_order_of_its_folders(room: str) -> None:
+@pytest.mark.parametrize("package", sorted(LAYERS))
+def test_imports_inside_a_package_follow_the_order_of_its_folders(package: str) -> None:
     def layer(module: str) -> int:
-        entries = [entry for entry in LAYERS[room] if f"{module}.".startswith(f"{room}.{entry}.")]
+        entries = [entry for entry in LAYERS[package] if f"{module}.".startswith(f"{package}.{entry}.")]
         assert entries, f"{module} has no entry in LAYERS"
-        return LAYERS[room].index(max(entries, key=len))
+        return LAYERS[package].index(max(entries, key=len))
 
     wrong = [
         f"{module} imports {imported}"
         for module, file in modules().items()
-        if module.startswith(f"{room}.")
+        if module.startswith(f"{package}.")
         for imported in sorted(imports_of(file))
-        if room_of(imported) == room and layer(imported) > layer(module)
+        if package_of(imported) == package and layer(imported) > layer(module)
     ]
     assert wrong == []
 
 
-def test_rooms_start_only_the_listed_programs_of_other_rooms() -> None:
+def test_packages_start_only_the_listed_programs_of_other_packages() -> None:
     started: dict[str, set[str]] = {}
     for module, file in modules().items():
         for program in re.findall(r'"-m",\s+"(flota\.[\w.]+)"', file.read_text()):
-            if room_of(program) != room_of(module):
-                started.setdefault(room_of(module), set()).add(room_of(program))
+            if package_of(program) != package_of(module):
+                started.setdefault(package_of(module), set()).add(package_of(program))
     assert started == STARTS
 
 
@@ -183,9 +197,16 @@ def test_only_rpc_builds_channels_and_credentials() -> None:
     words = ("insecure_channel(", "secure_channel(", "ssl_channel_credentials(", "ssl_server_credentials(")
     wrong = [
         str(file.relative_to(ROOT))
-        for room, folder in FOLDERS.items()
-        if room not in ("flota.rpc", "flota.v1")
+        for package, folder in FOLDERS.items()
+        if package not in ("flota.rpc", "flota.v1")
         for file in (ROOT / folder).rglob("*.py")
         if any(word in file.read_text() for word in words)
     ]
     assert wrong == []
+
+
+def test_the_unit_tests_mirror_the_packages() -> None:
+    """`make quick` finds a package's tests by its path. Tests of the whole repository are at the top."""
+    unit = ROOT / "tests/unit"
+    folders = {file.parent.relative_to(unit) for file in unit.rglob("test_*.py")} - {Path("storm")}
+    assert sorted(str(folder) for folder in folders if not (ROOT / "flota" / folder / "__init__.py").exists()) == []

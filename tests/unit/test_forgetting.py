@@ -2,9 +2,9 @@
 
 import pytest
 
-from flota.door.model import Model as DoorModel
 from flota.overlay.liveness.readiness import Readiness
 from flota.overlay.model import Model
+from flota.reverse_proxy.model import Model as ProxyModel
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Network
 from tests.leftovers import tables_naming
@@ -22,7 +22,7 @@ _REMOVED = [
 _IDS = {"net", "web", "task"}
 
 
-@pytest.mark.parametrize("make", [Model, DoorModel, lambda: Readiness(lambda changes, complete: None)])
+@pytest.mark.parametrize("make", [Model, ProxyModel, lambda: Readiness(lambda changes, complete: None)])
 @pytest.mark.parametrize("complete", [False, True])
 def test_nothing_stays_of_a_removed_network(make, complete: bool) -> None:
     model = make()

@@ -34,8 +34,8 @@ from flota.worker.images.unpack import unpack
 from flota.worker.runtime import rootfs_paths
 from flota.worker.runtime.container import BadContainer
 from tests.bounded import bounded
-from tests.unit.images.making import entry, tar
-from tests.unit.images.signing import Signatures
+from tests.unit.worker.images.making import entry, tar
+from tests.unit.worker.images.signing import Signatures
 
 ROOT = Path(__file__).parents[2]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.machine import placing
+from flota.cli.machine import installation
 from flota.cli.packaging.libraries import files_below
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -41,12 +41,12 @@ def test_the_lowest_versions_are_those_that_the_generated_modules_ask_for() -> N
 
 
 def test_setup_places_units_that_start_this_program_and_does_it_once(tmp_path: Path) -> None:
-    written = placing.place(Path("/home/me/tools/flota/bin/flota"), tmp_path)
+    written = installation.place(Path("/home/me/tools/flota/bin/flota"), tmp_path)
     unit = tmp_path / "systemd/system/flota.service"
     assert {unit, tmp_path / "sysctl.d/60-flota.conf"} <= set(written)
     assert "\nExecStart=/home/me/tools/flota/bin/flota daemon\n" in unit.read_text()
-    assert placing.place(Path("/home/me/tools/flota/bin/flota"), tmp_path) == []
-    assert placing.place(Path("/opt/other/bin/flota"), tmp_path) == [p for p in written if p.suffix == ".service"]
+    assert installation.place(Path("/home/me/tools/flota/bin/flota"), tmp_path) == []
+    assert installation.place(Path("/opt/other/bin/flota"), tmp_path) == [p for p in written if p.suffix == ".service"]
 
 
 def test_setup_names_the_debian_packages_that_are_missing() -> None:
@@ -56,9 +56,9 @@ def test_setup_names_the_debian_packages_that_are_missing() -> None:
         # Removed, but for its configuration; and a library, which has its architecture in its name.
         return 1, "\n".join(["conmon config-files", "crun:amd64 installed", *lines])
 
-    assert placing.missing_packages(dpkg) == ["conmon", "nftables"]
+    assert installation.missing_packages(dpkg) == ["conmon", "nftables"]
     with pytest.raises(FileNotFoundError):
-        placing.missing_packages(lambda command: (127, "no such file"))
+        installation.missing_packages(lambda command: (127, "no such file"))
 
 
 @pytest.mark.parametrize(("refusals", "status"), [(2, 0), (99, 1)])
@@ -78,7 +78,7 @@ def test_the_install_script_waits_for_an_apt_that_is_busy(tmp_path: Path, refusa
 
 def test_the_package_leaves_forwarding_to_the_worker() -> None:
     """The worker limits forwarding to flota's networks only where it has turned it on (overlay/firewall/router.py)."""
-    texts = [text for path, text in placing.wanted_files(Path("flota")) if path.parent.name == "sysctl.d"]
+    texts = [text for path, text in installation.wanted_files(Path("flota")) if path.parent.name == "sysctl.d"]
     assert texts
     assert [line for text in texts for line in text.splitlines() if re.match(r"net\..*forward", line)] == []
 
@@ -113,7 +113,7 @@ for room in ("cli", "client", "dashboard", "specs", "stacks"):
     for found in pkgutil.walk_packages(importlib.import_module(f"flota.{room}").__path__, f"flota.{room}."):
         if not found.name.endswith("__main__"):
             importlib.import_module(found.name)
-import flota.gateway.swarm_reader, flota.simulation.report
+import flota.docker_api.swarm_reader, flota.simulation.report
 from flota.cli.main import main
 sys.platform = "darwin"
 sys.exit(main(["daemon", "--image-max-age", "never"]))

@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack, aclosing
 from typing import Any, Protocol
 
 from flota.base.background import cancel
-from flota.door.traffic import Traffic
+from flota.reverse_proxy.traffic import Traffic
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.specs.order import creation_order
+from flota.specs.sort_keys import creation_order
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import short_name, slot_name, task_name

@@ -22,7 +22,7 @@ from flota.specs.syntax.units import format_size
 from flota.v1.local_pb2 import DiskItem
 from flota.worker.agent.node_pressure import RELIEF, disk_thresholds
 from flota.worker.disk.eviction import Measurement, victim
-from flota.worker.disk.survey import LAYER, LOG, TIME_LIMIT, VOLUME, Survey
+from flota.worker.disk.usage_scan import LAYER, LOG, TIME_LIMIT, VOLUME, Survey
 from flota.worker.logs.archive import Archive
 from flota.worker.tasks.tasks import Tasks
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from flota.v1.image_references import ImageReference
-from flota.worker.images.arrival import ArrivingLayer
 from flota.worker.images.compression import Readable
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.contents import Contents
 from flota.worker.images.errors import BadImage
+from flota.worker.images.incoming_layer import ArrivingLayer
 from flota.worker.images.json_documents import from_json
 from flota.worker.images.platforms import MachinePlatform
 

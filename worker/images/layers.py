@@ -34,11 +34,11 @@ from flota.base.own_memory import reusing_large_blocks
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.worker import private_directories
 from flota.worker.images.archives import FoundImage
-from flota.worker.images.arrival import ArrivingLayer
 from flota.worker.images.blocking import in_thread
 from flota.worker.images.catalogue import Catalogue
 from flota.worker.images.compression import Damaged, Readable, plain
 from flota.worker.images.errors import BadImage, BadLayer, Withdrawn
+from flota.worker.images.incoming_layer import ArrivingLayer
 from flota.worker.images.index import LayerRecord
 from flota.worker.images.metrics import UNPACKED
 from flota.worker.images.unpack import LateLowers, total_size, unpack

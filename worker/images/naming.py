@@ -9,7 +9,7 @@ from flota.base.wall_time import wall_time
 from flota.worker.images.index import Index
 
 if TYPE_CHECKING:
-    from flota.worker.images.nodes.fetching import OtherNodes
+    from flota.worker.images.peer_transfer.fetching import OtherNodes
 
 # Seconds. A build or load also works without a leader.
 _LEADER_TIMEOUT = 2.0

@@ -30,7 +30,7 @@ from flota.worker.images.resolving import manifests_of
 from flota.worker.images.transfer import Store, Transfers
 
 if TYPE_CHECKING:
-    from flota.worker.images.nodes.fetching import OtherNodes
+    from flota.worker.images.peer_transfer.fetching import OtherNodes
 
 # Concurrent pulls on the node, and of one stack. Each uses up to four of the store's threads for registries, and
 # lookups need the rest.

@@ -20,7 +20,7 @@ from flota.v1.local_pb2 import ResolveImageResponse
 from flota.worker.images.catalogue import StoredImage, parse_name
 from flota.worker.images.errors import ImageNotFound, RateLimited, RegistryUnreachable, as_api_errors
 from flota.worker.images.index_store import IndexStore
-from flota.worker.images.nodes.serving import unregistered_tags
+from flota.worker.images.peer_transfer.serving import unregistered_tags
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.reachability import Reachability
 from flota.worker.images.registry.client import Registries

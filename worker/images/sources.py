@@ -22,7 +22,7 @@ from flota.worker.images.registry.client import Registries
 from flota.worker.images.resolving import resolve
 
 if TYPE_CHECKING:
-    from flota.worker.images.nodes.fetching import OtherNodes
+    from flota.worker.images.peer_transfer.fetching import OtherNodes
 
 # Timeout in seconds for asking a registry for an image, when other nodes have one of that name.
 REGISTRY_LIMIT = 4.0

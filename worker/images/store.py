@@ -46,7 +46,7 @@ from flota.worker.images.index import ImageRecord
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.layers import Layers
 from flota.worker.images.naming import next_dates
-from flota.worker.images.nodes.serving import SharedImages
+from flota.worker.images.peer_transfer.serving import SharedImages
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.progress import Report, ignore
 from flota.worker.images.pull import Puller
@@ -58,7 +58,7 @@ from flota.worker.images.signatures import signatures
 from flota.worker.images.sources import Sources
 
 if TYPE_CHECKING:
-    from flota.worker.images.nodes.fetching import OtherNodes
+    from flota.worker.images.peer_transfer.fetching import OtherNodes
 
 _THREADS = 4
 _CONNECTIONS = 64

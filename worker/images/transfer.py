@@ -1,6 +1,7 @@
 """Fetches the layers of an image that the store lacks, unpacks them meanwhile, and offers them to other nodes.
 
-Several layers are fetched at a time, each from other nodes if they serve it (nodes/relaying.py), else from the image's
+Several layers are fetched at a time, each from other nodes if they serve it (peer_transfer/relaying.py), else from the
+image's
 origin. An interrupted transfer leaves its complete and partial layers for the next one to resume.
 """
 
@@ -18,12 +19,12 @@ from flota.rpc.errors import Unavailable
 from flota.specs.image_ownership import has_owner
 from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import FoundImage
-from flota.worker.images.arrival import ArrivingLayer
 from flota.worker.images.errors import PullRefused, RegistryUnavailable
+from flota.worker.images.incoming_layer import ArrivingLayer
 from flota.worker.images.layers import Layers, chain_ids
-from flota.worker.images.nodes.fetching import OtherNodes
-from flota.worker.images.nodes.offers import Offers
-from flota.worker.images.nodes.relaying import Origin, Relay
+from flota.worker.images.peer_transfer.fetching import OtherNodes
+from flota.worker.images.peer_transfer.offers import Offers
+from flota.worker.images.peer_transfer.relaying import Origin, Relay
 from flota.worker.images.progress import Report, Transfer
 from flota.worker.images.registry.partial_blobs import PartialBlobs
 

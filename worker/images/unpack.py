@@ -35,7 +35,7 @@ from flota.worker.images.chroot_thread import confined
 from flota.worker.images.chunks import CHUNK, ChunkStream
 from flota.worker.images.compression import Damaged, Readable
 from flota.worker.images.errors import FULL, BadLayer
-from flota.worker.images.set_aside import SetAside
+from flota.worker.images.temporary_files import SetAside
 from flota.worker.overlayfs import OPAQUE, find_below
 from flota.worker.tars import BoundedTar
 

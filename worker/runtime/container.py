@@ -12,7 +12,7 @@ from flota.overlay import Sandbox
 from flota.v1.containers_pb2 import HostOptions
 from flota.v1.objects_pb2 import Task
 from flota.worker.images.config import ImageConfig
-from flota.worker.logs.shipping.order import Order
+from flota.worker.logs.shipping.log_config import Order
 
 
 class ContainerError(Exception):

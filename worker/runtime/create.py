@@ -26,19 +26,19 @@ from flota.worker.runtime import (
     monitor,
     mount_config,
     mounts,
+    network_shares,
     rootfs,
     rootfs_paths,
-    shares,
 )
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.cgroups import Cgroups
 from flota.worker.runtime.container import BadContainer, Container, Log
-from flota.worker.runtime.filters import Filters
 from flota.worker.runtime.image_lookups import ImageLookups
 from flota.worker.runtime.machine import Machine
 from flota.worker.runtime.monitor import Record
 from flota.worker.runtime.oci import Program
 from flota.worker.runtime.rootfs import ContainerPaths
+from flota.worker.runtime.seccomp_cache import Filters
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.users import Account
 from flota.worker.volumes.filling import copy_up
@@ -144,8 +144,8 @@ class Maker:
         result = []
         for number, mount in enumerate(spec.mounts):
             if mount.type == Mount.TYPE_BIND:
-                result.append(await shares.call(Path(mount.source), partial(mount_config.bind, mount)))
-                await shares.until_it_answers(Path(mount.source))
+                result.append(await network_shares.call(Path(mount.source), partial(mount_config.bind, mount)))
+                await network_shares.until_it_answers(Path(mount.source))
             elif mount.type == Mount.TYPE_TMPFS:
                 result.append(mount_config.tmpfs(mount))
             elif mount.type == Mount.TYPE_IMAGE:

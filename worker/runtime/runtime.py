@@ -62,7 +62,6 @@ from flota.worker.runtime.container import (
 from flota.worker.runtime.create import Maker, rotation_of
 from flota.worker.runtime.directories import Directories, unmount_and_delete
 from flota.worker.runtime.exec_spec import Execution
-from flota.worker.runtime.filters import Filters
 from flota.worker.runtime.known_containers import KnownContainers
 from flota.worker.runtime.machine import RuntimeUnavailable
 from flota.worker.runtime.memory_groups import MemoryGroups, Shortage
@@ -72,6 +71,7 @@ from flota.worker.runtime.pause import Freezer
 from flota.worker.runtime.processes import Completed
 from flota.worker.runtime.rootfs import ContainerPaths
 from flota.worker.runtime.roots import Roots
+from flota.worker.runtime.seccomp_cache import Filters
 from flota.worker.runtime.usage import Gauges
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.watchdogs import Watchdogs

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from flota.v1.types_pb2 import Mount
-from flota.worker.runtime import mount_config, mounts, rootfs_paths, shares
+from flota.worker.runtime import mount_config, mounts, network_shares, rootfs_paths
 from flota.worker.runtime.container import BadContainer
 from flota.worker.volumes.store import Volumes
 
@@ -25,8 +25,8 @@ async def mount_all(
         if mount.type == Mount.TYPE_VOLUME and mount.source:
             source = await volumes.use(container_id, mount, place)
         elif mount.type == Mount.TYPE_BIND:
-            source = Path((await shares.call(Path(mount.source), partial(mount_config.bind, mount))).source)
-            await shares.until_it_answers(source)
+            source = Path((await network_shares.call(Path(mount.source), partial(mount_config.bind, mount))).source)
+            await network_shares.until_it_answers(source)
         else:
             # What is in memory is gone, and images are read from their own files.
             continue

@@ -13,7 +13,7 @@ from typing import Any
 from flota.base.background import cancel
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound
 from flota.v1.containers_pb2 import PlainContainer
-from flota.v1.made_up_names import made_up_name
+from flota.v1.generated_names import made_up_name
 from flota.v1.network_options import BRIDGE, PREDEFINED, SHARED
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import Mount, TaskStatus
@@ -24,8 +24,8 @@ from flota.worker.standalone import anonymous_volumes
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.standalone.container import StandaloneContainer
 from flota.worker.standalone.history import History
+from flota.worker.standalone.network_connections import add_own_alias, check_endpoint, check_together
 from flota.worker.standalone.records import Records
-from flota.worker.standalone.wiring import add_own_alias, check_endpoint, check_together
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.state_machine import ASSIGNED
 

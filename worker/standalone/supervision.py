@@ -30,9 +30,9 @@ from flota.v1.types_pb2 import ContainerHealth, HealthConfig, RestartPolicy, Tas
 from flota.worker.runtime.container import ContainerError, ContainerState
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.standalone.history import health_action
-from flota.worker.standalone.neighbours import Neighbours
+from flota.worker.standalone.linked_containers import Neighbours
+from flota.worker.standalone.network_connections import Wiring, attachment
 from flota.worker.standalone.records import Records
-from flota.worker.standalone.wiring import Wiring, attachment
 from flota.worker.tasks.controller import Controller
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.state_machine import ASSIGNED, READY, RUNNING, SHUTDOWN, STARTING, State, is_over

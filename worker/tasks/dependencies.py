@@ -17,7 +17,7 @@ from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import Container, Exit, PlacedFile, Running
 from flota.worker.runtime.exec_spec import Execution
 from flota.worker.runtime.processes import Completed
-from flota.worker.tasks.endings import Endings
+from flota.worker.tasks.deferred_cleanup import Endings
 from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.template import NodeFacts
 from flota.worker.volumes.leases import Leases
@@ -141,7 +141,8 @@ class TaskDependencies:
     keeps_input: bool = False
     # Of a container without a service.
     options: HostOptions | None = None
-    # Whether the managers will deal with a crashed task, or none answers within so many seconds (worker/autonomy.py).
+    # Whether the managers will deal with a crashed task, or none answers within so many seconds
+    # (worker/local_failure_detection.py).
     managers_take_over: Callable[[str, TaskStatus, float], Awaitable[bool]] = _never_restarted_here
     # Keeps the log of a task whose files are about to be deleted. Raises nothing.
     archive_log: Callable[[Task, TaskStatus], Awaitable[None]] = _no_archive

@@ -12,14 +12,14 @@ from flota.v1.process_pb2 import PreparedTask
 from flota.v1.specs_pb2 import Hook
 from flota.v1.types_pb2 import Mount
 from flota.worker.images.config import ImageConfig
-from flota.worker.logs.shipping.order import Order, order_of
+from flota.worker.logs.shipping.log_config import Order, order_of
 from flota.worker.runtime.container import BadContainer, Container, Log, PlacedFile
 from flota.worker.tasks.dependencies import Image, TaskDependencies
 from flota.worker.tasks.health import Check, merged
 from flota.worker.tasks.hooks import STEP_LOG_SIZE, STEP_SUFFIX, step_task
 from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.template import expanded, render_payload, with_secrets
-from flota.worker.volumes.hidden import hidden_volumes
+from flota.worker.volumes.hidden_mounts import hidden_volumes
 
 
 async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int, Path] | None = None) -> PreparedTask:

@@ -22,7 +22,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
 from flota.worker.runtime import mounts
-from flota.worker.volumes import marks, space
+from flota.worker.volumes import space, storage_markers
 from flota.worker.volumes.identities import refusal
 from flota.worker.volumes.store import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
 from flota.worker.volumes.transfer import fallback, journal, sessions
@@ -68,7 +68,7 @@ class Copies:
         volume = self._plain(name)
         if volume is None or volume.copy_of:
             raise VolumeNotFound(f"no such volume: {name}")
-        if fault := marks.fault(self.volumes.directory / name):
+        if fault := storage_markers.fault(self.volumes.directory / name):
             self.volumes.changed()
             raise FailedPrecondition(refusal(name, fault))
         return self.volumes.mountpoint(name)
@@ -168,7 +168,7 @@ class Copies:
                 copy = self._plain(copy.name, as_copy=True)
             if copy is None or not copy.serial:
                 raise FailedPrecondition(f"this node has no whole copy of volume {name}")
-            if fault := marks.fault(self.volumes.directory / copy.name):
+            if fault := storage_markers.fault(self.volumes.directory / copy.name):
                 raise FailedPrecondition(f"the storage of the copy of volume {name} {fault}")
             # A round of copies may have come after the one that the managers know.
             is_later = state < (copy.epoch, copy.serial) < (new_state[0], 0) and is_promotion

@@ -6,10 +6,10 @@ from functools import partial
 from pathlib import Path
 
 from flota.base.durable_files import write_durably
-from flota.worker.runtime import processes, shares
+from flota.worker.runtime import network_shares, processes
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.user_namespace import UserNamespace
-from flota.worker.volumes import marks
+from flota.worker.volumes import storage_markers
 from flota.worker.volumes.copy_up import has_data
 
 _COPY_UP = "flota.worker.volumes.copy_up"
@@ -22,7 +22,7 @@ async def copy_up(content: Path, data: Path, users: UserNamespace | None = None)
     `users` is the container's user namespace. An interrupted copy is finished, unless others have put files there.
     """
     marker = data.parent / "filling"
-    token = await shares.call(data, partial(_begin_filling, content, data, marker))
+    token = await network_shares.call(data, partial(_begin_filling, content, data, marker))
     if not token:
         return
     command = [sys.executable, "-P", "-m", _COPY_UP, str(content), token, str(data)]
@@ -40,7 +40,7 @@ async def copy_up(content: Path, data: Path, users: UserNamespace | None = None)
 def note_seed(content: Path, data: Path) -> None:
     """The image's files must not be taken for the data of a writer that is deployed later."""
     if content.is_dir() and has_data(content) and not has_data(data):
-        marks.note_seeded(data.parent)
+        storage_markers.note_seeded(data.parent)
 
 
 def _begin_filling(content: Path, data: Path, marker: Path) -> str:

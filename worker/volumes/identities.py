@@ -1,6 +1,7 @@
 """Checks that this node's volumes are the data that flota expects, and reports what it finds to the managers.
 
-marks.py compares a volume's storage with its record. This module compares the record with what the managers know,
+storage_markers.py compares a volume's storage with its record. This module compares the record with what the managers
+know,
 and keeps what only a user's command explains: which volumes were created on request, and which were removed.
 """
 
@@ -20,7 +21,7 @@ from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import VolumeLineage
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker.runtime import mounts
-from flota.worker.volumes import marks
+from flota.worker.volumes import storage_markers
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.record import BrokenVolume, Volume
 
@@ -69,7 +70,9 @@ class Identities:
 
     def lineage(self, volume: Volume) -> VolumeLineage:
         """Does not access the volume's storage."""
-        lineage = VolumeLineage(epoch=volume.epoch, generation=marks.recorded(self._directory / volume.name).generation)
+        lineage = VolumeLineage(
+            epoch=volume.epoch, generation=storage_markers.recorded(self._directory / volume.name).generation
+        )
         if volume.created:
             lineage.created_at.FromJsonString(volume.created)
         return lineage
@@ -149,7 +152,7 @@ class Identities:
 def _inspect(directory: Path) -> tuple[str, bool]:
     """The fault of a volume's storage, and whether the storage is sound and has no writer's files."""
     try:
-        fault = marks.fault(directory)
-        return fault, not fault and (marks.has_only_seed(directory) or not has_data(directory / "_data"))
+        fault = storage_markers.fault(directory)
+        return fault, not fault and (storage_markers.has_only_seed(directory) or not has_data(directory / "_data"))
     except OSError as error:
         return f"cannot be read: {os.strerror(error.errno or 0)}", False

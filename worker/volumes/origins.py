@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from flota.worker.volumes import marks
+from flota.worker.volumes import storage_markers
 from flota.worker.volumes.record import Volume
 
-ATTRIBUTE = marks.ATTRIBUTE.replace(".mark", ".origins")
+ATTRIBUTE = storage_markers.ATTRIBUTE.replace(".mark", ".origins")
 # On ext4, all extended attributes of a file must fit in one block.
 _MAX_ORIGINS = 20
 

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
 from flota.base.disk_reserve import beyond_reserve, while_room
-from flota.specs.volumes.room import Size, shortage
+from flota.specs.volumes.free_space import Size, shortage
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.tree import TransferError

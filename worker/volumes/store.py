@@ -2,7 +2,7 @@
 
     STATE/volumes/NAME/volume.json   labels, driver options, when it was made
                       /_data         what containers see; with driver options, what those mount
-                      /storage.json  identifies the storage at _data (marks.py)
+                      /storage.json  identifies the storage at _data (storage_markers.py)
                       /users/ID      an empty file for each container that uses it
                       /filling       the token of a copy of an image's content that is not finished (copy_up.py)
                       /sent          the epoch in which a move has sent it (volume_copies.py)
@@ -31,10 +31,10 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, Mount, OnLoss
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories
-from flota.worker.runtime import mounts, shares
+from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import BadContainer, ContainerError, WrongStorage
 from flota.worker.runtime.user_namespace import UserNamespace
-from flota.worker.volumes import driver_mounts, marks
+from flota.worker.volumes import driver_mounts, storage_markers
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import copy_up, note_seed
 from flota.worker.volumes.identities import Identities, is_marked, refusal
@@ -96,12 +96,12 @@ class Volumes:
                 await self._mount(volume, mount)
         if volume.options:
             # Not under the lock: a server that is gone for good must not keep the volume from getting new options.
-            await shares.until_it_answers(data, tuple(sorted(volume.options.items())))
+            await network_shares.until_it_answers(data, tuple(sorted(volume.options.items())))
         await self.check_storage(mount)
         if not mount.volume_nocopy:
             async with self.lock(name):
                 if mount.read_only and not volume.options:
-                    await shares.call(data, partial(note_seed, content, data))
+                    await network_shares.call(data, partial(note_seed, content, data))
                 await copy_up(content, data, users)
         return data
 
@@ -110,7 +110,7 @@ class Volumes:
         try:
             await driver_mounts.mount(volume.name, volume.options, self.mountpoint(volume.name))
         except ContainerError as error:
-            was_used = marks.recorded(self.directory / volume.name) != marks.Mark()
+            was_used = storage_markers.recorded(self.directory / volume.name) != storage_markers.Mark()
             if was_used and mount.volume_on_loss != OnLoss.ON_LOSS_EMPTY:
                 raise WrongStorage(str(error)) from None
             raise
@@ -126,13 +126,15 @@ class Volumes:
             # A directory that is only read, such as a web site, may be replaced as a whole.
             if volume is None or not is_marked(volume) or (volume.options and mount.read_only):
                 return
-            fault = await shares.call(directory / "_data", partial(marks.fault, directory))
+            fault = await network_shares.call(directory / "_data", partial(storage_markers.fault, directory))
             if fault and mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY and not mount.read_only:
                 await asyncio.to_thread(self._renew, volume)
                 fault = ""
             self.identities.note_use(name, fault)
             if not fault and not mount.read_only:
-                await shares.call(directory / "_data", partial(marks.advance, directory, bool(volume.options)))
+                await network_shares.call(
+                    directory / "_data", partial(storage_markers.advance, directory, bool(volume.options))
+                )
         self.changed()
         if fault:
             # The task of a volume with a home waits in the scheduler instead, where a promotion can end the wait.
@@ -145,15 +147,15 @@ class Volumes:
             directory, data = self.directory / volume.name, self.mountpoint(volume.name)
             with suppress(OSError):
                 is_present = not volume.options or mounts.is_mounted(data)
-                if is_present and has_data(data) and not marks.has_only_seed(directory):
-                    marks.advance(directory, bool(volume.options))
+                if is_present and has_data(data) and not storage_markers.has_only_seed(directory):
+                    storage_markers.advance(directory, bool(volume.options))
 
         with suppress(TimeoutError):
             async with asyncio.timeout(_MARKING_TIMEOUT):
                 for volume in await asyncio.to_thread(self.all):
-                    is_unmarked = marks.recorded(self.directory / volume.name) == marks.Mark()
+                    is_unmarked = storage_markers.recorded(self.directory / volume.name) == storage_markers.Mark()
                     if is_marked(volume) and is_unmarked and not volume.copy_of:
-                        await shares.call(self.mountpoint(volume.name), partial(mark, volume))
+                        await network_shares.call(self.mountpoint(volume.name), partial(mark, volume))
 
     async def accept(
         self, name: str, driver: Driver, labels: Mapping[str, str], only_if_changed: bool = False
@@ -168,7 +170,11 @@ class Volumes:
         async with self.lock(name):
             volume = await self._get_or_create(name, driver if driver.options else None, labels)
             directory = self.directory / name
-            fault = await shares.call(directory / "_data", partial(marks.fault, directory)) if only_if_changed else ""
+            fault = (
+                await network_shares.call(directory / "_data", partial(storage_markers.fault, directory))
+                if only_if_changed
+                else ""
+            )
             if fault or not only_if_changed:
                 volume = await asyncio.to_thread(self._renew, volume)
         self.changed()
@@ -220,7 +226,7 @@ class Volumes:
                 volume = self.get(held.name)
                 # A disk that an operator has mounted at a plain volume stays.
                 if volume is not None and volume.options and not self.users(held.name):
-                    await shares.call(("unmount", held.name), partial(mounts.unmount, held / "_data"))
+                    await network_shares.call(("unmount", held.name), partial(mounts.unmount, held / "_data"))
 
     async def create(self, name: str, driver: Driver, labels: Mapping[str, str], user: str = "") -> Volume:
         """Create a volume, with a generated name if `name` is empty; an existing one is returned if its options match.
@@ -235,7 +241,7 @@ class Volumes:
             volume, data = await self._get_or_create(name, driver, labels), self.mountpoint(name)
             if user:
                 self._add_user(name, user)
-            elif not volume.options and not await shares.call(data, partial(has_data, data)):
+            elif not volume.options and not await network_shares.call(data, partial(has_data, data)):
                 self.identities.note_requested(volume)
                 self.changed()
             return volume
@@ -320,7 +326,7 @@ class Volumes:
             self._check_unused(name)
             volume = self.get(name)
             lineage = self.identities.lineage(volume) if volume and is_marked(volume) and not volume.copy_of else None
-            await shares.call(("unmount", name), partial(mounts.unmount_below, self.directory / name))
+            await network_shares.call(("unmount", name), partial(mounts.unmount_below, self.directory / name))
             await asyncio.to_thread(mounts.delete, self.directory / name)
             if lineage is not None:
                 await asyncio.to_thread(self.identities.note_removed, name, lineage)
@@ -344,7 +350,7 @@ class Volumes:
                 await driver_mounts.mount(name, wanted, trial)
                 # Not in a thread: a container that is being created must not find the directory between the two.
                 _replace_mount(trial, self.mountpoint(name))
-                await asyncio.to_thread(marks.forget, self.directory / name)
+                await asyncio.to_thread(storage_markers.forget, self.directory / name)
                 await asyncio.to_thread(self.write, replace(known, options=wanted))
             finally:
                 mounts.unmount(trial)
@@ -398,7 +404,7 @@ class Volumes:
         Blocks. Raises OSError.
         """
         if (known := self.get(volume.name)) is None or known.created != volume.created:
-            marks.forget(self.directory / volume.name)
+            storage_markers.forget(self.directory / volume.name)
             if not volume.copy_of:
                 self.identities.note_requested(volume)
         self._write_record(volume)

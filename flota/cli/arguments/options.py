@@ -91,16 +91,16 @@ def timeout_option(function: F) -> F:
     """--timeout for waits: seconds without progress; None = wait for ever."""
     return click.option(
         "--timeout",
-        "standstill",
+        "stall_timeout",
         default="10m",
         show_default=True,
         metavar="DURATION",
-        callback=_standstill,
+        callback=_stall_timeout,
         help="Stop waiting after so long without progress (0s = never).",
     )(function)
 
 
-def _standstill(ctx: click.Context, param: click.Parameter, text: str) -> float | None:
+def _stall_timeout(ctx: click.Context, param: click.Parameter, text: str) -> float | None:
     from flota.cli.failures import BadFlag
     from flota.specs.errors import BadValue
     from flota.specs.syntax.units import NANO, parse_duration

@@ -40,7 +40,7 @@ async def audit(session: Session, since: str | None, user: str | None, form: str
     """
     from flota.cli.service.scalars import read_flag
     from flota.cli.streams.logs import parse_since
-    from flota.client.human import change_text
+    from flota.client.formatting import change_text
     from flota.v1.audit_pb2 import ListAuditRequest
 
     request = ListAuditRequest(user=user or "")

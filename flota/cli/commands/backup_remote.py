@@ -128,7 +128,7 @@ def contents(url: str, form: str | None, **files: Any) -> None:
     import asyncio
 
     from flota.base.restic.access import ResticError
-    from flota.cli.recovery.contents import read_contents
+    from flota.cli.recovery.target_contents import read_contents
 
     try:
         found = asyncio.run(read_contents(access_of(url, **files)))

@@ -79,7 +79,7 @@ async def create(session: Session, /, name: str, **flags: Any) -> None:
 @talks
 async def update(session: Session, /, name: str, **flags: Any) -> None:
     """Change a target. Existing backups keep the password that they were made with."""
-    from flota.client.human import suggestion
+    from flota.client.formatting import suggestion
 
     targets = await _targets(session)
     for stored in targets:

@@ -49,7 +49,7 @@ async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool
     if not is_setting and not link:
         from flota.base.logging import configure
         from flota.dashboard.listening import serve
-        from flota.dashboard.opening import links
+        from flota.dashboard.login_links import links
 
         configure("dashboard")
         await serve(session, port, links(no_browser))
@@ -161,7 +161,7 @@ async def _obstacles(session: Session, cluster: Cluster) -> list[str]:
     """Why requests for the route would not reach a front door."""
     from flota.specs.constraints import node_fits
     from flota.v1.control_pb2 import ListNodesRequest, ListServicesRequest
-    from flota.v1.front_door import PORTS
+    from flota.v1.reverse_proxy import PORTS
     from flota.v1.types_pb2 import PortConfig
 
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes

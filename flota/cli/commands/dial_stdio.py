@@ -13,7 +13,7 @@ import click
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.client.addresses import BEAT, BEAT_SECONDS, DEFAULT_HOST, GREETING, WITHOUT_LEADER, socket_path
-from flota.rpc import direct, liveness
+from flota.rpc import blocking_read, liveness
 from flota.rpc.wire import values_of
 
 _CHUNK = 1 << 18
@@ -70,14 +70,14 @@ def _receive(daemon: socket.socket) -> bytes:
 
 
 def _swarm_of(path: str) -> bytes:
-    if (info := direct.read(path, "/flota.v1.Local/Info", b"", _TIMEOUT)) is None:
+    if (info := blocking_read.read(path, "/flota.v1.Local/Info", b"", _TIMEOUT)) is None:
         raise CommandFailed(f"{_UNREACHABLE} ({path})")
     return b"".join(values_of(info, _CLUSTER_ID))
 
 
 def _has_leader(path: str) -> bool:
     # A direct read gives up on a stale answer.
-    return direct.read(path, "/flota.v1.Control/GetCluster", b"", _ELECTION) is not None
+    return blocking_read.read(path, "/flota.v1.Control/GetCluster", b"", _ELECTION) is not None
 
 
 def _connected(path: str, otherwise: str) -> socket.socket:

@@ -107,7 +107,7 @@ def _rows(image: Image, wanted: Filters, no_trunc: bool) -> Iterator[dict[str, s
     """One row for each name that passes the filters."""
     from fnmatch import fnmatchcase
 
-    from flota.client.human import decimal_size, since
+    from flota.client.formatting import decimal_size, since
     from flota.specs.docker_api.values import iso_time
 
     patterns = wanted.get("reference")

@@ -43,7 +43,7 @@ async def prune(
     --filter until=168h: only those that were pulled and last needed longer ago.
     """
     from flota.cli.swarm.all_nodes import Answers, ask_all
-    from flota.client.human import decimal_size
+    from flota.client.formatting import decimal_size
     from flota.v1.disks_pb2 import NodeDiskRequest, PruneNodeImagesRequest
     from flota.v1.local_pb2 import PruneBuildCacheRequest, PruneImagesRequest, PruneImagesResponse
 

@@ -13,7 +13,7 @@ from flota.client.retry import retry_on_conflict
 from flota.client.session import failure_of
 
 if TYPE_CHECKING:
-    from flota.gateway.migration import Plan, Step
+    from flota.docker_api.migration import Plan, Step
     from flota.v1.specs_pb2 import ClusterSpec
 
 # SwarmKit's limit.
@@ -46,8 +46,8 @@ async def migrate(session: Session, source: str, secret: tuple[str, ...], apply:
     """
     from flota.cli.arguments.content import read_content
     from flota.client.compat.routes import fit_to_managers
-    from flota.gateway.migration import plan
-    from flota.gateway.swarm_reader import read_swarm
+    from flota.docker_api.migration import plan
+    from flota.docker_api.swarm_reader import read_swarm
     from flota.rpc.errors import FlotaError
     from flota.v1.specs_pb2 import ServiceSpec
 
@@ -75,7 +75,7 @@ async def migrate(session: Session, source: str, secret: tuple[str, ...], apply:
 
 async def _names(session: Session) -> dict[str, set[str]]:
     """Names that exist in this swarm."""
-    from flota.gateway.migration import INSECURE, MIRROR
+    from flota.docker_api.migration import INSECURE, MIRROR
     from flota.v1 import control_pb2 as control
 
     swarm = (await session.control.GetCluster(control.GetClusterRequest())).cluster.spec

@@ -68,7 +68,7 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_tr
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("scope", ("swarm",))
     wanted.one_of("type", ("custom", "builtin"))
-    from flota.client.human import natural
+    from flota.client.formatting import natural
     from flota.v1.control_pb2 import ListNetworksRequest
 
     answer = await session.control.ListNetworks(ListNetworksRequest(with_use=True))
@@ -90,7 +90,7 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_tr
 
 
 def _row(network: Network, use: str, no_trunc: bool) -> dict[str, str]:
-    from flota.client.human import labels_text, short_id
+    from flota.client.formatting import labels_text, short_id
     from flota.specs.docker_api.values import iso_time
 
     spec = network.spec

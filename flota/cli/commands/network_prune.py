@@ -26,7 +26,7 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
     import grpc
 
     from flota.cli.arguments.times import moment
-    from flota.client.human import natural
+    from flota.client.formatting import natural
     from flota.v1.control_pb2 import ListNetworksRequest, ListServicesRequest, RemoveNetworkRequest
 
     wanted = Filters(filters, _FILTERS)

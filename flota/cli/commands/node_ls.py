@@ -49,7 +49,7 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
     wanted.one_of("role", ("worker", "manager"))
     wanted.one_of("membership", ("accepted",))
 
-    from flota.client.human import natural
+    from flota.client.formatting import natural
     from flota.specs.docker_api.responses import role
     from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 
@@ -87,7 +87,7 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
 
 
 def _row(node: Node, own_id: str, cluster: Cluster) -> dict[str, Any]:
-    from flota.client.human import capital, labels_text
+    from flota.client.formatting import capital, labels_text
     from flota.specs.docker_api.responses import availability, reachability
     from flota.specs.docker_api.values import word
     from flota.v1.types_pb2 import NodeState

@@ -57,7 +57,7 @@ async def replace(session: Session, old: str, new: str | None) -> None:
 
 async def _pair(session: Session, hostname: str) -> tuple[Node, Node]:
     """The older and the newer of two nodes with this hostname. Raises CommandFailed."""
-    from flota.specs.order import creation_order
+    from flota.specs.sort_keys import creation_order
     from flota.v1.control_pb2 import ListNodesRequest
 
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes

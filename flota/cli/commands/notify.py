@@ -94,7 +94,7 @@ async def _listed(session: Session) -> list[Notifier]:
 @talks
 async def ls(session: Session, form: str | None, quiet: bool) -> None:
     """List the notifiers, and whether their messages are delivered."""
-    from flota.client.human import since
+    from flota.client.formatting import since
 
     columns = [Column(title.title().replace(" ", ""), title) for title in ("NAME", "URL", "ON", "LAST SENT", "STATUS")]
     rows = [
@@ -115,7 +115,7 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
 @talks
 async def alerts(session: Session, form: str | None) -> None:
     """List what has been reported to any notifier and is not over, oldest first."""
-    from flota.client.human import since
+    from flota.client.formatting import since
 
     reported = {key: alert for one in await _listed(session) for key, alert in one.alerts.items() if alert.reported}
     rows = [

@@ -57,7 +57,7 @@ async def recover(
     drill: bool,
     dry_run: bool,
     force: bool,
-    standstill: float | None,
+    stall_timeout: float | None,
     advertise_addr: str | None,
     listen_addr: str | None,
     data_path_addr: str | None,
@@ -75,7 +75,17 @@ async def recover(
 
     access, options = access_of(url, **files), checked_options(advertise_addr, listen_addr, data_path_addr)
     request = run.Request(
-        access, options, unlock_key_file, backup_id, target, nodes, _sources(volumes), drill, dry_run, force, standstill
+        access,
+        options,
+        unlock_key_file,
+        backup_id,
+        target,
+        nodes,
+        _sources(volumes),
+        drill,
+        dry_run,
+        force,
+        stall_timeout,
     )
     try:
         await run.recover(session, request)

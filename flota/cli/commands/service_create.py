@@ -56,9 +56,9 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
     answer = await session.control.CreateService(CreateServiceRequest(spec=spec))
     warnings += answer.warnings
     if spec.routes:
-        from flota.client import hosts
+        from flota.client import route_hosts
 
-        warnings += await hosts.host_warnings(session, spec.routes, (), hosts.look_up)
-    options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["standstill"])
+        warnings += await route_hosts.host_warnings(session, spec.routes, (), route_hosts.look_up)
+    options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["stall_timeout"])
     options.tell(answer.service, answer.service.id, warnings)
     await options.wait(session, [answer.service])

@@ -26,7 +26,7 @@ _MAX_KEYS = 3
 async def history(session: Session, service: str, form: str | None) -> None:
     """List the revisions of the spec of SERVICE, newest first. * marks the current one."""
     from flota.cli.output.tables import Column, print_rows
-    from flota.client.human import since
+    from flota.client.formatting import since
     from flota.stacks.plan import differences
 
     found, revisions, networks = await revisions_of(session, service)

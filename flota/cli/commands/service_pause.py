@@ -35,13 +35,13 @@ async def pause(session: Session, services: tuple[str, ...]) -> None:
 @_services
 @talks
 async def resume(
-    session: Session, services: tuple[str, ...], detach: bool, standstill: float | None, quiet: bool
+    session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
     """Go on with updates that `service pause`, or a failure, has paused. Slots that failed are judged anew."""
     from flota.v1.control_pb2 import ResumeUpdateRequest
     from flota.v1.types_pb2 import UpdateStatus
 
-    options = FollowOptions(detach, quiet, standstill=standstill)
+    options = FollowOptions(detach, quiet, stall_timeout=stall_timeout)
     found = await lookup.every(session, lookup.service, services)
     history = await options.history(session, *(service.id for service in found))
     resumed = []

@@ -21,12 +21,12 @@ from flota.client import lookup
 @click.argument("service", shell_complete=completion.services)
 @talks
 async def promote(
-    session: Session, service: str, step: bool, detach: bool, standstill: float | None, quiet: bool
+    session: Session, service: str, step: bool, detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
     """Accept the canary of SERVICE: the rolling update to its version begins."""
     from flota.v1.control_pb2 import PromoteUpdateRequest
 
-    options = FollowOptions(detach, quiet, standstill=standstill)
+    options = FollowOptions(detach, quiet, stall_timeout=stall_timeout)
     found = await lookup.service(session, service)
     history = await options.history(session, found.id)
     answer = await session.control.PromoteUpdate(PromoteUpdateRequest(service_id=found.id, one_step=step))
@@ -40,7 +40,7 @@ async def promote(
 @quiet_option("Do not show progress.")
 @click.argument("service", shell_complete=completion.services)
 @talks
-async def abort(session: Session, service: str, detach: bool, standstill: float | None, quiet: bool) -> None:
+async def abort(session: Session, service: str, detach: bool, stall_timeout: float | None, quiet: bool) -> None:
     """Give up the unfinished update, or canary, of SERVICE, and go back to the version before."""
     from flota.v1.control_pb2 import UpdateServiceRequest
     from flota.v1.types_pb2 import UpdateStatus
@@ -54,4 +54,6 @@ async def abort(session: Session, service: str, detach: bool, standstill: float 
     request = UpdateServiceRequest(
         service_id=found.id, version=found.meta.version, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS
     )
-    await change(session, request, service, FollowOptions(detach, quiet, standstill=standstill), rollback_wanted=True)
+    await change(
+        session, request, service, FollowOptions(detach, quiet, stall_timeout=stall_timeout), rollback_wanted=True
+    )

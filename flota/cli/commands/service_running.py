@@ -39,10 +39,10 @@ _services = click.argument(
 @_services
 @talks
 async def restart(
-    session: Session, services: tuple[str, ...], detach: bool, standstill: float | None, quiet: bool
+    session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
     """Replace all tasks of services by new ones, following their update configuration."""
-    await _change_each(session, services, restart_tasks, FollowOptions(detach, quiet, standstill=standstill))
+    await _change_each(session, services, restart_tasks, FollowOptions(detach, quiet, stall_timeout=stall_timeout))
 
 
 @click.command(cls=Command, examples=["flota service stop web"])
@@ -52,10 +52,10 @@ async def restart(
 @_services
 @talks
 async def stop(
-    session: Session, services: tuple[str, ...], detach: bool, standstill: float | None, quiet: bool
+    session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
     """Stop all tasks of services. Nothing else changes: `start` runs them again with the same spec."""
-    await _change_each(session, services, stop_tasks, FollowOptions(detach, quiet, standstill=standstill))
+    await _change_each(session, services, stop_tasks, FollowOptions(detach, quiet, stall_timeout=stall_timeout))
 
 
 @click.command(cls=Command, examples=["flota service start web"])
@@ -65,7 +65,7 @@ async def stop(
 @_services
 @talks
 async def start(
-    session: Session, services: tuple[str, ...], detach: bool, standstill: float | None, quiet: bool
+    session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
     """Run the tasks of stopped services again."""
-    await _change_each(session, services, start_tasks, FollowOptions(detach, quiet, standstill=standstill))
+    await _change_each(session, services, start_tasks, FollowOptions(detach, quiet, stall_timeout=stall_timeout))

@@ -85,7 +85,7 @@ async def runs(session: Session, service: str, logs_of: str | None, form: str | 
 
 
 def _row(run: JobRun) -> dict[str, object]:
-    from flota.client.human import since
+    from flota.client.formatting import since
     from flota.specs.schedules import duration_text, result_text, run_name, state_word
 
     return {

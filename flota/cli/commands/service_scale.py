@@ -49,12 +49,12 @@ async def rollback(
     service: str,
     to: int | None,
     detach: bool,
-    standstill: float | None,
+    stall_timeout: float | None,
     quiet: bool,
     form: str | None,
 ) -> None:
     """Go back to the previous spec of SERVICE, or to any revision that is kept."""
-    await go_back(session, service, FollowOptions(detach, quiet, form, standstill), to or 0)
+    await go_back(session, service, FollowOptions(detach, quiet, form, stall_timeout), to or 0)
 
 
 @click.command(cls=Command, examples=["flota service scale web=10 worker=4", "flota service scale --timeout 2m web=10"])
@@ -64,7 +64,7 @@ async def rollback(
 @click.argument("scales", nargs=-1, required=True, metavar="SERVICE=REPLICAS...", shell_complete=completion.scales)
 @talks
 async def scale(
-    session: Session, scales: tuple[str, ...], detach: bool, standstill: float | None, form: str | None
+    session: Session, scales: tuple[str, ...], detach: bool, stall_timeout: float | None, form: str | None
 ) -> None:
     """Set the number of replicas of one or more services. All are checked before any is changed."""
     from flota.client.services import set_replicas
@@ -82,7 +82,7 @@ async def scale(
         except InvalidInput as error:
             raise CommandFailed(f"{name}: {error}") from None
         services.append((service, f"{name} scaled to {replicas}"))
-    options = FollowOptions(detach, form=form, standstill=standstill)
+    options = FollowOptions(detach, form=form, stall_timeout=stall_timeout)
     await change_each(session, services, options, lambda service: True)
 
 

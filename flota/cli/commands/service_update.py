@@ -15,7 +15,16 @@ from flota.cli.session import Session, talks
 from flota.client import lookup
 
 # Flags that control the command, not the service's spec.
-_CONTROL = {"detach", "standstill", "quiet", "rollback", "form", "with_registry_auth", "no_resolve_image", "isolation"}
+_CONTROL = {
+    "detach",
+    "stall_timeout",
+    "quiet",
+    "rollback",
+    "form",
+    "with_registry_auth",
+    "no_resolve_image",
+    "isolation",
+}
 
 
 @click.command(
@@ -40,7 +49,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     from flota.specs.services.replicas import replicas_of
     from flota.v1.control_pb2 import UpdateServiceRequest
 
-    options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["standstill"])
+    options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["stall_timeout"])
     if flags["rollback"]:
         others = [name for name, value in flags.items() if name not in _CONTROL and value not in (None, (), False)]
         if others:
@@ -75,8 +84,8 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     if flags["image"] and not flags["no_resolve_image"]:
         warnings += await pin(session, spec, found.spec)
     if flags["route_add"]:
-        from flota.client import hosts
+        from flota.client import route_hosts
 
-        warnings += await hosts.host_warnings(session, spec.routes, found.spec.routes, hosts.look_up)
+        warnings += await route_hosts.host_warnings(session, spec.routes, found.spec.routes, route_hosts.look_up)
     request = UpdateServiceRequest(service_id=found.id, version=found.meta.version, spec=spec)
     await change(session, request, service, options, warnings)

@@ -24,7 +24,7 @@ def setup(remove: bool) -> None:
     then changes nothing), writes /etc/systemd/system/flota.service and /etc/sysctl.d/60-flota.conf, and starts the
     daemon. Run it again after an upgrade: it restarts the daemon, and containers keep running.
     """
-    from flota.cli.machine import placing
+    from flota.cli.machine import installation
 
     require_linux("the daemon")
     program = Path(sys.prefix, "bin/flota")
@@ -33,7 +33,7 @@ def setup(remove: bool) -> None:
     if os.geteuid() != 0:
         raise CommandFailed(f"setup needs root: sudo {program} setup")
     if remove:
-        paths = [path for path, _ in placing.wanted_files(program) if path.exists()]
+        paths = [path for path, _ in installation.wanted_files(program) if path.exists()]
         units = [path.name for path in paths if path.suffix == ".service"]
         if units:
             _systemctl("disable", "--now", *units)
@@ -45,23 +45,23 @@ def setup(remove: bool) -> None:
         _systemctl("daemon-reload")
         return
     try:
-        missing = placing.missing_packages()
+        missing = installation.missing_packages()
     except FileNotFoundError:
-        needed = ", ".join(placing.needed_packages())
+        needed = ", ".join(installation.needed_packages())
         raise CommandFailed(
             f"setup needs Debian or Ubuntu: dpkg-query was not found (flota runs on {needed})"
         ) from None
     if missing:
         raise CommandFailed(f"Debian packages are missing: apt install {' '.join(missing)}")
-    written = placing.place(program)
+    written = installation.place(program)
     for path in written:
         click.echo(f"wrote {path}")
     if any(path.suffix == ".conf" for path in written):
         # A machine that is itself a container may not set all of them; a real machine does so at its next boot at the
         # latest.
-        placing.run(["sysctl", "--quiet", "--ignore", "--system"])
+        installation.run(["sysctl", "--quiet", "--ignore", "--system"])
     _systemctl("daemon-reload")
-    units = sorted(path.name for path, _ in placing.wanted_files(program) if path.suffix == ".service")
+    units = sorted(path.name for path, _ in installation.wanted_files(program) if path.suffix == ".service")
     _systemctl("enable", "--quiet", *units)
     # Containers survive a restart of the daemon. The other unit is never restarted: stopping it moves all tasks away.
     _systemctl("restart", "flota.service")
@@ -70,9 +70,9 @@ def setup(remove: bool) -> None:
 
 
 def _systemctl(*words: str) -> None:
-    from flota.cli.machine import placing
+    from flota.cli.machine import installation
 
-    status, printed = placing.run(["systemctl", *words])
+    status, printed = installation.run(["systemctl", *words])
     if status:
         reason = printed.strip().splitlines()[-1:] or [f"exit status {status}"]
         raise CommandFailed(f"systemctl {' '.join(words)}: {reason[0]}")

@@ -58,7 +58,7 @@ async def deploy(
     building: bool,
     on_failure: str | None,
     detach: bool,
-    standstill: float | None,
+    stall_timeout: float | None,
     quiet: bool,
 ) -> None:
     """Deploy a stack from Compose files, or update it from them.
@@ -73,7 +73,9 @@ async def deploy(
     for warning in stack.warnings:
         click.echo(f"Warning: {warning}", err=True)
     source = ", ".join(files)
-    options = Options(prune, resolve_image, with_registry_auth, detach, standstill, source, on_failure=on_failure or "")
+    options = Options(
+        prune, resolve_image, with_registry_auth, detach, stall_timeout, source, on_failure=on_failure or ""
+    )
     if plan:
         from flota.cli.stack.planning import show_plan
 

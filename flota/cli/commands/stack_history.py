@@ -63,7 +63,7 @@ async def history(session: Session, name: str, form: str | None, no_trunc: bool,
 
 
 def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
-    from flota.client.human import since
+    from flota.client.formatting import since
 
     revision = kept.revision
 
@@ -109,7 +109,7 @@ async def rollback(
     form: str | None,
     with_registry_auth: bool,
     detach: bool,
-    standstill: float | None,
+    stall_timeout: float | None,
     quiet: bool,
 ) -> None:
     """Roll STACK back to an earlier revision.
@@ -135,6 +135,6 @@ async def rollback(
         return
     if form is not None:
         raise BadFlag("--format goes with --plan")
-    options = Options(with_registry_auth=with_registry_auth, detach=detach, stall_timeout=standstill)
+    options = Options(with_registry_auth=with_registry_auth, detach=detach, stall_timeout=stall_timeout)
     with printing(name, quiet) as printer:
         await actions.roll_back(session, name, chosen, options, printer)

@@ -23,7 +23,7 @@ _MODES = ("replicated", "global", "replicated-job", "global-job")
 async def ls(session: Session, form: str | None) -> None:
     """List the stacks that have services or follow a repository."""
     from flota.cli.output.tables import Column, print_rows
-    from flota.client.human import natural
+    from flota.client.formatting import natural
     from flota.client.stacks.git_sync import followed, shown
     from flota.client.stacks.inventory import of_stack
     from flota.client.stacks.releases import release_of

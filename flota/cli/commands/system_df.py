@@ -80,7 +80,7 @@ async def df(session: Session, verbose: bool, by: str | None, form: str | None) 
 
 
 def _row(name: str, usage: GetDiskUsageResponse) -> dict[str, str]:
-    from flota.client.human import decimal_size
+    from flota.client.formatting import decimal_size
 
     sizes = {
         "Images": usage.images,

@@ -21,7 +21,7 @@ from flota.cli.volumes.actions import Placed
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.errors import Missing
-from flota.client.human import suggestion
+from flota.client.formatting import suggestion
 
 _FILTERS = ("name", "label", "driver", "node", "dangling")
 _COLUMNS = (Column("Driver", "DRIVER"), Column("Name", "VOLUME NAME"), Column("Node", "NODE"))
@@ -62,7 +62,7 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
         raise BadFlag("--here cannot be combined with --node")
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("dangling", ("true", "false"))
-    from flota.client.human import natural
+    from flota.client.formatting import natural
 
     sizes = form is not None and "Size" in form
     ask = sizes or bool(wanted.get("dangling")) or (form is not None and any(word in form for word in _ASKED))
@@ -104,7 +104,7 @@ def _passes(one: Placed, wanted: Filters) -> bool:
 
 
 def _row(one: Placed) -> Mapping[str, str]:
-    from flota.client.human import decimal_size, labels_text
+    from flota.client.formatting import decimal_size, labels_text
 
     volume = one.volume
     return {

@@ -57,7 +57,7 @@ async def prune(
     """
     import grpc
 
-    from flota.client.human import decimal_size
+    from flota.client.formatting import decimal_size
     from flota.v1.local_pb2 import PruneVolumesRequest
 
     if node and all_nodes:

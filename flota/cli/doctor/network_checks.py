@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
 
-from flota.cli.doctor import network, subnets, trials
+from flota.cli.doctor import connectivity, network, subnets
 from flota.cli.doctor.addresses import mixed_versions, moved_without_word, without_ipv6
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.node_tunnels import node_tunnels
@@ -121,14 +121,14 @@ async def _of_this_node(session: Session) -> _Checked:
         *(failure("tunnels", one.cause, one.remedy) for one in answer.cuts),
         *between_nodes(polled, names, answer.has_encrypted_networks, is_cut=bool(answer.cuts)),
     ]
-    return _Checked(of_nodes, list(trials.ports(polled, names)))
+    return _Checked(of_nodes, list(connectivity.ports(polled, names)))
 
 
 def between_nodes(polled: Sequence[NetworkReport], names: network.Names, encrypts: bool, is_cut: bool) -> list[Finding]:
     """The paths between nodes, and the trial networks over them."""
     return [
-        *network.ways(trials.without_filtered_pings(polled), names),
-        *trials.trials(polled, names, encrypts, is_cut),
+        *network.ways(connectivity.without_filtered_pings(polled), names),
+        *connectivity.trials(polled, names, encrypts, is_cut),
     ]
 
 
@@ -169,7 +169,7 @@ async def _check_all(session: Session) -> _Checked:
     if len(nodes) == 1:
         found.insert(0, ok("ways", "this is the only node"))
     of_tasks = [
-        *trials.ports(polled, names),
+        *connectivity.ports(polled, names),
         *network.paths(polled, names),
         *network.names_right(polled, network.in_service(tasks, nodes), names),
     ]

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
 from flota.cli.output.tables import Column
-from flota.client.human import decimal_size
+from flota.client.formatting import decimal_size
 from flota.v1.local_pb2 import DiskItem, GetDiskUsageResponse
 
 _NONE = "<none>"

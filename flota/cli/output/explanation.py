@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from flota.cli.output.problems import acknowledgement_line, problem_line
 from flota.cli.output.tables import align
-from flota.client.human import since
+from flota.client.formatting import since
 from flota.client.rollout import release_facts
 from flota.client.summaries import mode_words
 from flota.specs.docker_api.values import word

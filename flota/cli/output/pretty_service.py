@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from flota.cli.output.pretty import Lines
-from flota.client.human import since
+from flota.client.formatting import since
 from flota.client.summaries import mode_words, protocol_word
 from flota.specs.docker_api.values import word
 from flota.specs.schedules import schedule_facts
@@ -18,8 +18,8 @@ from flota.specs.settings.values import text_of
 from flota.specs.syntax.devices import format_device
 from flota.specs.syntax.units import format_cpus, format_size
 from flota.specs.volumes.backup_syntax import plan_text
-from flota.v1.front_door import title_of
 from flota.v1.objects_pb2 import Service
+from flota.v1.reverse_proxy import title_of
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import (
     EndpointSpec,

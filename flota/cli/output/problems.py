@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from flota.base.wall_time import age_of
-from flota.client.human import duration_in_words, seconds_of
+from flota.client.formatting import duration_in_words, seconds_of
 from flota.specs.problems import is_advice, severity_word, state_word
 from flota.v1.problems_pb2 import Problem
 

@@ -23,7 +23,7 @@ class ProgressBar:
             self.clear()
             click.echo(line)
             return
-        from flota.client.human import decimal_size
+        from flota.client.formatting import decimal_size
 
         done = min(_BAR, _BAR * current // total)
         bar = "=" * done if done == _BAR else "=" * done + ">"

@@ -8,7 +8,7 @@ from typing import TypeVar
 from flota.cli.arguments.filters import Filters
 from flota.cli.output.pretty import Lines
 from flota.cli.output.tables import Column, print_rows
-from flota.client.human import labels_text, natural, since
+from flota.client.formatting import labels_text, natural, since
 from flota.specs.docker_api.values import iso_time
 from flota.v1.objects_pb2 import Config, Secret
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from flota.cli.output.tables import Column, print_rows
-from flota.client.human import natural, short_id, short_image
+from flota.client.formatting import natural, short_id, short_image
 from flota.client.summaries import mode_words, ports_text
 from flota.specs.schedules import last_result, result_text, scheduled_time_text
 from flota.specs.services.service_tasks import is_asleep, is_scheduled

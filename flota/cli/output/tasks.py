@@ -12,11 +12,11 @@ from collections.abc import Container, Iterable, Mapping
 
 from flota.base.wall_time import seconds_until
 from flota.cli.output.tables import Column, print_rows
-from flota.client.human import capital, ellipsis, natural, short_id, short_image, since
+from flota.client.formatting import capital, ellipsis, natural, short_id, short_image, since
 from flota.client.summaries import address_text, display_name, protocol_word
 from flota.specs.node_names import node_name
-from flota.specs.order import creation_order
 from flota.specs.services.service_tasks import awaits_restart, is_to_restart
+from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import PortConfig

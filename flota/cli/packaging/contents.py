@@ -14,7 +14,7 @@ from pathlib import Path
 from flota.base.package_files import VERSION, BadPackage, file_name
 from flota.cli import manual
 from flota.cli.commands.completion import script_for
-from flota.cli.machine import placing
+from flota.cli.machine import installation
 from flota.cli.main import root
 from flota.cli.packaging.archive import File, Link, write_deb
 from flota.cli.packaging.libraries import PROCESSORS, PYTHONS, fetch_libraries, files_below
@@ -80,7 +80,7 @@ def _environment(version: str, modules: Mapping[str, Path]) -> _Entries:
 
 def _system_files() -> _Entries:
     yield "usr/bin/flota", Link("../lib/flota/current/bin/flota")
-    for path, text in placing.wanted_files(Path("/usr/bin/flota"), Path("usr/lib")):
+    for path, text in installation.wanted_files(Path("/usr/bin/flota"), Path("usr/lib")):
         yield str(path), File(text.encode())
 
 
@@ -103,7 +103,7 @@ def _control(version: str, architecture: str, data: Mapping[str, File | Link]) -
         "size": sum(entry.size for entry in data.values() if isinstance(entry, File)) // 1024,
         "first": PYTHONS[0],
         "after": f"{major}.{int(minor) + 1}",
-        "packages": ", ".join(placing.needed_packages()),
+        "packages": ", ".join(installation.needed_packages()),
     }
     control = {"control": File((_DEBIAN / "control").read_text().format(**fields).encode())}
     for name in ("preinst", "postinst", "prerm", "postrm"):

@@ -19,7 +19,7 @@ import grpc.aio
 from flota.base.background import TaskGroup
 from flota.base.package_files import file_name
 from flota.cli.failures import CommandFailed, fail_with
-from flota.cli.provisioning import addresses, checks, network_test, remembering
+from flota.cli.provisioning import addresses, checks, network_test, ssh_destinations
 from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.packages import Packages
 from flota.cli.provisioning.rights import require_admin
@@ -90,12 +90,12 @@ async def add(session: Session | None, wanted: Wanted) -> None:
         context = ""
         if session is None:
             first.is_manager = True
-            context = remembering.name_for(
+            context = ssh_destinations.name_for(
                 wanted.context_name, first.facts.hostname, wanted.destinations, first.facts.is_manager
             )
             if first.facts.is_manager:
                 # The swarm of an earlier run.
-                session = await stack.enter_async_context(connect(remembering.address(first.machine.destination)))
+                session = await stack.enter_async_context(connect(ssh_destinations.address(first.machine.destination)))
                 nodes = await _nodes(session)
                 found = checks.init_obstacles([one.facts for one in candidates], nodes)
                 _refuse([f"{first.machine.destination}: {text}" for text in found])
@@ -110,16 +110,16 @@ async def add(session: Session | None, wanted: Wanted) -> None:
                 fail_with(failures)
             if failed := await _each([first], lambda _: _init(ready, wanted)):
                 fail_with([*failures, *failed])
-            session = await stack.enter_async_context(connect(remembering.address(first.machine.destination)))
+            session = await stack.enter_async_context(connect(ssh_destinations.address(first.machine.destination)))
         if context:
-            remembering.begin(context, first.machine.destination, (await session.info()).cluster_id)
+            ssh_destinations.begin(context, first.machine.destination, (await session.info()).cluster_id)
             first.say(f"commands go there from now on (context {context})")
         if not nodes:
             nodes = await _nodes(session)
             if failed := await _poll(ready[1:], _managers(nodes)):
                 fail_with([*failures, *failed])
         blocked = _blocked(ready, nodes)
-        joining = _Joining(session, wanted, context or remembering.name_in_use(session))
+        joining = _Joining(session, wanted, context or ssh_destinations.name_in_use(session))
         failures += [
             f"{one.machine.destination}: it cannot connect to the manager at {', '.join(_managers(nodes))}"
             for one in blocked
@@ -290,7 +290,7 @@ class _Joining:
         destination = candidate.machine.destination
 
         def describe_node(spec: NodeSpec) -> None:
-            spec.annotations.labels.update({remembering.DESTINATION_LABEL: destination, **self._wanted.labels})
+            spec.annotations.labels.update({ssh_destinations.DESTINATION_LABEL: destination, **self._wanted.labels})
             if candidate.is_manager:
                 spec.desired_role = NodeRole.NODE_ROLE_MANAGER
 
@@ -300,7 +300,7 @@ class _Joining:
             await until_answered(self._session, lambda: change(self._session, node_id, describe_node))
             node = await self._until_ready(node_id, candidate.is_manager)
         if node.role == NodeRole.NODE_ROLE_MANAGER and not candidate.machine.needs_password:
-            remembering.add_manager(self._context, destination)
+            ssh_destinations.add_manager(self._context, destination)
         role = "manager" if node.role == NodeRole.NODE_ROLE_MANAGER else "worker"
         candidate.say(f"{node.description.hostname} is a {role}, and Ready")
         if node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE:

@@ -22,8 +22,8 @@ from flota.cli.provisioning.addresses import own_addresses
 from flota.cli.provisioning.checks import MANAGER_PORT
 from flota.cli.provisioning.facts import Facts, host_and_port
 from flota.cli.provisioning.firewall_rules import Host, Opening
-from flota.cli.provisioning.remembering import DESTINATION_LABEL
 from flota.cli.provisioning.ssh import Machine, MachineFailed, connected
+from flota.cli.provisioning.ssh_destinations import DESTINATION_LABEL
 from flota.client.errors import InvalidInput
 from flota.client.reconnect import until_answered
 from flota.client.session import Session

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, suppress
 import click
 
 from flota.cli.failures import CommandFailed
-from flota.cli.provisioning import losses, remembering
+from flota.cli.provisioning import ssh_destinations, uninstall_impact
 from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.rights import require_admin
 from flota.cli.provisioning.ssh import MachineFailed, connected, destination_of
@@ -38,7 +38,7 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
     await require_admin(host, "node rm")
     node = await _known_node(host, wanted)
     name, address = name_of(node), node.status.address
-    default = node.spec.annotations.labels.get(remembering.DESTINATION_LABEL)
+    default = node.spec.annotations.labels.get(ssh_destinations.DESTINATION_LABEL)
     destination = destination_of(destination or default or f"root@{f'[{address}]' if ':' in address else address}")
     async with AsyncExitStack() as stack:
         await _check_managers(host, node)
@@ -57,7 +57,7 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
                 await _drain(session, node)
             if not force:
                 undo = f"it is drained (undo: flota node update --availability active {name})"
-                homes = await until_answered(session, lambda: losses.after_drain(session, node))
+                homes = await until_answered(session, lambda: uninstall_impact.after_drain(session, node))
                 _refuse(name, homes, undo if facts.node_id else _UNCHANGED)
             if facts.node_id:
                 click.echo(f"{name}: leaving the swarm")
@@ -70,7 +70,7 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
             raise CommandFailed(f"cannot uninstall {name}: {destination}: {error}") from None
         await _remove(session, node)
     for machine in {destination, used}:
-        remembering.remove_manager(remembering.name_in_use(host), machine)
+        ssh_destinations.remove_manager(ssh_destinations.name_in_use(host), machine)
     if volumes:
         host.warn(f"{name} keeps the data of volume {', '.join(volumes)} in /var/lib/flota/volumes")
 
@@ -104,7 +104,7 @@ async def _through_another(session: Session, node: Node, stack: AsyncExitStack) 
     others = [machine for machine in machines_of(session.host) if machine != used] if used else []
     if not others:
         raise CommandFailed(f"this command talks to {name_of(node)} itself: use another manager (-H {SSH}USER@HOST)")
-    return await stack.enter_async_context(connect(remembering.address(",".join(others)))), used
+    return await stack.enter_async_context(connect(ssh_destinations.address(",".join(others)))), used
 
 
 def _check_identity(node: Node, facts: Facts) -> None:
@@ -118,7 +118,7 @@ def _check_identity(node: Node, facts: Facts) -> None:
 
 
 async def _check_losses(session: Session, node: Node, facts: Facts) -> None:
-    found = await losses.before_drain(session, node)
+    found = await uninstall_impact.before_drain(session, node)
     if facts.node_id and absent(node):
         found.append(f"it cannot be drained, as {absent(node)}")
     if facts.containers:

@@ -24,12 +24,12 @@ _POLL_INTERVAL = 1.0
 class Outcome:
     """The verdict on each service. One that fails does not end the wait for the others."""
 
-    def __init__(self, recovery: Recovery, standstill: float | None) -> None:
+    def __init__(self, recovery: Recovery, stall_timeout: float | None) -> None:
         self.running: set[str] = set()
         # By name: why the service does not run.
         self.failed: dict[str, str] = {}
         self.skipped: dict[str, str] = {}
-        self._recovery, self._standstill = recovery, standstill
+        self._recovery, self._stall_timeout = recovery, stall_timeout
         self._waits: dict[str, tuple[Convergence, Stability]] = {}
 
     async def wait(self, session: Session) -> None:
@@ -46,7 +46,7 @@ class Outcome:
         for service in view.services.values():
             if service.id not in self._waits:
                 convergence = Convergence(service, old_update=update_mark(service))
-                self._waits[service.id] = convergence, Stability({service.id: convergence}, now, self._standstill)
+                self._waits[service.id] = convergence, Stability({service.id: convergence}, now, self._stall_timeout)
             convergence = self._waits[service.id][0]
             convergence.service, convergence.nodes = service, view.nodes
             if view.is_first:

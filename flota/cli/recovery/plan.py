@@ -15,11 +15,11 @@ from flota.base.wall_time import age_of
 from flota.cli.commands.backup import read_unlock_key
 from flota.cli.failures import CommandFailed
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.recovery.choices import Catalog, choose_sources, full_name, unrestored_storage
-from flota.cli.recovery.contents import Contents, image_names, is_in_use, read_contents, repository
+from flota.cli.recovery.backup_selection import Catalog, choose_sources, full_name, unrestored_storage
 from flota.cli.recovery.inventory import State, lost_volumes
+from flota.cli.recovery.target_contents import Contents, image_names, is_in_use, read_contents, repository
 from flota.cli.volumes.backups import described
-from flota.client.human import seconds_of, since
+from flota.client.formatting import seconds_of, since
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.backups import read_backup
 from flota.specs.constraints import node_fits, parse_all

@@ -12,9 +12,9 @@ from flota.cli.arguments.options import confirmed
 from flota.cli.commands.backup import restore_requests
 from flota.cli.failures import CommandFailed
 from flota.cli.recovery import steps
-from flota.cli.recovery.contents import Contents, read_contents
 from flota.cli.recovery.outcome import Outcome
 from flota.cli.recovery.plan import STOP_OLD_SWARM, make_plan, obstacles, print_plan, signs_of_life
+from flota.cli.recovery.target_contents import Contents, read_contents
 from flota.client.session import Session
 from flota.v1 import features
 from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, StartRecoveredServicesRequest
@@ -44,7 +44,7 @@ class Request:
     drill: bool
     dry_run: bool
     force: bool
-    standstill: float | None
+    stall_timeout: float | None
 
 
 async def recover(session: Session, request: Request) -> None:
@@ -67,7 +67,7 @@ async def recover(session: Session, request: Request) -> None:
     recovery = await session.recoveries.PlanRecovery(PlanRecoveryRequest(access=request.access))
     if stored is not None:
         recovery = await steps.choose_again(session, recovery, request.volumes, cluster_id)
-    if failures := await steps.replace_nodes(session, recovery, request.nodes, request.standstill):
+    if failures := await steps.replace_nodes(session, recovery, request.nodes, request.stall_timeout):
         _fail(failures)
     missing_images = await steps.load_images(session, request.access, recovery)
     failures = [f"image {reference}: {why}" for reference, why in missing_images.items()]
@@ -77,7 +77,7 @@ async def recover(session: Session, request: Request) -> None:
     start = StartRecoveredServicesRequest(missing_images=missing_images)
     recovery = await session.recoveries.StartRecoveredServices(start)
     click.echo("Waiting for the services.")
-    await _conclude(session, recovery, failures, request.standstill, began)
+    await _conclude(session, recovery, failures, request.stall_timeout, began)
 
 
 async def _stored(session: Session, info: InfoResponse, request: Request) -> Recovery:
@@ -133,9 +133,9 @@ async def _warn_of_new_backups(access: BackupRepository, before: Contents, clust
 
 
 async def _conclude(
-    session: Session, recovery: Recovery, failures: list[str], standstill: float | None, began: float
+    session: Session, recovery: Recovery, failures: list[str], stall_timeout: float | None, began: float
 ) -> None:
-    outcome = Outcome(recovery, standstill)
+    outcome = Outcome(recovery, stall_timeout)
     await outcome.wait(session)
     for name, why in sorted(outcome.skipped.items()):
         if why:

@@ -27,7 +27,7 @@ from flota.specs.syntax.pairs import key_value
 from flota.specs.syntax.ports import parse_port, port_number, protocol_of
 from flota.specs.syntax.routes import parse_place, parse_route
 from flota.specs.volumes.backup_syntax import parse_backup
-from flota.v1.front_door import place_of
+from flota.v1.reverse_proxy import place_of
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import ConfigReference, GenericResource, PortConfig, SecretReference
 

@@ -26,7 +26,7 @@ class FollowOptions(NamedTuple):
     quiet: bool = False
     form: str | None = None
     # The wait ends after so many seconds without progress; None = never.
-    standstill: float | None = None
+    stall_timeout: float | None = None
 
     def tell(self, service: Service, shown: str, warnings: Sequence[str] = ()) -> None:
         """Print the name that the user gave, or the result through a template; also warnings."""
@@ -71,7 +71,7 @@ class FollowOptions(NamedTuple):
         if not self.detach and (services or not scheduled):
             quiet = self.quiet or bool(self.form)
             await wait_for(
-                session, services, quiet, history, rollback_wanted=rollback_wanted, standstill=self.standstill
+                session, services, quiet, history, rollback_wanted=rollback_wanted, stall_timeout=self.stall_timeout
             )
 
     async def history(self, session: Session, *service_ids: str) -> list[Task]:

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from flota.specs import capabilities, constraints
+from flota.specs.enum_names import words
 from flota.specs.errors import BadValue, SpecError, did_you_mean
 from flota.specs.rules.container import check_capability, check_ulimits, is_domain
 from flota.specs.syntax.hosts import parse_host
 from flota.specs.syntax.pairs import read_pairs
 from flota.specs.syntax.units import octal_mode
-from flota.specs.words import words
 from flota.v1.types_pb2 import (
     Dependency,
     FileTarget,

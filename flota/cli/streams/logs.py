@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.client.human import short_id
+from flota.client.formatting import short_id
 from flota.client.logs import LineSink
 from flota.specs.errors import BadValue
 from flota.specs.syntax.units import NANO, parse_duration

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from flota.cli.output.screen import order
 from flota.cli.output.tables import Column, print_rows
-from flota.client.human import decimal_size, natural, short_id
+from flota.client.formatting import decimal_size, natural, short_id
 from flota.client.summaries import cpu_percent
 from flota.specs.syntax.units import format_size
 from flota.v1.tasks_pb2 import StatsRequest, StatsResponse, TaskStats

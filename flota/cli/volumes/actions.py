@@ -12,7 +12,7 @@ import click
 
 from flota.cli.failures import CommandFailed
 from flota.client import lookup
-from flota.client.human import suggestion
+from flota.client.formatting import suggestion
 
 if TYPE_CHECKING:
     from flota.cli.session import Session

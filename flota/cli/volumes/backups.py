@@ -31,7 +31,7 @@ _STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State", "Ver
 
 
 def _row(snapshot: BackupSnapshot) -> dict[str, str]:
-    from flota.client.human import decimal_size
+    from flota.client.formatting import decimal_size
 
     return {
         "ID": snapshot.id[:_SHORT_ID],
@@ -52,7 +52,7 @@ def described(snapshot: BackupSnapshot) -> str:
 
 def last_verified(test: RestoreTest) -> str:
     """When a restore test last passed, and how long the restore took."""
-    from flota.client.human import since
+    from flota.client.formatting import since
     from flota.specs.volumes.backup_status import time_taken
 
     return f"{since(test.passed_at)}, in {time_taken(test)}" if test.HasField("passed_at") else "never"
@@ -109,7 +109,7 @@ async def print_statuses(session: Session, target: str, node_id: str, form: str 
     from google.protobuf.empty_pb2 import Empty
 
     from flota.cli.output.tasks import hostnames
-    from flota.client.human import since
+    from flota.client.formatting import since
     from flota.specs.volumes.backup_status import remark, state
     from flota.v1.control_pb2 import ListNodesRequest
 

@@ -12,7 +12,7 @@ import click
 from flota.cli.failures import CommandFailed
 from flota.cli.interrupts import continue_in_background
 from flota.cli.output.progress_bar import ProgressBar
-from flota.client.human import decimal_size
+from flota.client.formatting import decimal_size
 from flota.client.reconnect import until_true
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.volume_moves import is_unfinished

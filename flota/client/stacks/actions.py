@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from flota.client import hosts, lookup
+from flota.client import lookup, route_hosts
 from flota.client.compat import deploy as client_side
 from flota.client.compat.deploy_lock import who
 from flota.client.errors import Missing, Refused
@@ -148,7 +148,7 @@ async def _run(
 
     async def check_hosts() -> None:
         former = [route for service in existing for route in service.spec.routes]
-        for warning in await hosts.host_warnings(session, routes, former, hosts.look_up):
+        for warning in await route_hosts.host_warnings(session, routes, former, route_hosts.look_up):
             reporter.warn(warning)
 
     work: Awaitable[None]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import Missing, NotConverged, Unavailable
-from flota.client.human import since
+from flota.client.formatting import since
 from flota.client.reconnect import until_answered
 from flota.specs.git_sync import preparation_of, short, state_of, stored_state_of
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ListFollowedStacksRequest, ListFollowedStacksResponse

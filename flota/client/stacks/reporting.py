@@ -91,6 +91,6 @@ async def wait_for(
     goals = None
     if event.kind == StackEvent.KIND_WAIT_FOR_DEPENDENCIES:
         goals = {id: goal_of(dependency) for id, dependency in event.waits_for.items()}
-    waiter = Waiter(session, services, display, goals=goals, standstill=stall_timeout)
+    waiter = Waiter(session, services, display, goals=goals, stall_timeout=stall_timeout)
     waiter.history(await tasks_of(session, [service.id for service in services if service.id not in created]))
     await waiter.run()

@@ -55,7 +55,8 @@ Users/CertifyUser Users/InviteUser Users/UpdateUser
 Users/CreateUser Users/ListUsers Users/RemoveUser Users/TransferOwnership Audit/ListAudit
 """
 
-# The same for what a manager's machine answers by itself to users of Docker's API (gateway/remote_users.py). Starting
+# The same for what a manager's machine answers by itself to users of Docker's API (docker_api/remote_users.py).
+# Starting
 # or entering a container there gives control of the whole node.
 _VIEWER_HERE = """
 Local/Info Agent/Status Agent/ListTasks Agent/ListImages Agent/InspectImage Agent/GetBuildCache

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from flota.specs.errors import BadValue, SpecError
-from flota.specs.order import creation_order
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.definitions import read_file
+from flota.specs.sort_keys import creation_order
 from flota.specs.syntax.traefik import Sections, is_enabled, sections, takes_labels, traefik_labels
-from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.objects_pb2 import Cluster, Config, Secret, Service
+from flota.v1.reverse_proxy import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
 from flota.v1 import features
-from flota.v1.front_door import place_of
 from flota.v1.objects_pb2 import Node, Service
+from flota.v1.reverse_proxy import place_of
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState

@@ -1,4 +1,6 @@
-"""Which resolved route a request takes: the same choice as HAProxy's on the nodes (flota/door/lookup.py). Pure."""
+"""Which resolved route a request takes: the same choice as HAProxy's on the nodes
+(flota/reverse_proxy/route_lookup.py). Pure.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import parse_qs
 
-from flota.v1.front_door import BY_SERVER_NAME
+from flota.v1.reverse_proxy import BY_SERVER_NAME
 from flota.v1.route_order import normal_path, rank, router_order, tls_of_hosts
 from flota.v1.route_patterns import translate
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition

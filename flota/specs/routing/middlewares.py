@@ -15,7 +15,7 @@ from flota.specs.routing.definitions import SEPARATOR
 from flota.specs.rules import routes as rules
 from flota.specs.syntax.traefik import is_true, split_list
 from flota.specs.syntax.units import parse_duration
-from flota.v1.front_door import MAX_FORWARDED
+from flota.v1.reverse_proxy import MAX_FORWARDED
 from flota.v1.route_order import normal_escapes
 from flota.v1.route_patterns import LONGEST, literal, replacement_parts, translate
 from flota.v1.routes_pb2 import RouteStep

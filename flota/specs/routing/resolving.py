@@ -16,8 +16,8 @@ from flota.specs.routing.matching import Request, has_regex, route_for
 from flota.specs.routing.middlewares import ErrorPages, Options, error_pages, steps_of
 from flota.specs.rules.routes import header_bytes
 from flota.specs.syntax.traefik import is_true, left_to, routes_of_labels
-from flota.v1.front_door import BY_SERVER_NAME, MAX_HEADER_BYTES, MIDDLEWARES, PURPOSE, USUAL_PORT, title_of
 from flota.v1.objects_pb2 import Service
+from flota.v1.reverse_proxy import BY_SERVER_NAME, MAX_HEADER_BYTES, MIDDLEWARES, PURPOSE, USUAL_PORT, title_of
 from flota.v1.route_order import GUARDS, is_guarded, normal_path, own_steps
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
 

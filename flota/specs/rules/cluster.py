@@ -6,12 +6,12 @@ from ipaddress import ip_interface
 
 from flota.specs import constraints
 from flota.specs.dashboard import check_dashboard
+from flota.specs.enum_names import check_word
 from flota.specs.errors import SpecError, check_each, within
 from flota.specs.rules.images import check_insecure_registry, check_mirror, check_registry
 from flota.specs.rules.names import check_annotations, check_duration, check_lost_after
 from flota.specs.rules.routes import HOST, MAX_HOST, check_networks
 from flota.specs.rules.task import check_log_driver, unknown_keys
-from flota.specs.words import check_word
 from flota.v1.reboots_pb2 import RebootWindow
 from flota.v1.specs_pb2 import AcmeConfig, ClusterSpec
 from flota.v1.types_pb2 import NodeTunnels, OnLoss, Placement, PlacementStrategy, RebalancePolicy

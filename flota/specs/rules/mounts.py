@@ -7,11 +7,11 @@ import posixpath
 import re
 from collections.abc import Iterable, Mapping
 
+from flota.specs.enum_names import check_word
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.rules.images import check_image
 from flota.specs.rules.templates import check_template
 from flota.specs.volumes.copy_rules import check_copies
-from flota.specs.words import check_word
 from flota.v1.types_pb2 import Mount, OnLoss
 
 # A volume is a directory with its name, so this has the limit of file names.

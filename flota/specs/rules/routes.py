@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from flota.specs.errors import SpecError, check_each
 from flota.specs.rules.names import check_duration
-from flota.v1.front_door import BY_SERVER_NAME, MAX_HEADER_BYTES, is_user, place_of
+from flota.v1.reverse_proxy import BY_SERVER_NAME, MAX_HEADER_BYTES, is_user, place_of
 from flota.v1.route_order import normal_path
 from flota.v1.route_patterns import LONGEST, BadPattern, translate
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition

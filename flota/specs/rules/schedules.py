@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from flota.specs import schedules
+from flota.specs.enum_names import check_word
 from flota.specs.errors import BadValue, SpecError, within
 from flota.specs.limits import MAX_TASKS
 from flota.specs.rules.names import check_duration
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
-from flota.specs.words import check_word
 from flota.v1.schedules_pb2 import Schedule
 from flota.v1.specs_pb2 import ServiceSpec
 

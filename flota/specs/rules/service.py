@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
+from flota.specs.enum_names import check_word, word
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.limits import MAX_TASKS
 from flota.specs.networks.policy import MAX_ENTRIES, check_allow_from
@@ -31,7 +32,6 @@ from flota.specs.syntax.ports import ALLOW_FORM, is_client_network
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.specs.volumes.backup_rules import check_backups
 from flota.specs.volumes.copy_rules import check_copied_volumes
-from flota.specs.words import check_word, word
 from flota.v1.network_options import STABLE_ADDRESS_OPTION, keeps_address
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Balance, Dependency, EndpointSpec, PortConfig, RebalancePolicy, UpdateConfig

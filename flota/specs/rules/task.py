@@ -8,11 +8,11 @@ import re
 from collections.abc import Iterable
 
 from flota.specs import constraints
+from flota.specs.enum_names import check_word
 from flota.specs.errors import NotSupported, SpecError, check_each, within
 from flota.specs.limits import ALL_OF_NODE, MIN_MEMORY_BYTES, MIN_NANO_CPUS
 from flota.specs.rules.container import check_container
 from flota.specs.rules.names import check_alias, check_duration
-from flota.specs.words import check_word
 from flota.v1 import log_drivers
 from flota.v1.network_options import FALSE, STABLE_ADDRESS_OPTION, TRUE
 from flota.v1.specs_pb2 import TaskSpec

@@ -7,7 +7,7 @@ replaced.
 from collections.abc import Collection, Iterable
 
 from flota.specs.constraints import service_fits
-from flota.specs.order import slot_order
+from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.task_states import is_one_off, is_replica

@@ -14,6 +14,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.duration_pb2 import Duration
 
 from flota.specs.defaults import PARALLELISM
+from flota.specs.enum_names import words_of
 from flota.specs.errors import BadValue, did_you_mean
 from flota.specs.services.health_checks import parse_http_target
 from flota.specs.settings.row import Setting
@@ -21,7 +22,6 @@ from flota.specs.syntax import rollout, units
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.ports import port_number
 from flota.specs.volumes.copy_rules import MAX_COPIES
-from flota.specs.words import words_of
 
 
 class Syntax(NamedTuple):

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from posixpath import isabs, normpath
 
+from flota.specs.enum_names import word, words
 from flota.specs.errors import BadValue, SpecError, did_you_mean
 from flota.specs.rules.mounts import ABSOLUTE_SOURCE, ABSOLUTE_TARGET, check_form
 from flota.specs.settings.mount import MOUNT_SETTINGS
@@ -13,7 +14,6 @@ from flota.specs.settings.row import Setting
 from flota.specs.settings.values import assign, not_one_of, syntax_of
 from flota.specs.syntax.pairs import read_pairs, split_fields
 from flota.specs.syntax.units import octal_mode, parse_size
-from flota.specs.words import word, words
 from flota.v1.types_pb2 import Mount
 
 # Handling of mounts below a bind's source: included, and read-only like the bind (enabled, readonly) or not.

@@ -6,9 +6,9 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Sequence
 
+from flota.specs.enum_names import read_word
 from flota.specs.errors import BadValue, did_you_mean
 from flota.specs.syntax.pairs import read_pairs
-from flota.specs.words import read_word
 from flota.v1.types_pb2 import PortConfig
 
 SHORT_FORM = "[[ADDRESS:]PUBLISHED:]TARGET[/tcp|udp|sctp] is needed, such as 8080:80 or 53:53/udp"

@@ -1,7 +1,7 @@
 """Does one job at an ACME server, in a separate process: `python -m flota.manager.controllers.acme.client`.
 
 So the manager neither waits for the server nor keeps the ACME libraries in memory. Messages are JSON, one a line. The
-first is the job (conversation.py). With an account, and a host if a certificate is wanted, the answers are:
+first is the job (client_process.py). With an account, and a host if a certificate is wanted, the answers are:
 
     {"account_key": PEM}                    a new one, when it was told none
     {"contact": ADDRESS}                    the account exists and has this address

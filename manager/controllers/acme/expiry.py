@@ -7,7 +7,7 @@ from flota.manager.controllers.acme.plan import route_hosts
 from flota.manager.controllers.acme.records import is_managed, routing_services, secrets_for
 from flota.manager.store import Store
 from flota.rpc.auth.site_certificates import ByHost, summary, wildcard_of
-from flota.v1.front_door import CERTIFICATE
+from flota.v1.reverse_proxy import CERTIFICATE
 
 
 @dataclass

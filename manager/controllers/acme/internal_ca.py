@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from flota.manager.ca.certificates import BACKDATE, EARLIEST, ROOT_LIFE
-from flota.manager.controllers.acme.facts import INTERNAL
+from flota.manager.controllers.acme.certificate_info import INTERNAL
 from flota.rpc.auth.tokens import key_pem
 
 # Browsers refuse certificates that last longer than some months.

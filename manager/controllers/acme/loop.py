@@ -15,9 +15,9 @@ from typing import Any
 import structlog
 
 from flota.manager.ca.certificates import EARLIEST
-from flota.manager.controllers.acme import conversation, records
-from flota.manager.controllers.acme.conversation import Refused
-from flota.manager.controllers.acme.facts import Facts, read
+from flota.manager.controllers.acme import client_process, records
+from flota.manager.controllers.acme.certificate_info import Facts, read
+from flota.manager.controllers.acme.client_process import Refused
 from flota.manager.controllers.acme.internal_ca import Authority, is_internal
 from flota.manager.controllers.acme.plan import Failure, due_times, hosts_of, is_hasty, next_check, plan, time_in_window
 from flota.manager.controllers.acme.records import Stored, routing_services, secrets_for
@@ -29,8 +29,8 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.site_certificates import ByHost, is_valid
 from flota.rpc.errors import InvalidArgument
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.front_door import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 from flota.v1.objects_pb2 import Cluster
+from flota.v1.reverse_proxy import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 
 _log = structlog.get_logger("acme")
 # Keys among the hosts' failures: a pause that the server has asked of all jobs, and a refused e-mail address.
@@ -214,7 +214,7 @@ class CertificateLoop:
         if due.host:
             return None, self._obtain(due.host, view, settings)
         wakes = [] if due.wake_at is None else [due.wake_at]
-        account = conversation.account_of(self._store, settings)
+        account = client_process.account_of(self._store, settings)
         told = account.spec.annotations.labels.get(records.CONTACT) if account is not None else settings.contact
         # An order that has failed has tried it, too.
         if told != settings.contact and not failures.keys() - {_CONTACT}:
@@ -259,7 +259,7 @@ class CertificateLoop:
         renewed = former if former is not None and former.label(records.SOURCE) == settings.source else None
         life = renewed.facts.life if renewed else 0.0
         try:
-            pem = await conversation.obtain(self._secrets, settings, host, renewed.facts.ari_id if renewed else "")
+            pem = await client_process.obtain(self._secrets, settings, host, renewed.facts.ari_id if renewed else "")
             facts = await asyncio.to_thread(_read, pem)
             if facts is None or host not in facts.names:
                 raise Refused("the server has sent no certificate for this host and key")
@@ -277,7 +277,7 @@ class CertificateLoop:
 
     async def _update_contact(self, view: _View, settings: Settings) -> None:
         try:
-            await conversation.update_contact(self._secrets, settings)
+            await client_process.update_contact(self._secrets, settings)
         except Refused as refused:
             await self._fail(_CONTACT, refused, view, settings)
         else:
@@ -285,7 +285,7 @@ class CertificateLoop:
 
     async def _take_advice(self, certificates: Collection[Stored], settings: Settings) -> None:
         """Without a new window the former one holds."""
-        answers = await conversation.advice(settings, [one.facts.ari_id for one in certificates])
+        answers = await client_process.advice(settings, [one.facts.ari_id for one in certificates])
         for one in certificates:
             ari_id = one.facts.ari_id
             answer = answers.get(ari_id, {"retry_after": _ADVICE_RETRY})

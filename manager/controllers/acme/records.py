@@ -10,15 +10,15 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from flota.manager.controllers.acme.facts import Facts
+from flota.manager.controllers.acme.certificate_info import Facts
 from flota.manager.controllers.acme.plan import Failure
 from flota.manager.operations import Operation, Operations, managed_secrets
 from flota.manager.operations.routes import on_proxy_ports
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import Caller
 from flota.specs.dashboard import as_service
-from flota.v1.front_door import ISSUER, PURPOSE
 from flota.v1.objects_pb2 import CertificateRetry, Cluster, Secret, Service
+from flota.v1.reverse_proxy import ISSUER, PURPOSE
 
 # Of certificates: Settings.source, when it came (wall seconds), and the server's advice ("ARI_ID SECONDS").
 SOURCE, OBTAINED, ADVICE = f"{PURPOSE}.source", f"{PURPOSE}.obtained", f"{PURPOSE}.renew"

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from flota.manager.controllers.acme.dns_command import variables
 from flota.manager.store import Store
 from flota.rpc.errors import InvalidArgument
-from flota.specs.order import creation_order
-from flota.v1.front_door import DNS, EAB, PURPOSE
+from flota.specs.sort_keys import creation_order
+from flota.v1.reverse_proxy import DNS, EAB, PURPOSE
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 _BINDING = re.compile(r"([\x21-\x7e]{1,256}):([A-Za-z0-9_+/-]{16,1024})={0,2}")

@@ -21,7 +21,7 @@ from flota.manager.controllers.git_sync import commits, decisions
 from flota.manager.controllers.git_sync.decisions import Step
 from flota.manager.controllers.git_sync.repository import Preparation, Repositories, queue_of
 from flota.manager.controllers.stacks import history, lock
-from flota.manager.controllers.stacks.accepting import Submission
+from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.operations import Operation, Operations
 from flota.manager.operations.git_sync import declared_form, secret_data

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from flota.manager.orchestrator.leaving import moves_before_reboot
-from flota.manager.orchestrator.started import ran_since
-from flota.manager.orchestrator.tasks import is_heard, serves
+from flota.manager.orchestrator.relocation_policy import moves_before_reboot
+from flota.manager.orchestrator.start_time import ran_since
+from flota.manager.orchestrator.tasks import is_node_ready, serves
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import ReadTables
@@ -93,18 +93,18 @@ def refusal(node: Node, tables: ReadTables, facts: Facts) -> str:
 
 def waits(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
     """What keeps the node from being rebooted at the moment, apart from room for its tasks."""
-    if not is_heard(node):
+    if not is_node_ready(node):
         yield "it is not ready"
     if node.role != node.spec.desired_role:
         yield "its role is changing"
     if (quorum := quorum_without(node, tables, facts)) is not None and not quorum.holds:
         yield str(quorum)
     for other in tables.nodes:
-        if other.description.shutting_down and is_heard(other):
+        if other.description.shutting_down and is_node_ready(other):
             yield f"{node_name(other)} is shutting down"
-        elif other.description.installs_packages and is_heard(other) and _is_needed_by(other, node):
+        elif other.description.installs_packages and is_node_ready(other) and _is_needed_by(other, node):
             yield f"packages are being installed on {node_name(other)}"
-        elif _went_before(other, node) and not is_heard(other):
+        elif _went_before(other, node) and not is_node_ready(other):
             yield f"{node_name(other)}, which was rebooted before it, is not ready any longer"
     yield from _work_in_progress(node, tables, facts)
 
@@ -166,7 +166,7 @@ def yet_to_leave(node: Node, tables: ReadTables) -> list[Task]:
 def ready_tasks(service: Service, tables: ReadTables) -> list[Task]:
     """One task of each slot that serves, on a node that answers."""
     tasks = (task for task in tables.tasks.by("service", service.id) if serves(task) and is_replica(task))
-    ready = (task for task in tasks if not task.status.unready and is_heard(tables.nodes.get(task.node_id)))
+    ready = (task for task in tasks if not task.status.unready and is_node_ready(tables.nodes.get(task.node_id)))
     return list({task.slot or task.node_id: task for task in ready}.values())
 
 
@@ -209,7 +209,7 @@ def missing_tasks(node: Node, tables: ReadTables) -> str:
 
 def not_back(node: Node, tables: ReadTables, facts: Facts) -> str:
     """What is still missing of a node that has booted; empty if it is back."""
-    if not is_heard(node) or node.description.shutting_down:
+    if not is_node_ready(node) or node.description.shutting_down:
         return "it has booted, but is not ready"
     if node.role == NodeRole.NODE_ROLE_MANAGER:
         member = next((member for member in facts.members if member.node_id == node.id), None)

@@ -18,7 +18,7 @@ from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.clock import seconds, timestamp
 from flota.manager.controllers.reboots import checks, queue
 from flota.manager.controllers.reboots.checks import Facts
-from flota.manager.orchestrator.tasks import is_heard
+from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.store import ReadTables
 from flota.specs.reboots import has_booted
 from flota.specs.syntax.units import format_duration, nanoseconds_of
@@ -108,7 +108,7 @@ def _why_not_unattended(node: Node, at: Situation) -> str:
 
 def _move(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
     entry = copy.deepcopy(node.reboot)
-    if not is_heard(node):
+    if not is_node_ready(node):
         return Step(_wait(entry, at, "it is not ready"))
     if why := checks.refusal(node, at.tables, at.facts):
         return Step(queue.in_phase(entry, NodeReboot.PHASE_FAILED, at.now, why))
@@ -129,7 +129,7 @@ def _move(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
 
 
 def _reboot(node: Node, at: Situation) -> Step:
-    if not is_heard(node) or node.description.shutting_down:
+    if not is_node_ready(node) or node.description.shutting_down:
         return Step(_wait(node.reboot, at, "it has not come back"))
     # The last leader may have died between this phase's start and its call, and with it a vote.
     if why := next(checks.waits(node, at.tables, at.facts), ""):

@@ -10,7 +10,7 @@ from flota.manager.orchestrator import runs
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.restart import ended_by_itself, why_ended
 from flota.manager.orchestrator.slots import World, by_slot
-from flota.manager.orchestrator.tasks import is_heard
+from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.store import ReadTables
 from flota.specs.services.convergence import reason
 from flota.specs.services.service_tasks import without_one_offs
@@ -78,7 +78,7 @@ def _only_waits(tasks: Sequence[Task]) -> bool:
 
 def _may_work_until(task: Task, tables: ReadTables) -> float:
     node = tables.nodes.get(task.node_id)
-    may_work = is_presumed_lost(task) and not is_terminal(task) and (is_away(node) or is_heard(node))
+    may_work = is_presumed_lost(task) and not is_terminal(task) and (is_away(node) or is_node_ready(node))
     return max(seconds(task.meta.updated_at), tables.waits_restart_at) + UNREACHABLE_TIMEOUT if may_work else 0.0
 
 

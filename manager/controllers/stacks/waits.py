@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from flota.manager.clock import Clock
 from flota.manager.controllers.stacks.verdict import Failure, Judge, Observation, Wait
-from flota.manager.orchestrator.confirming import unconfirmed
+from flota.manager.orchestrator.confirmation_requests import unconfirmed
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import Event, Store, WatchClosed
 from flota.manager.watch_loop import RETRY_DELAY

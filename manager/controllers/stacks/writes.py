@@ -4,7 +4,7 @@ import copy
 from collections.abc import Iterable
 
 from flota.manager.controllers.stacks.members import spec_at
-from flota.manager.operations import Operation, files, networks, services
+from flota.manager.operations import Operation, networks, secrets_and_configs, services
 from flota.manager.operations.git_sync import declared_form
 from flota.manager.operations.signatures import Proofs, Wanted
 from flota.manager.store import Transaction
@@ -32,13 +32,13 @@ def write(tx: Transaction, op: Operation, change: StackChange) -> Service | None
         case "network" if change.action == CREATE:
             networks.create_network(tx, op, change.network)
         case "secret" if updates:
-            files.relabel_file(tx, op, files.SECRET, change.object_id, change.secret)
+            secrets_and_configs.relabel_file(tx, op, secrets_and_configs.SECRET, change.object_id, change.secret)
         case "secret":
-            files.create_file(tx, op, files.SECRET, change.secret)
+            secrets_and_configs.create_file(tx, op, secrets_and_configs.SECRET, change.secret)
         case "config" if updates:
-            files.relabel_file(tx, op, files.CONFIG, change.object_id, change.config)
+            secrets_and_configs.relabel_file(tx, op, secrets_and_configs.CONFIG, change.object_id, change.config)
         case "config":
-            files.create_file(tx, op, files.CONFIG, change.config)
+            secrets_and_configs.create_file(tx, op, secrets_and_configs.CONFIG, change.config)
         case _:
             raise InvalidArgument(
                 f"this manager does not know the change of {change.kind} {change.name}: upgrade flota"
@@ -91,6 +91,6 @@ def remove(tx: Transaction, op: Operation, kind: str, id: str) -> None:
     elif kind == "network" and tx.networks.get(id) is not None:
         networks.remove_network(tx, op, id)
     elif kind == "secret" and tx.secrets.get(id) is not None:
-        files.remove_file(tx, op, files.SECRET, id)
+        secrets_and_configs.remove_file(tx, op, secrets_and_configs.SECRET, id)
     elif kind == "config" and tx.configs.get(id) is not None:
-        files.remove_file(tx, op, files.CONFIG, id)
+        secrets_and_configs.remove_file(tx, op, secrets_and_configs.CONFIG, id)

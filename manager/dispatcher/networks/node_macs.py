@@ -8,7 +8,7 @@ comes to the same one.
 
 import hashlib
 
-from flota.specs.order import creation_order
+from flota.specs.sort_keys import creation_order
 from flota.v1 import features
 from flota.v1.mac_addresses import four_bytes
 from flota.v1.node_addresses import node_address

@@ -7,7 +7,7 @@ A swarm in one private network is sent none of it.
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 
-from flota.manager.dispatcher.networks.front_doors import Key
+from flota.manager.dispatcher.networks.reverse_proxies import Key
 from flota.v1.dispatcher_pb2 import AssignmentChange, WanNode
 from flota.v1.node_reach import data_path_of, has_tunnels, is_hidden, is_inside, open_address_of, tunnel_address_of
 from flota.v1.objects_pb2 import Node

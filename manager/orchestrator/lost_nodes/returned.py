@@ -11,13 +11,13 @@ from flota.manager.availability import is_flapping, is_restarting
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import short
-from flota.manager.orchestrator.leaving import is_moved, starts_first
 from flota.manager.orchestrator.lost_nodes.replacing import has_several_replicas
+from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.slots import Decision, World
-from flota.manager.orchestrator.tasks import is_gone, is_heard, must_leave, wanted
+from flota.manager.orchestrator.tasks import is_gone, is_node_ready, must_leave, wanted
 from flota.specs.constraints import task_fits
-from flota.specs.order import creation_order
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
+from flota.specs.sort_keys import creation_order
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_terminal
@@ -137,7 +137,7 @@ def _serves(task: Task, world: World) -> bool:
 
 def _is_in_doubt(node: Node | None) -> bool:
     """Whether the node may be dead although it is not DOWN yet: a new leader has not heard of it, say."""
-    return node is not None and not is_heard(node) and not is_restarting(node)
+    return node is not None and not is_node_ready(node) and not is_restarting(node)
 
 
 def _is_healthy(task: Task) -> bool:

@@ -19,7 +19,7 @@ from flota.manager.orchestrator.rebalance.new_nodes import Arrivals
 from flota.manager.orchestrator.rebalance.plan import MAX_MOVES, Move, plan, settled
 from flota.manager.orchestrator.relocation import begin
 from flota.manager.orchestrator.slots import World
-from flota.manager.orchestrator.started import ran_since
+from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store

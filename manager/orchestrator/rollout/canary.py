@@ -16,14 +16,14 @@ from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.restart import ended_by_itself, why_ended
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, World, drop, fresh, has_ended
-from flota.manager.orchestrator.tasks import is_heard, serves, trusted
+from flota.manager.orchestrator.tasks import is_node_ready, serves, trusted
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
-from flota.specs.order import creation_order
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_outdated
+from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.task_states import CANARY_SLOTS, is_canary, is_replica, is_wanted, slot_name
@@ -87,7 +87,7 @@ def _is_of_use(service: Service, task: Task, world: World) -> bool:
 
 
 def _is_ready(task: Task, world: World) -> bool:
-    return serves(task) and not (task.on_trial or task.status.unready) and is_heard(world.node(task.node_id))
+    return serves(task) and not (task.on_trial or task.status.unready) and is_node_ready(world.node(task.node_id))
 
 
 def _start(service: Service, live: list[Task], needed: int, world: World, decision: Decision) -> None:
@@ -98,7 +98,7 @@ def _start(service: Service, live: list[Task], needed: int, world: World, decisi
         task.gate_attempt, task.on_trial, task.measured = service.gate.attempt, True, False
         decision.groups.append(Group(service.id, create=[task]))
     for task in live:
-        if task.node_id and not is_heard(world.node(task.node_id)):
+        if task.node_id and not is_node_ready(world.node(task.node_id)):
             decision.wake(world.now + _RECHECK_INTERVAL)
         if task.on_trial and decision.has_started(task, Plan.of(service).trial, world):
             decision.groups.append(Group(service.id, update=[trusted(task, world.now)]))
@@ -113,7 +113,7 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     # One that takes the place of a lost canary gets the whole time.
     last = max(starting, key=lambda task: creation_order(task.meta))
     since = max(seconds(gate.since), seconds(last.meta.created_at))
-    if not last.on_trial and (node := world.node(last.node_id)) is not None and not is_heard(node):
+    if not last.on_trial and (node := world.node(last.node_id)) is not None and not is_node_ready(node):
         # It has been ready, perhaps for longer than the deadline, and its daemon may only be restarting.
         since = max(since, seconds(node.status.since))
     if not is_overdue(service, since, plan.deadline + plan.trial, world, decision):

@@ -10,7 +10,7 @@ from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.restart import why_ended
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, World, drop, fresh
-from flota.manager.orchestrator.tasks import is_heard, make_command, may_run
+from flota.manager.orchestrator.tasks import is_node_ready, make_command, may_run
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
@@ -91,7 +91,7 @@ def _fault_of(service: Service, task: Task, world: World, decision: Decision) ->
     limit = _timeout(service) if runs else Plan.of(service).deadline
     if task.desired_state <= _COMPLETE and not is_overdue(service, since, limit, world, decision):
         return ""
-    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
+    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
         return "is on a node that does not answer, and may have run"
     if runs:
         return f"did not end within {duration(limit)}"

@@ -3,7 +3,7 @@
 import math
 from dataclasses import dataclass
 
-from flota.manager.orchestrator.started import monitor_of
+from flota.manager.orchestrator.start_time import monitor_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.volumes.writers import starts_first
 from flota.v1.objects_pb2 import Service

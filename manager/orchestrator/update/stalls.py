@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.slots import Slot, World
-from flota.manager.orchestrator.tasks import is_heard, serves
+from flota.manager.orchestrator.tasks import is_node_ready, serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import WAITED, is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
@@ -90,4 +90,4 @@ def _last_progress(service: Service, world: World, with_jobs: bool) -> float:
 
 def _unreachable_node(slot: Slot, world: World) -> Node | None:
     nodes = (world.node(task.node_id) for task in slot.live)
-    return next((node for node in nodes if node is not None and not is_heard(node)), None)
+    return next((node for node in nodes if node is not None and not is_node_ready(node)), None)

@@ -7,7 +7,7 @@ each slot went.
   slots are busy at once, moves included. Slots where nothing runs come first, so that a newer spec, which supersedes an
   update in progress, takes over the slots where that one was at work before it touches others.
 - stop-first: the old task is told to stop when the new one is sure of a node (standby.py). start-first: when the new
-  one has started (started.py), or before that if the old one holds what the new one waits for (a host port, say).
+  one has started (start_time.py), or before that if the old one holds what the new one waits for (a host port, say).
 - In either order it is not told before the new images are on the service's nodes (prefetch.py).
 - More failed or late slots than `max_failure_ratio` of those concerned: pause, or go back to the previous spec. A
   rollback that fails pauses; it is never rolled back.
@@ -25,7 +25,7 @@ from flota.manager.orchestrator.relocation import is_changing, pair_of
 from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
-from flota.manager.orchestrator.started import ran_since
+from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.tasks import has_no_room, is_gone, serves, wanted
 from flota.manager.orchestrator.update import replacement, standby, update_status
 from flota.manager.orchestrator.update.plan import Plan

@@ -15,8 +15,8 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT, ended_by_itself, ran_for, stopped_at, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
-from flota.manager.orchestrator.started import ran_since
-from flota.manager.orchestrator.tasks import is_heard, serves
+from flota.manager.orchestrator.start_time import ran_since
+from flota.manager.orchestrator.tasks import is_node_ready, serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
 from flota.manager.volumes.homes import homes_of
@@ -64,7 +64,7 @@ class Verdict:
         return self.outcome in (Outcome.FAILED, Outcome.LATE)
 
 
-def witness(service: Service, slot: Sequence[Task]) -> Task | None:
+def first_new_task(service: Service, slot: Sequence[Task]) -> Task | None:
     """The task by which the unfinished update of a service judges a slot (its tasks, oldest first)."""
     if not is_under_way(service) and not is_paused(service):
         return None
@@ -89,7 +89,7 @@ def _is_excused(service: Service, task: Task) -> bool:
 
 def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> Verdict | None:
     """How the slot went so far; None if the update has no task there."""
-    task = witness(service, slot.tasks)
+    task = first_new_task(service, slot.tasks)
     if task is None:
         return None
     if _is_excused(service, task):
@@ -107,7 +107,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         decision.wake(_watched_until(task, plan, world))
         return Verdict(Outcome.WATCHED, task)
     limit = plan.deadline
-    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
+    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
         limit = deadline_while_unreachable(service, plan, world)
         decision.wake(world.now + _UNREACHABLE_NODE_GAP)
     elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
@@ -169,13 +169,13 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
 
 
 def _is_ready(task: Task, world: World) -> bool:
-    return serves(task) and not task.status.unready and is_heard(world.node(task.node_id))
+    return serves(task) and not task.status.unready and is_node_ready(world.node(task.node_id))
 
 
 def reported_by(task: Task, world: World) -> float:
     """The Unix time from which the task's stored status is reliable; infinite while its node is unreachable."""
     node = world.node(task.node_id)
-    if node is None or not is_heard(node):
+    if node is None or not is_node_ready(node):
         return math.inf
     return max(seconds(node.status.since), world.leads_since) + _REPORTED_WITHIN
 
@@ -213,12 +213,14 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     name = f"task {task.service_annotations.name}.{slot_name(task.slot) or host}"
     if task.slot and host:
         name += f" on {host}"
-    if verdict.outcome is Outcome.LOST and (is_terminal(task) or node is None or is_heard(node) or is_given_up(node)):
+    if verdict.outcome is Outcome.LOST and (
+        is_terminal(task) or node is None or is_node_ready(node) or is_given_up(node)
+    ):
         return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
     if verdict.outcome is Outcome.FAILED:
         restarted = task.status.container.local_restarts and not is_terminal(task)
         return f"{name} {task.status.message if restarted else why_ended(task, node)}"
-    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
+    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
         return f"{name} is on a node that does not answer"
     if _is_ready(task, world):
         return f"{name} was not confirmed as running by its node"

@@ -2,7 +2,7 @@
 
 import re
 
-from flota.manager.controllers.addresses.grants import fits
+from flota.manager.controllers.floating_addresses.leases import fits
 from flota.manager.operations.routes import catalog_of, on_proxy_ports, takes_proxy_port
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import (
@@ -28,8 +28,8 @@ from flota.specs.routing.resolving import label_warnings, resolve, route_warning
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job
 from flota.v1 import features
-from flota.v1.front_door import DASHBOARD, place_of
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.reverse_proxy import DASHBOARD, place_of
 from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import NodeState
 

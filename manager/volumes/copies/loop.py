@@ -15,7 +15,7 @@ from flota.manager.store import Event, Store
 from flota.manager.store.schema import ANY_COPIED
 from flota.manager.volumes.copies import plan, promotion, rediscovery
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.manager.volumes.copies.rounds import Rounds
+from flota.manager.volumes.copies.sync_cycles import Rounds
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import VolumeHome

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from flota.base.background import cancel
 from flota.manager.nodecalls import NodeCalls
-from flota.manager.volumes.room import transfer_shortage
+from flota.manager.volumes.free_space import transfer_shortage
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
 from flota.v1.volume_moves import newest_state, recorded_serial

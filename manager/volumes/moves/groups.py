@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
-from flota.specs.order import creation_order
 from flota.specs.services.replicas import replicas_of
+from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
 from flota.v1.task_states import is_release, is_replica, is_terminal
 from flota.v1.types_pb2 import TaskState

@@ -5,14 +5,14 @@ from dataclasses import dataclass
 
 from flota.manager.clock import seconds
 from flota.manager.confirmations import is_confirmed
-from flota.manager.orchestrator.started import ran_since, started_at
+from flota.manager.orchestrator.start_time import ran_since, started_at
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.store import ReadTables
 from flota.manager.volumes.moves.groups import Group
 from flota.manager.volumes.moves.targets import name_of, slot_name
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
-from flota.specs.order import creation_order
 from flota.specs.services.replicas import replicas_of
+from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
 from flota.v1.types_pb2 import TaskState
 

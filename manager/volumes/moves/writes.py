@@ -6,9 +6,9 @@ from random import Random
 from flota.manager.clock import timestamp
 from flota.manager.confirmations import asked, is_asked
 from flota.manager.orchestrator.decision_log import MOVE, note, short
-from flota.manager.orchestrator.own_spec import awaits_gate
 from flota.manager.orchestrator.restart import schedule
 from flota.manager.orchestrator.slots import World, successor_of
+from flota.manager.orchestrator.task_version import awaits_gate
 from flota.manager.orchestrator.tasks import serves, wanted
 from flota.manager.store import Transaction
 from flota.manager.volumes.copies.plan import is_wanted_copied

@@ -1048,7 +1048,7 @@ class Service(_message.Message):
     waits_for: _builtins.str
     """For people: what its first tasks, or its update, wait for. Empty = nothing."""
     as_given: _builtins.bytes
-    """How a Docker client last wrote the spec, for showing it alike (flota/gateway/translation/as_given.py)."""
+    """How a Docker client last wrote the spec, for showing it alike (flota/docker_api/translation/original_spec.py)."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from urllib.parse import quote
 
-from flota.v1.front_door import BY_SERVER_NAME, USUAL_PORT, allowed_of, place_of
+from flota.v1.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, allowed_of, place_of
 from flota.v1.route_patterns import literal
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition, RouteStep
 

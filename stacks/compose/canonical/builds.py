@@ -6,7 +6,16 @@ from typing import Any
 
 from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical import entries
-from flota.stacks.compose.canonical.leaves import Reader, fields, flag, pairs, size, text, unique_texts, unless_empty
+from flota.stacks.compose.canonical.simple_values import (
+    Reader,
+    fields,
+    flag,
+    pairs,
+    size,
+    text,
+    unique_texts,
+    unless_empty,
+)
 from flota.stacks.compose.tree import Map, Spot
 
 SERVICE_CONTEXT = "service:"

@@ -11,7 +11,7 @@ from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.mounts import absolute
 from flota.specs.volumes.backup_syntax import MAX_KEPT, PERIODS
 from flota.stacks.compose.canonical import builds, entries, mounts, ports
-from flota.stacks.compose.canonical.leaves import (
+from flota.stacks.compose.canonical.simple_values import (
     Reader,
     count,
     cpus,

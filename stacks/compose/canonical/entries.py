@@ -12,7 +12,7 @@ from flota.specs.syntax.mounts import (
     absolute,
 )
 from flota.specs.syntax.units import octal_mode
-from flota.stacks.compose.canonical.leaves import (
+from flota.stacks.compose.canonical.simple_values import (
     Reader,
     count,
     fields,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from flota.specs.enum_names import word, words
 from flota.specs.errors import BadValue
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.syntax.mounts import (
@@ -13,16 +14,15 @@ from flota.specs.syntax.mounts import (
     parse_short_volume,
     set_recursive,
 )
-from flota.specs.words import word, words
-from flota.stacks.compose.canonical.leaves import (
+from flota.stacks.compose.canonical.simple_values import (
     Reader,
     fields,
     keeps_variables,
     pairs,
     texts,
 )
-from flota.stacks.compose.notes import note
 from flota.stacks.compose.tree import Items, Map, Spot
+from flota.stacks.compose.value_warnings import note
 from flota.stacks.fields import EXTENSION, fill, readers
 from flota.v1.types_pb2 import Mount
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 from typing import Any
 
+from flota.specs.enum_names import word
 from flota.specs.errors import BadValue
 from flota.specs.syntax.ports import (
     ALLOW,
@@ -18,7 +19,6 @@ from flota.specs.syntax.ports import (
     proxy_protocol_of,
     published_ports,
 )
-from flota.specs.words import word
 from flota.stacks.compose.tree import Items, Map, Spot, copy, text_of
 from flota.v1.types_pb2 import PortConfig
 

@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 
 from flota.lab import Lab
 from flota.lab.lab import LabNode
-from flota.worker.volumes import marks, origins
+from flota.worker.volumes import origins, storage_markers
 from tests.cluster.backups import servers
 from tests.cluster.backups.servers import PASSWORD, S3_KEYS, target
 from tests.cluster.dashboard.scene import chromium, dashboard, visit
@@ -63,7 +63,7 @@ def described(root: Path) -> dict[str, object]:
         content = path.read_bytes() if stat.S_ISREG(seen.st_mode) else os.readlink(path) if path.is_symlink() else None
         attributes = {key: os.getxattr(path, key) for key in os.listxattr(path, follow_symlinks=False)}
         # Each backup raises the generation in the volume's mark.
-        attributes.pop(marks.ATTRIBUTE, None)
+        attributes.pop(storage_markers.ATTRIBUTE, None)
         # A restore records the origins that the volume continues.
         attributes.pop(origins.ATTRIBUTE, None)
         mtime = seen.st_mtime_ns if stat.S_ISREG(seen.st_mode) else 0

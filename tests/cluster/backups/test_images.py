@@ -13,7 +13,7 @@ from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, SaveVolumeReq
 from flota.v1.images_pb2 import HeldImages
 from flota.v1.local_pb2 import SaveImageMessage
 from flota.v1.objects_pb2 import Service
-from tests.unit.control.cluster import Cluster
+from tests.unit.manager.control.cluster import Cluster
 
 pytestmark = [pytest.mark.needs("restic"), pytest.mark.slow]
 BUILT, PULLED, DIGEST = (f"sha256:{digit * 64}" for digit in "123")

@@ -9,7 +9,7 @@ import pytest
 from flota.base.restic.repository import Repository, choose
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.v1.backups_pb2 import BackupRepository, BackupStatus, SaveVolumeRequest
-from tests.unit.control.cluster import Cluster
+from tests.unit.manager.control.cluster import Cluster
 
 pytestmark = pytest.mark.needs("restic")
 

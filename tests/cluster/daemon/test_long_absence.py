@@ -4,7 +4,7 @@ import asyncio
 import datetime
 
 from flota.manager.ca.certificates import Signer, create_request
-from flota.manager.ca.own_signature import cluster_on_disk
+from flota.manager.ca.self_renewal import cluster_on_disk
 from flota.node.autolock import Keys
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.unlock_keys import parse_unlock_key

@@ -14,7 +14,7 @@ from playwright.sync_api import Browser, Page, expect
 from flota.lab import Lab
 from tests.cluster.dashboard import team, wiki
 from tests.cluster.dashboard.scene import check_legible, chromium
-from tests.cluster.following.repository import Repository
+from tests.cluster.git_sync.repository import Repository
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dashboard-wiki"), pytest.mark.slow]

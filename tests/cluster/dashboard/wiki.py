@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from flota.lab import Lab
-from tests.cluster.following.repository import Repository
+from tests.cluster.git_sync.repository import Repository
 from tests.needs import require
 
 COMPOSE = """services:

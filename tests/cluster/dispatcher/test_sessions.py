@@ -19,7 +19,7 @@ from flota.v1.objects_pb2 import NodeDescription, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
 from tests.cluster.manager.processes import ManagerProcess
-from tests.unit.dispatcher.swarm import READY, RUNNING, Agent
+from tests.unit.manager.dispatcher.swarm import READY, RUNNING, Agent
 
 TIMEOUT = 60.0
 

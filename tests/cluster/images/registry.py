@@ -17,8 +17,8 @@ from tests.addresses import free_address
 from tests.cluster.images.authority import ISSUER, SERVICE, Authority
 from tests.cluster.waiting import wait_until
 from tests.needs import require
-from tests.unit.images.making import INDEX, MadeImage, sha256
-from tests.unit.images.signing import Signatures
+from tests.unit.worker.images.making import INDEX, MadeImage, sha256
+from tests.unit.worker.images.signing import Signatures
 
 USER, PASSWORD = "reader", "secret"
 # As `htpasswd -B` makes it of both.

@@ -12,7 +12,7 @@ from flota.v1.local_pb2 import ImportImageRequest
 from flota.worker.images import gc_policy
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry
-from tests.unit.images.making import MadeImage, docker_save, parts, tar
+from tests.unit.worker.images.making import MadeImage, docker_save, parts, tar
 
 
 @pytest.fixture(autouse=True)

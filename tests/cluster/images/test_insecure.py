@@ -12,7 +12,7 @@ from flota.worker.images.store import ImageStore
 from tests.cluster.images.conftest import serving
 from tests.cluster.images.registry import Registry
 from tests.cluster.runtime.world import private_mounts
-from tests.unit.images.making import MadeImage, tar
+from tests.unit.worker.images.making import MadeImage, tar
 
 ONE = MadeImage([tar([("x", b"x")])])
 

@@ -8,11 +8,11 @@ import pytest
 from flota.specs.image_ownership import BUILT_FOR, namespace_of
 from flota.v1.image_references import ImageReference
 from flota.worker.images.errors import BadImage
-from flota.worker.images.nodes.offers import Wanted
+from flota.worker.images.peer_transfer.offers import Wanted
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry
-from tests.unit.images.making import MadeImage, docker_save, parts, sha256, tar
-from tests.unit.images.nodes import Cluster, cluster
+from tests.unit.worker.images.making import MadeImage, docker_save, parts, sha256, tar
+from tests.unit.worker.images.nodes import Cluster, cluster
 
 __all__ = ["cluster"]
 

@@ -18,7 +18,7 @@ from flota.worker.images.errors import (
 from flota.worker.images.progress import Progress
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry, registry_auth
-from tests.unit.images.making import MadeImage, directory, docker_save, parts, tar
+from tests.unit.worker.images.making import MadeImage, directory, docker_save, parts, tar
 
 BASE = tar([directory("etc"), ("etc/passwd", b"root:x:0:0::/:/bin/sh\n"), ("data", os.urandom(300_000))])
 ONE = MadeImage([BASE], {"Cmd": ["one"]}, compression="gzip")

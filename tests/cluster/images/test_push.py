@@ -13,7 +13,7 @@ from flota.worker.images.registry import fetching
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.proxy import proxy
 from tests.cluster.images.registry import Registry, registry_auth
-from tests.unit.images.making import MadeImage, docker_save, parts, tar
+from tests.unit.worker.images.making import MadeImage, docker_save, parts, tar
 
 
 @pytest.fixture(autouse=True)

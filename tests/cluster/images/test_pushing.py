@@ -16,7 +16,7 @@ from flota.worker.images.registry import fetching
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.conftest import serving
 from tests.cluster.images.registry import Registry
-from tests.unit.images.making import MadeImage, docker_save, parts, sha256, tar
+from tests.unit.worker.images.making import MadeImage, docker_save, parts, sha256, tar
 
 BASE = tar([("base", os.urandom(20_000))])
 BIG = tar([("data", os.urandom(3_000_000))])

@@ -18,13 +18,13 @@ from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import RelayedPart, RelayLayerRequest
 from flota.v1.images_pb2_grpc import NodeImagesStub
 from flota.worker.images.errors import PullRefused
-from flota.worker.images.nodes import relaying, serving
+from flota.worker.images.peer_transfer import relaying, serving
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.proxy import Proxy, proxy
 from tests.cluster.images.registry import Registry, registry_auth
 from tests.cluster.images.serving import served
-from tests.unit.images.making import MadeImage, sha256, tar
-from tests.unit.images.nodes import Cluster
+from tests.unit.worker.images.making import MadeImage, sha256, tar
+from tests.unit.worker.images.nodes import Cluster
 
 pytestmark = pytest.mark.needs("root")
 

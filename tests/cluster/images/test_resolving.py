@@ -6,7 +6,7 @@ from flota.worker.images.errors import ImageNotFound, PullRefused
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry, registry_auth
-from tests.unit.images.making import INDEX, MadeImage, directory, tar
+from tests.unit.worker.images.making import INDEX, MadeImage, directory, tar
 
 LAYER = tar([directory("etc")])
 HERE = MadeImage([LAYER], {"Cmd": ["here"]}, compression="gzip")

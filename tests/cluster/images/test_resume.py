@@ -19,7 +19,7 @@ from flota.worker.images.store import ImageStore
 from tests.cluster.images.authority import Authority, serving, token_server
 from tests.cluster.images.proxy import Proxy, proxy
 from tests.cluster.images.registry import PASSWORD, USER, Registry, registry_auth
-from tests.unit.images.making import MadeImage, docker_save, parts, sha256, tar
+from tests.unit.worker.images.making import MadeImage, docker_save, parts, sha256, tar
 
 LAYER = tar([("data", os.urandom(3_000_000))])
 IMAGE = MadeImage([LAYER], {"Cmd": ["resumed"]})

@@ -15,7 +15,7 @@ from tests.cluster.images.registry import Registry
 from tests.cluster.images.serving import served
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
-from tests.unit.images.making import MadeImage, sha256, tar
+from tests.unit.worker.images.making import MadeImage, sha256, tar
 
 pytestmark = pytest.mark.timeout(600)
 

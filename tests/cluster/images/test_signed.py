@@ -6,11 +6,11 @@ from flota.rpc.errors import InvalidArgument
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry, registry_auth
-from tests.unit.control.cluster import Cluster
-from tests.unit.control.signatures import require
-from tests.unit.control.specs import create_service
-from tests.unit.images.making import MadeImage, directory, tar
-from tests.unit.images.signing import Signatures, SigningKey
+from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.signatures import require
+from tests.unit.manager.control.specs import create_service
+from tests.unit.worker.images.making import MadeImage, directory, tar
+from tests.unit.worker.images.signing import Signatures, SigningKey
 
 IMAGE = MadeImage([tar([directory("etc")])], {"Cmd": ["here"]}, compression="gzip")
 

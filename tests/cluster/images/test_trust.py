@@ -16,7 +16,7 @@ from tests.cluster.images.authority import Authority, token_server
 from tests.cluster.images.conftest import serving
 from tests.cluster.images.registry import PASSWORD, USER, Registry, registry_auth
 from tests.cluster.runtime.world import private_mounts
-from tests.unit.images.making import MadeImage, docker_save, parts, tar
+from tests.unit.worker.images.making import MadeImage, docker_save, parts, tar
 
 HOST = "registry.test"
 ONE = MadeImage([tar([("x", b"x")])])

@@ -3,12 +3,12 @@
 import json
 from pathlib import Path
 
-from flota.lab import Lab, LabNode, machine, wire
+from flota.lab import Lab, LabNode, machine, network
 from tests.released import disks
 
 
 def on_the_wire(lab: Lab, *command: str, input: str = "") -> str:
-    return wire.inside(machine.find(lab.name)["switch"], ["nft", *command], input)
+    return network.inside(machine.find(lab.name)["switch"], ["nft", *command], input)
 
 
 def go_back(lab: Lab, node: str, directory: Path, release: str = disks.SECOND) -> Path:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.lab import Lab, machine, wire
+from flota.lab import Lab, machine, network
 from flota.v1.node_reach import tunnel_address_of
 from tests.cluster.labs import lab_up
 from tests.cluster.mesh.sites import SERVER, WATCH
@@ -22,7 +22,7 @@ MTUS = (1370, 1290)
 @pytest.fixture(scope="module")
 def sites() -> Iterator[Swarm]:
     with lab_up(1, 4, sites=["nat=w1,w2", "home=w3", "home=w4"]) as lab, Swarm(lab) as swarm:
-        wire.inside(machine.find(lab.name)["switch"], ["nft", "-f", "-"], WATCH)
+        network.inside(machine.find(lab.name)["switch"], ["nft", "-f", "-"], WATCH)
         flota = lab.nodes["m1"].flota
         flota("network", "create", "plain")
         flota("network", "create", "--opt", "encrypted", "secret")
@@ -77,7 +77,7 @@ def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: S
         )
         assert node.exec(["sh", "-c", f"for n in 1 2 3 4 5; do {fetch}; done"]).stdout.split() == ["50000"] * 5
     switch = machine.find(lab.name)["switch"]
-    assert "packets 0 " in wire.inside(switch, ["nft", "list", "counter", "bridge", "watch", "clear"])
+    assert "packets 0 " in network.inside(switch, ["nft", "list", "counter", "bridge", "watch", "clear"])
     wait_until(lambda: lab.nodes["w2"].local_address in endpoints(lab, "w1"), "neighbours use their private addresses")
     task = sites.tasks("web")[0]
     [home] = [lab.nodes[name] for name, node in sites.nodes().items() if node.id == task.node_id]

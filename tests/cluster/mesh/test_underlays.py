@@ -11,7 +11,7 @@ from itertools import product
 
 import pytest
 
-from flota.lab import Lab, busybox, machine, wire
+from flota.lab import Lab, busybox, machine, network
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster.mesh.underlays import NODES, OUTSIDE, Cabling, Underlay, host
 from tests.cluster.swarm import Swarm
@@ -71,7 +71,7 @@ QUESTIONS = ("web/A", "web6/A", "web6/AAAA", "secret/A", "secret/AAAA")
 @pytest.fixture
 def cabling(underlay: Underlay, monkeypatch: pytest.MonkeyPatch) -> Cabling:
     made = Cabling(underlay)
-    monkeypatch.setattr(wire, "plug", made.plug)
+    monkeypatch.setattr(network, "plug", made.plug)
     monkeypatch.setenv("PATH", str(CACHE / "haproxy"), prepend=":")
     return made
 

@@ -9,7 +9,7 @@ from ipaddress import ip_address, ip_network
 from random import Random
 from typing import NamedTuple
 
-from flota.lab import machine, wire
+from flota.lab import machine, network
 from flota.overlay.wireguard.keys import OwnKeys, _base64
 from flota.v1.mac_addresses import four_bytes
 
@@ -67,7 +67,7 @@ class Cabling:
         self.advertised = (in_vpn if underlay.vpn else self.cable)[underlay.versions[0]]
         self._in_vpn = in_vpn
         self._keys = {node: OwnKeys.first(0).newest for node in NODES}
-        self._plug: Callable[..., None] = wire.plug
+        self._plug: Callable[..., None] = network.plug
 
     def plug(self, switch: int, node: str, pid: int, address: str, site: None) -> None:
         self._plug(switch, node, pid, address, site)
@@ -77,8 +77,8 @@ class Cabling:
         for version, addresses in self.cable.items():
             world += [_add(addresses[WORLD], "switch"), f"address replace {OUTSIDE[version]} dev lo"]
             own += [_add(addresses[node], "eth0"), f"route add default via {addresses[WORLD]}"]
-        wire.ip(world, switch)
-        wire.ip(own, pid)
+        network.ip(world, switch)
+        network.ip(own, pid)
         # VPNs route by marks, so the overlay's own must not reach the node's routing rules.
         for version in self.cable:
             rule = ["ip", f"-{version}", "rule", "add", "not", "fwmark", "0/0xffffffff", "prohibit"]
@@ -96,7 +96,7 @@ class Cabling:
         key = _base64(self._keys[node].private)
         subprocess.run(machine.entering(pid, ["sh", "-c", script]), input=key, text=True, check=True, timeout=60)
         addresses = [_add(one[node], "vpn0") for one in self._in_vpn.values()]
-        wire.ip([f"link set dev vpn0 mtu {self.underlay.mtu} up", *addresses], pid)
+        network.ip([f"link set dev vpn0 mtu {self.underlay.mtu} up", *addresses], pid)
 
 
 def _add(address: str, device: str) -> str:

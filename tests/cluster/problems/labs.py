@@ -10,10 +10,10 @@ import pytest
 from flota.lab import busybox, layout
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.features import LEVEL
-from tests.cluster.door.swarms import HAPROXY
 from tests.cluster.labs import lab_up
 from tests.cluster.problems.frame import Scene
 from tests.cluster.problems.rows.services import follow
+from tests.cluster.reverse_proxy.swarms import HAPROXY
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from flota.v1.control_pb2 import GetServiceRequest
-from tests.cluster.door.swarms import swarm
+from tests.cluster.reverse_proxy.swarms import swarm
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 

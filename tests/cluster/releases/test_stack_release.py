@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab
-from tests.cluster.following.shop import Shop
+from tests.cluster.git_sync.shop import Shop
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 

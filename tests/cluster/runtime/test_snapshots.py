@@ -22,7 +22,7 @@ from flota.worker.volumes.copies.snapshots import NoState, Snapshots
 from flota.worker.volumes.transfer import differ
 from flota.worker.volumes.transfer.mirror import Mirror
 from tests.cluster.runtime.world import eventually
-from tests.unit.transfer.trees import account
+from tests.unit.worker.volumes.transfer.trees import account
 
 # At any moment `a` has as many lines as `z`, or one more.
 COUNTER = "while :; do echo >>/data/a; echo >>/data/z; done"

@@ -17,7 +17,7 @@ from flota.worker.volumes.transfer.differ import Differ, scan
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.mirror import Mirror
 from flota.worker.volumes.transfer.receiver import Passes, recover
-from tests.unit.transfer.trees import account
+from tests.unit.worker.volumes.transfer.trees import account
 
 MIB = 1 << 20
 

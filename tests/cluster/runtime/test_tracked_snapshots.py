@@ -15,13 +15,13 @@ import pytest
 from flota.worker.volumes.copies import open_files
 from flota.worker.volumes.transfer.mirror import Mirror
 from tests import needs
-from tests.unit.transfer.trees import account
+from tests.unit.worker.volumes.transfer.trees import account
 
 # Runs each line of its input. A watch ignores the changes of its own process.
 WRITER = """
 import mmap, os, random, shutil, sys
 from pathlib import Path
-from tests.unit.transfer.trees import disturb
+from tests.unit.worker.volumes.transfer.trees import disturb
 os.chdir(sys.argv[1])
 for line in sys.stdin:
     exec(line)

@@ -1,7 +1,8 @@
 """cgroup v2 on a machine that has v1: the same runtime where a cgroup2 is what is mounted at /sys/fs/cgroup.
 
 Such a cgroup2 has no controllers, for the v1 hierarchies have them. So this is about groups: who is in them, that they
-outlive a worker, that their processes are killed and that they go. What controllers are told is in tests/unit/runtime.
+outlive a worker, that their processes are killed and that they go. What controllers are told is in
+tests/unit/worker/runtime.
 """
 
 import asyncio

@@ -12,8 +12,8 @@ import pytest
 
 from flota.lab import Lab, LabNode
 from tests.cluster.daemon.laptop import Laptop, laptop_on
-from tests.cluster.following.encrypting import KEY, encrypted
-from tests.cluster.following.shop import Shop
+from tests.cluster.git_sync.encrypting import KEY, encrypted
+from tests.cluster.git_sync.shop import Shop
 from tests.cluster.stacks import secret_search
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until

@@ -21,7 +21,7 @@ from flota.cli.monitoring.dashboards import CLUSTER, SERVICES
 from flota.cli.monitoring.rules import RULES
 from flota.lab import Lab
 from flota.lab.lab import LabNode
-from tests.cluster.gateway.prometheus import PROMETHEUS
+from tests.cluster.docker_api.prometheus import PROMETHEUS
 from tests.cluster.waiting import wait_until
 
 IMAGE = "prom/prometheus:debian"

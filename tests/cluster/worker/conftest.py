@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.worker.machine import Cluster, Machine
-from tests.unit.dispatcher.swarm import Swarm
+from tests.unit.manager.dispatcher.swarm import Swarm
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from flota.v1.logs_pb2 import SubscribeLogsRequest
 from flota.v1.logs_pb2_grpc import LogsStub
 from flota.v1.objects_pb2 import Task
 from tests.cluster.worker.machine import TIMEOUT, Cluster
-from tests.unit.dispatcher.swarm import MANAGER
+from tests.unit.manager.dispatcher.swarm import MANAGER
 
 
 class Person:

@@ -29,7 +29,7 @@ from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from tests.addresses import reserve
 from tests.cluster.forking import Program, start
-from tests.unit.dispatcher.swarm import Swarm
+from tests.unit.manager.dispatcher.swarm import Swarm
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub

@@ -13,7 +13,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 from tests.cluster.images.registry import Registry
 from tests.cluster.worker.machine import TIMEOUT, Cluster, alive, eventually, run, seconds
-from tests.unit.images.making import MadeImage, directory, entry, link, tar
+from tests.unit.worker.images.making import MadeImage, directory, entry, link, tar
 
 READY, RUNNING, COMPLETE = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 BUSYBOX = Path("/usr/bin/busybox").read_bytes()

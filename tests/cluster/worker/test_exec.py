@@ -28,7 +28,7 @@ from flota.v1.tasks_pb2 import (
 from flota.v1.tasks_pb2_grpc import TasksStub
 from flota.v1.types_pb2 import ResourceRequirements, TaskState
 from tests.cluster.worker.machine import TIMEOUT, Cluster, Machine, alive, eventually, seconds
-from tests.unit.dispatcher.swarm import MANAGER, WORKER, Swarm
+from tests.unit.manager.dispatcher.swarm import MANAGER, WORKER, Swarm
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 _KEPT = 1 << 20

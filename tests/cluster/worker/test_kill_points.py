@@ -19,7 +19,7 @@ from flota.v1.objects_pb2 import Network, Secret, Task
 from flota.v1.types_pb2 import Driver, FileTarget, HealthConfig, IpamConfig, Mount, NetworkAttachment, TaskState
 from tests.cluster.worker.leaks import left
 from tests.cluster.worker.machine import Cluster, Machine, eventually, seconds
-from tests.unit.dispatcher.swarm import Swarm
+from tests.unit.manager.dispatcher.swarm import Swarm
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 RUNNING, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
@@ -210,7 +210,7 @@ async def test_a_worker_that_is_killed_while_it_compiles_a_filter_leaves_no_proc
                     found.append(process)
         return found
 
-    await machine.start(cluster.config(), "flota.worker.runtime.filters:Filters._learn:before")
+    await machine.start(cluster.config(), "flota.worker.runtime.seccomp_cache:Filters._learn:before")
     await eventually(lambda: not machine.runs)
     assert waiting()
     try:

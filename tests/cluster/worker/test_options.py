@@ -28,7 +28,7 @@ from flota.v1.types_pb2 import (
 )
 from tests.cluster.worker.leaks import cluster_is_empty, left
 from tests.cluster.worker.machine import CGROUPS, Cluster, Machine, alive, eventually
-from tests.unit.dispatcher.swarm import Swarm
+from tests.unit.manager.dispatcher.swarm import Swarm
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 RUNNING, COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE

@@ -18,7 +18,7 @@ from flota.v1.types_pb2 import TaskState
 from tests.cluster.images.proxy import proxy
 from tests.cluster.images.registry import PASSWORD, USER, Registry, registry_auth
 from tests.cluster.worker.machine import Cluster, eventually
-from tests.unit.images.making import MadeImage, directory, entry, link, sha256, tar
+from tests.unit.worker.images.making import MadeImage, directory, entry, link, sha256, tar
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub

@@ -7,7 +7,7 @@ from pathlib import Path
 from flota.v1.types_pb2 import Driver, TaskState
 from tests.cluster.worker.log_readers import Person, touch
 from tests.cluster.worker.machine import Cluster, eventually
-from tests.unit.logs.collectors import Fluentd
+from tests.unit.worker.logs.collectors import Fluentd
 
 RUNNING, COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 

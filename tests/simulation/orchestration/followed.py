@@ -11,7 +11,7 @@ from flota.manager.access.owners import caller_of
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.image_updates import FollowedImages
 from flota.manager.controllers.stacks import history, lock
-from flota.manager.controllers.stacks.accepting import Submission
+from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.operations import git_sync
 from flota.specs.git_sync import Preparation, state_of

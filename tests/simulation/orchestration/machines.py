@@ -24,7 +24,7 @@ from flota.v1.task_states import is_release
 from flota.v1.types_pb2 import TaskState
 from flota.worker.agent.assignments import Assembly
 from flota.worker.agent.reporter import Reporter
-from flota.worker.autonomy import Autonomy
+from flota.worker.local_failure_detection import Autonomy
 from flota.worker.runtime.container import ContainerState, Exit, Phase, Running
 from flota.worker.tasks.journal import Journal
 from flota.worker.tasks.tasks import Tasks

@@ -14,7 +14,7 @@ from flota.v1.stack_pb2 import DeployInput
 from tests.simulation.orchestration.followed import followed
 from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.scenes import on_virtual_time
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 
 def shop(version, more="", db="1"):

@@ -15,7 +15,7 @@ from tests.simulation.orchestration.followed import digest, followed
 from tests.simulation.orchestration.receiver import Receiver
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import on_virtual_time
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 DB = 'db: {image: "db:16"}'
 FOLLOWS = "x-flota: {follow_image: true}"

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from flota.manager.operations import files, services
+from flota.manager.operations import secrets_and_configs, services
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Secret
@@ -118,9 +118,9 @@ async def test_the_old_version_keeps_its_secret_until_the_new_one_has_passed(wor
     await web.update(image="app:2", canary="10%", secret_rm=["key"])
     await asyncio.sleep(20)
     with pytest.raises(FailedPrecondition, match="secret key is in use by service web"):
-        await web.do(files.remove_file, files.SECRET, "key")
+        await web.do(secrets_and_configs.remove_file, secrets_and_configs.SECRET, "key")
     await web.do(services.promote_update, web.id, False)
-    await web.do(files.remove_file, files.SECRET, "key")
+    await web.do(secrets_and_configs.remove_file, secrets_and_configs.SECRET, "key")
 
 
 @pytest.mark.parametrize("end", ["abort", "failure"])

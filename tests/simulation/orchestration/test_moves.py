@@ -21,7 +21,7 @@ from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults
 from tests.simulation.scenes import in_scene
 from tests.simulation.virtual_time import run
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
 

@@ -9,11 +9,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from flota.manager.controllers.notifications import outbox
-from flota.manager.operations import files, notifiers, services
+from flota.manager.operations import notifiers, secrets_and_configs, services
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, PermissionDenied
 from flota.v1.backups_pb2 import BackupStatus
-from flota.v1.front_door import CERTIFICATE, PURPOSE
 from flota.v1.objects_pb2 import Node, Secret
+from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.v1.types_pb2 import NodePressure, NodeState
 from flota.v1.users_pb2 import User, UserRole
 from tests.simulation.orchestration.receiver import DOWN, READY, notified, set_state
@@ -227,7 +227,7 @@ async def test_the_url_is_an_admins_secret():
         with pytest.raises(PermissionDenied):
             await world.add('task { container { secrets { secret_name: "notify-json" } } }', user="ben")
         with pytest.raises(FailedPrecondition, match="flota notify rm json"):
-            await world.do(files.remove_file, files.SECRET, "notify-json")
+            await world.do(secrets_and_configs.remove_file, secrets_and_configs.SECRET, "notify-json")
         with pytest.raises(AlreadyExists, match="notifier json has this URL"):
             await world.do(notifiers.create_notifier, "n2", "", "json://receiver", ())
         await world.do(notifiers.remove_notifier, "json")

@@ -17,7 +17,7 @@ from flota.v1.users_pb2 import Owner, RemoveUserRequest, TransferOwnershipReques
 from tests.simulation.orchestration.receiver import DOWN, notified, set_state
 from tests.simulation.orchestration.scheduled import change_cluster, jobs
 from tests.simulation.scenes import on_virtual_time
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 ADMIN, OPERATOR, VIEWER = UserRole.USER_ROLE_ADMIN, UserRole.USER_ROLE_OPERATOR, UserRole.USER_ROLE_VIEWER
 HOST_MOUNT = 'task { container { mounts { type: TYPE_BIND source: "/" target: "/host" } } }'

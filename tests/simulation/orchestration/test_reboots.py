@@ -14,7 +14,7 @@ from tests.simulation.orchestration.reboots import Fleet
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.orchestration.web import Fewest, web
 from tests.simulation.virtual_time import run
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 ALL = ("w1", "w2", "m2", "m3", "m1")
 STEPS = ("checking", "moving", "rebooting", "returning")

@@ -26,7 +26,7 @@ from tests.simulation.orchestration.rollouts import (
 )
 from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.weather import Weather
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 
 async def set_stopped(web: Releases, stopped: bool) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from flota.manager.clock import timestamp
 from flota.manager.control.event_summaries import summarize
-from flota.manager.operations import files, runs, services
+from flota.manager.operations import runs, secrets_and_configs, services
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, OutOfSequence, PermissionDenied
 from flota.specs.schedules import schedule_warnings
 from flota.specs.services.convergence import Convergence
@@ -150,12 +150,16 @@ async def test_a_run_that_meets_a_deploy_keeps_its_spec():
 @on_virtual_time
 async def test_a_run_whose_secret_was_removed_by_a_deploy_fails_instead_of_hanging():
     async with jobs() as world:
-        await world.do(files.create_file, files.SECRET, SecretSpec(annotations=Annotations(name="key"), data=b"1"))
+        await world.do(
+            secrets_and_configs.create_file,
+            secrets_and_configs.SECRET,
+            SecretSpec(annotations=Annotations(name="key"), data=b"1"),
+        )
         secret = 'task { container { secrets { secret_name: "key" } } }'
         await world.add(f"{HOURLY} {secret} replicated_job {{ total_completions: 2 max_concurrent: 1 }}")
         await world.until_time("01:00:02")
         await world.edit(NEW, clear="task")
-        await world.do(files.remove_file, files.SECRET, "key")
+        await world.do(secrets_and_configs.remove_file, secrets_and_configs.SECRET, "key")
         await world.until_time("02:30:00")
         assert world.runs() == ["01:00 failed", "02:00 succeeded"]
         assert "a secret that the run began with was removed" in world.service().schedule_status.history[0].message

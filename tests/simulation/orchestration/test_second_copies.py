@@ -7,7 +7,7 @@ from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.v1.images_pb2 import HeldImage, HeldImages
 from tests.simulation.orchestration.scheduled import jobs
 from tests.simulation.scenes import on_virtual_time
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 IMAGE = "sha256:" + "a" * 64
 

@@ -17,7 +17,7 @@ from flota.v1.types_pb2 import TaskState
 from tests.simulation.orchestration.followed import Followed, digest, followed
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import on_virtual_time
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 QUIET_CANARY = {"routes": ["web.test"], "canary": "10%:1m"}
 QUIET_SLEEPER = {"routes": ["web.test"], "sleep_after": "1m"}

@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulation.raft.bugs import BUGS
 from tests.simulation.raft.seeds import run_seed
-from tests.unit.raft.transcript import rewritten
+from tests.unit.manager.raft.transcript import rewritten
 
 TRANSCRIPTS = Path(__file__).parents[2] / "unit" / "raft" / "transcripts"
 # Where the search begins, so that it need not be long; the storm that catches a bug is somewhere in here.

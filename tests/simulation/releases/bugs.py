@@ -1,12 +1,12 @@
 """Seeded bugs, each with the invariant that must find it. A bug is a list of replacements: where, name and value."""
 
 from flota.manager.controllers.git_sync import commits, decisions
-from flota.manager.controllers.stacks import accepting, members
+from flota.manager.controllers.stacks import admission, members
 from flota.stacks import difference
 
 
 def _no_order():
-    return [(accepting, "in_release_order", lambda changes, *_, **__: list(changes))]
+    return [(admission, "in_release_order", lambda changes, *_, **__: list(changes))]
 
 
 def _rolls_back_writers():
@@ -15,7 +15,7 @@ def _rolls_back_writers():
 
 def _forgets_failed_commits():
     """A revert is compared only with the last good commit, so it changes nothing of what the failed one has left."""
-    return [(accepting.git_sync, "note_commit", lambda tx, name, fields: None)]
+    return [(admission.git_sync, "note_commit", lambda tx, name, fields: None)]
 
 
 def _never_supersedes():

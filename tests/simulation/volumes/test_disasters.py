@@ -9,7 +9,7 @@ import asyncio
 import pytest
 
 from flota.manager.volumes import forgotten_copies, homes, lineages
-from flota.worker.volumes import identities, marks
+from flota.worker.volumes import identities, storage_markers
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.virtual_time import run
@@ -127,7 +127,7 @@ def test_no_task_starts_on_less_data_than_flota_knows_of(seed):
 BUGS = {
     "DoesNotSearchBackups": (13, [(homes, "backup_searches", lambda *_: ())]),
     "IgnoresForgottenCopies": (10, [(forgotten_copies, "holders", lambda *_: [])]),
-    "IgnoresMarks": (0, [(marks, "fault", lambda _: "")]),
+    "IgnoresMarks": (0, [(storage_markers, "fault", lambda _: "")]),
     "IgnoresLineage": (33, [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")]),
 }
 

@@ -9,7 +9,7 @@ from flota.v1.types_pb2 import Driver
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.volumes.stories import deploy, home, promote, with_volume
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 COPIED = "copies=2,every=5s"
 

@@ -18,7 +18,7 @@ from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.scenes import in_scene
 from tests.simulation.volumes.disasters import World
 from tests.simulation.volumes.stories import begin_move
-from tests.unit.problems.support import found
+from tests.unit.manager.problems.support import found
 
 
 def with_database(mount="", **plan):

@@ -10,12 +10,12 @@ from flota.manager.metrics.store_gauges import CopyMetrics
 from flota.manager.volumes.homes import first_home
 from flota.manager.volumes.users import writers_of_copies
 from flota.specs.syntax.mounts import parse_mount
-from flota.specs.volumes.room import Size
+from flota.specs.volumes.free_space import Size
 from flota.v1.types_pb2 import Driver
 from flota.worker.volumes import space
 from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.volumes.stories import begin_move, deploy, home, promote, with_volume
-from tests.unit.problems import support
+from tests.unit.manager.problems import support
 
 
 @with_volume("copies=2,every=5s", nodes=2)

@@ -28,8 +28,8 @@ from flota.manager.volumes.leases import WriterLeases
 from flota.manager.volumes.moves import nodes as move_nodes
 from flota.manager.volumes.moves.loop import Moves
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.specs.volumes.room import Size
-from flota.worker.runtime import shares
+from flota.specs.volumes.free_space import Size
+from flota.worker.runtime import network_shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes import copy_store, space
 from flota.worker.volumes.calls import all_described
@@ -261,7 +261,7 @@ class World(Weather):
             for where, name, other in (
                 *((module, "sessions", sessions) for module in (copy_store, round_calls, transfer_calls)),
                 (asyncio, "to_thread", _at_once),
-                (shares, "call", lambda key, function: _at_once(function)),
+                (network_shares, "call", lambda key, function: _at_once(function)),
                 (os, "fsync", lambda descriptor: None),
                 (system, "sync_file_system", lambda descriptor: None),
                 (space, "room", lambda place: Size(1 << 40, 1 << 40)),

@@ -1,7 +1,7 @@
 """Stacks with `build:` for tests."""
 
 from flota.stacks.translation.stack import translate
-from tests.unit.stacks.help import project
+from tests.unit.stacks.helpers import project
 
 # The id of every image that the tests' daemon builds.
 BUILT = "sha256:" + "ab" * 32

@@ -88,7 +88,7 @@ def flota(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest
     monkeypatch.delenv("FLOTA_DEBUG", raising=False)
     monkeypatch.setenv("COLUMNS", "200")
     # No test asks a name server: each host leads to m1, the first node.
-    monkeypatch.setattr("flota.client.hosts.look_up", lambda host: {"10.0.0.1"})
+    monkeypatch.setattr("flota.client.route_hosts.look_up", lambda host: {"10.0.0.1"})
 
     def run(*argv: str) -> Ran:
         capfd.readouterr()

@@ -48,7 +48,7 @@ from flota.v1.types_pb2 import NodeRole, Peer, Platform, TaskState, Volume
 from flota.v1.upgrades_pb2 import NodeRelease, Package, PackagePart, Upgrade
 from tests.simulation.orchestration.world import Agent as SimulatedAgent
 from tests.simulation.orchestration.world import Faults, World
-from tests.unit.control.cluster import Cluster
+from tests.unit.manager.control.cluster import Cluster
 
 R = TypeVar("R")
 

@@ -418,8 +418,8 @@ for package in (flota.client, flota.cli):
             __import__(found.name)
 from flota.cli.main import main
 assert main(["-c", "ann", "status"]) == 0
-rooms = ("flota.worker", "flota.overlay", "flota.node", "flota.door", "flota.lab", "asyncinotify")
-assert not [name for name in sys.modules if name.startswith(rooms)], sorted(sys.modules)
+packages = ("flota.worker", "flota.overlay", "flota.node", "flota.reverse_proxy", "flota.lab", "asyncinotify")
+assert not [name for name in sys.modules if name.startswith(packages)], sorted(sys.modules)
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-3000:]

@@ -8,7 +8,7 @@ import pytest
 
 from flota.cli import quick_completion
 from flota.cli.main import main
-from flota.rpc import direct
+from flota.rpc import blocking_read
 from flota.rpc.staleness import mark_stale
 from flota.v1.control_pb2 import GetConfigRequest, GetConfigResponse, GetServiceRequest
 from tests.unit.cli.conftest import Flota
@@ -84,11 +84,11 @@ def test_a_direct_read_takes_large_answers_and_only_success(swarm: Daemon, flota
     (tmp_path / "large").write_bytes(content := os.urandom(400_000))
     flota("config", "create", "large", str(tmp_path / "large"))
     request = GetConfigRequest(config_id="large").SerializeToString()
-    answer = direct.read(str(swarm.path), "/flota.v1.Control/GetConfig", request)
+    answer = blocking_read.read(str(swarm.path), "/flota.v1.Control/GetConfig", request)
     assert GetConfigResponse.FromString(answer).config.spec.data == content
     request = GetServiceRequest(service_id="none").SerializeToString()
-    assert direct.read(str(swarm.path), "/flota.v1.Control/GetService", request) is None
-    assert direct.read(str(tmp_path / "none"), "/flota.v1.Control/ListServices", b"") is None
+    assert blocking_read.read(str(swarm.path), "/flota.v1.Control/GetService", request) is None
+    assert blocking_read.read(str(tmp_path / "none"), "/flota.v1.Control/ListServices", b"") is None
 
 
 def test_a_stale_answer_is_still_warned_of(swarm: Daemon, flota: Flota, monkeypatch) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
-from tests.unit.images.odd_registry import Request, odd_registry
+from tests.unit.worker.images.odd_registry import Request, odd_registry
 
 CONFIG = {"Mirrors": ["https://mirror.test/"], "InsecureRegistryCIDRs": ["127.0.0.0/8", "10.0.0.0/8"]}
 

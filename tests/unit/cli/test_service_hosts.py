@@ -23,7 +23,7 @@ def test_hosts_that_lead_to_no_node_are_named(swarm: Daemon, flota: Flota, monke
             raise OSError("Name or service not known")
         return answers[host]
 
-    monkeypatch.setattr("flota.client.hosts.look_up", look_up)
+    monkeypatch.setattr("flota.client.route_hosts.look_up", look_up)
     hosts = (*answers, "new.example.com", "*.example.com", "/any")
     done = flota(*QUIET, "--name", "web", *(word for host in hosts for word in ("--route", host)), "busybox")
     assert done.status == 0
@@ -42,8 +42,8 @@ def test_a_name_server_that_does_not_answer_holds_nobody_up(
     swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     over = threading.Event()
-    monkeypatch.setattr("flota.client.hosts._LIMIT", 0.01)
-    monkeypatch.setattr("flota.client.hosts.look_up", lambda host: {str(over.wait(60))})
+    monkeypatch.setattr("flota.client.route_hosts._LIMIT", 0.01)
+    monkeypatch.setattr("flota.client.route_hosts.look_up", lambda host: {str(over.wait(60))})
     done = flota(*QUIET, "--name", "web", "--route", "slow.example.com", "busybox")
     over.set()
     assert done.status == 0
@@ -53,7 +53,7 @@ def test_a_name_server_that_does_not_answer_holds_nobody_up(
 def test_a_stack_names_the_hosts_of_its_new_routes(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flota.client.hosts.look_up", lambda host: set())
+    monkeypatch.setattr("flota.client.route_hosts.look_up", lambda host: set())
     file = tmp_path / "compose.yml"
 
     def deployed(*hosts: str) -> list[str]:

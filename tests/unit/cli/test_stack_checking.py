@@ -11,7 +11,7 @@ from flota.client.compat.deploy import first_refusal
 from flota.stacks.changes import deploy_changes
 from flota.stacks.model import StackState
 from flota.stacks.plan import plan
-from tests.unit.stacks.help import stack
+from tests.unit.stacks.helpers import stack
 
 SHOP = "services: {web: {image: x, secrets: [key]}}\nsecrets: {key: {content: geheim}}"
 

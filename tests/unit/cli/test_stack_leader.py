@@ -26,9 +26,9 @@ from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest,
 from flota.v1.users_pb2 import Owner, UserRole
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
-from tests.unit.control.signatures import ONE, Registry, require
-from tests.unit.images.signing import SigningKey
-from tests.unit.stacks.help import project
+from tests.unit.manager.control.signatures import ONE, Registry, require
+from tests.unit.stacks.helpers import project
+from tests.unit.worker.images.signing import SigningKey
 
 WEB = "services: {{web: {{image: 'web:{0}', secrets: [key]}}}}\nsecrets: {{key: {{content: v{0}}}}}"
 # Without workers db never starts.

@@ -2,7 +2,7 @@
 
 import re
 
-from flota.dashboard.people import SESSION_COOKIE
+from flota.dashboard.authentication import SESSION_COOKIE
 from flota.specs.dashboard import ROLES
 from flota.v1.users_pb2 import InviteUserRequest
 from tests.unit.dashboard.conftest import Site

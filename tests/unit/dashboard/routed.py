@@ -7,7 +7,7 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 from flota.cli.session import Session
-from flota.dashboard.people import People
+from flota.dashboard.authentication import People
 from flota.dashboard.serving import make_app
 from flota.specs.dashboard import parse_group
 from flota.specs.ownership import STACK

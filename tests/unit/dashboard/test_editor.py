@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.dashboard.storage import web_page_of
+from flota.dashboard.polled_state import web_page_of
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import PermissionDenied
 from flota.specs.dashboard import ROLES

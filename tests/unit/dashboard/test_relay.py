@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from flota.dashboard.listening import server_context
-from flota.door import relay as relays
 from flota.manager.ca.certificates import Signer, create_request
+from flota.reverse_proxy import dashboard_relay as relays
 from flota.rpc.auth.identity import Identity
 from flota.v1.types_pb2 import NodeRole
 from tests.addresses import free_address
-from tests.unit.control.cluster import Cluster
+from tests.unit.manager.control.cluster import Cluster
 
 
 async def test_a_manager_with_the_quorum_is_preferred(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

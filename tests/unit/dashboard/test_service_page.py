@@ -9,12 +9,12 @@ import aiohttp
 import pytest
 
 from flota.client import services
-from flota.dashboard import details, usage_file
+from flota.dashboard import service_details, usage_file
 from flota.dashboard.charts import request_charts
-from flota.dashboard.figures import STEP, Figures, Requests
+from flota.dashboard.usage_history import STEP, Figures, Requests
 from flota.dashboard.view_models import view_service
-from flota.door.model import Target
-from flota.door.traffic import route_counters
+from flota.reverse_proxy.model import Target
+from flota.reverse_proxy.traffic import route_counters
 from flota.v1.control_pb2 import GetConfigRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
@@ -35,7 +35,7 @@ def test_requests_are_counted_once_across_processes_of_the_front_door() -> None:
     figures, now = Figures(None), time.time()
     for age, answer in enumerate([door(2, 7, 1), door(1, 1010, 52), door(1, 1000, 50)][::-1]):
         figures.take_requests(answer, now - (3 - age) * STEP)
-    assert details.figures(figures.lately("s", "a.test")) == ("17", "3 (17.6 %)", "20 ms")
+    assert service_details.figures(figures.lately("s", "a.test")) == ("17", "3 (17.6 %)", "20 ms")
     figures.forget({"s"})
     assert sum(one.requests for _, one in figures.requests("s", far=True)) == 17
 
@@ -74,16 +74,16 @@ def test_the_newest_crash_with_its_signal() -> None:
         status = {"state": TaskState.TASK_STATE_FAILED, "timestamp": {"seconds": at}, "container": {"exit_code": code}}
         return Task(id=name, status=status)
 
-    crash = details.last_crash([task("a", 10, 1), task("b", 20, 137)], 0)
+    crash = service_details.last_crash([task("a", 10, 1), task("b", 20, 137)], 0)
     assert (crash.task_id, crash.status, crash.count_of_failed) == ("b", "exit status 137 (SIGKILL)", 2)
-    assert details.last_crash([task("a", 10, 1)], 15) is None
+    assert service_details.last_crash([task("a", 10, 1)], 15) is None
     ended = Task(status={"state": TaskState.TASK_STATE_COMPLETE, "timestamp": {"seconds": 10}})
-    assert details.last_crash([ended], 0) is None
-    assert details.last_crash([ended], 0, should_run=True).status == "exit status 0"
+    assert service_details.last_crash([ended], 0) is None
+    assert service_details.last_crash([ended], 0, should_run=True).status == "exit status 0"
     ended.slot = RELEASE_SLOT
-    assert details.last_crash([ended], 0, should_run=True) is None
+    assert service_details.last_crash([ended], 0, should_run=True) is None
     ended.status.state = TaskState.TASK_STATE_FAILED
-    assert details.last_crash([ended], 0, should_run=True) is not None
+    assert service_details.last_crash([ended], 0, should_run=True) is not None
 
 
 @pytest.mark.parametrize("state", ["RUNNING", "COMPLETE", "FAILED"])
@@ -94,7 +94,7 @@ def test_a_one_off_task_is_neither_a_replica_nor_a_crash(state: str) -> None:
     task.status.timestamp.GetCurrentTime()
     view = view_service(service, [task], {}, 0)
     assert (view.words, view.trouble, view.has_crashed) == ("0 of 1 running", "", False)
-    assert details.last_crash([task], 0, should_run=True) is None
+    assert service_details.last_crash([task], 0, should_run=True) is None
 
 
 async def test_the_page_has_the_spec_and_a_canary(site: Site) -> None:

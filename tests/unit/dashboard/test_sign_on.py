@@ -14,7 +14,7 @@ from joserfc.jwk import ECKey
 from joserfc.jws import JWSRegistry
 from yarl import URL
 
-from flota.dashboard.people import SESSION_COOKIE
+from flota.dashboard.authentication import SESSION_COOKIE
 from flota.dashboard.sign_on import user_name
 from flota.node.dashboard import server_certificate
 from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest

@@ -16,7 +16,7 @@ from flota.client import services
 from flota.client.errors import Refused
 from flota.dashboard import pages
 from flota.dashboard.actions import JOBS, own_path
-from flota.dashboard.people import SESSION_COOKIE
+from flota.dashboard.authentication import SESSION_COOKIE
 from flota.dashboard.sign_on import verified
 from flota.manager.access import audit
 from flota.specs.dashboard import ROLES, parse_group, rights_of

@@ -4,10 +4,10 @@ from array import array
 
 from flota.dashboard.charts import charts, nice, size
 from flota.dashboard.cluster import Tables
-from flota.dashboard.figures import ALL, FAR, NEAR, STEP, Figures, Line, Used
+from flota.dashboard.log_pages import plain
 from flota.dashboard.pages import parts_of
 from flota.dashboard.services import question
-from flota.dashboard.tailing import plain
+from flota.dashboard.usage_history import ALL, FAR, NEAR, STEP, Figures, Line, Used
 from flota.dashboard.view_models import HUES, Views
 from flota.v1.control_pb2 import NodeVerdict
 from flota.v1.objects_pb2 import Node, Service, Task

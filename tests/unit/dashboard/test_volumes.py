@@ -1,7 +1,7 @@
 """What the dashboard says of homes, copies, moves and backups."""
 
 from flota.dashboard.cluster import Watched
-from flota.dashboard.storage import Storage
+from flota.dashboard.polled_state import Storage
 from flota.dashboard.volumes import volume_rows
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeMove

@@ -12,13 +12,13 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, pkcs12
 
 from flota.cli.main import main
-from flota.door import relay as relays
-from flota.door.relay import Relay
 from flota.manager.access.trust import ClusterTrust
 from flota.manager.access.users import Users
 from flota.manager.ca.certificates import Signer, create_request
 from flota.node.dashboard import Dashboard
 from flota.node.process import program
+from flota.reverse_proxy import dashboard_relay as relays
+from flota.reverse_proxy.dashboard_relay import Relay
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import local_channel
 from flota.rpc.servers import node_server

@@ -13,7 +13,7 @@ import grpc.aio
 import pytest
 
 from flota.manager.ca.certificates import Signer, create_request
-from flota.rpc import rates
+from flota.rpc import rate_limits
 from flota.rpc.auth.callers import LOCAL, Caller, Trust
 from flota.rpc.auth.tokens import JoinToken, _join_key, join_authority, joiner_certificate, key_pem
 from flota.rpc.channels import join_channel, local_channel, node_channel
@@ -415,7 +415,7 @@ async def test_a_stream_whose_channel_is_closed_while_its_status_is_awaited_is_u
 async def test_one_node_that_asks_without_end_is_held_and_no_other(
     cluster: Cluster, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rates, "CERTIFICATES", rates.Rate(0.001, 3))
+    monkeypatch.setattr(rate_limits, "CERTIFICATES", rate_limits.Rate(0.001, 3))
     request = ca_pb2.IssueNodeCertificateRequest()
     async with node_channel(cluster.identity("w1", WORKER), address) as channel:
         for _ in range(3):

@@ -6,8 +6,8 @@ from google.protobuf.message import Message
 
 from flota.cli.commands.service_create import create
 from flota.cli.service.flags import spec_of_flags
-from flota.gateway.translation import requests
-from flota.gateway.translation.fields import Fields
+from flota.docker_api.translation import requests
+from flota.docker_api.translation.fields import Fields
 from flota.specs.defaults import with_defaults
 from flota.specs.docker_api import responses, shown_spec
 from flota.specs.docker_json import keep_ours
@@ -16,7 +16,7 @@ from flota.stacks.translation.exporting import export
 from flota.v1.objects_pb2 import Cluster, Network
 from flota.v1.specs_pb2 import ClusterSpec, NetworkSpec
 from flota.v1.types_pb2 import Annotations
-from tests.unit.stacks.help import stack
+from tests.unit.stacks.helpers import stack
 
 # The keys of Docker's own ServiceSpec and swarm Spec. Its clients drop all others when they update a spec.
 DOCKERS_KEYS = """

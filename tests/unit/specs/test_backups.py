@@ -6,7 +6,7 @@ from flota.specs.docker_json import to_json
 from flota.specs.errors import BadValue
 from flota.specs.volumes.backup_syntax import parse_backup
 from flota.stacks.extension import extension_tree
-from tests.unit.stacks.help import refusal, spec
+from tests.unit.stacks.helpers import refusal, spec
 
 TOP = "volumes: {a: {}, b: {}}"
 

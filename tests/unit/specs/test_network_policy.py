@@ -11,7 +11,7 @@ from flota.stacks.translation.stack import translate
 from flota.v1.network_policy import parse_entry
 from flota.v1.objects_pb2 import Node, NodeDescription, Service, Task
 from tests.unit.cli.service_flags import created, updated
-from tests.unit.stacks.help import project, refusal, spec, stack
+from tests.unit.stacks.helpers import project, refusal, spec, stack
 
 LAN = ["10.0.5.0/24"]
 PORT = "published=5432,target=5432,allow=10.0.5.0/24"

@@ -13,7 +13,7 @@ from flota.cli.service.flags import spec_of_flags
 from flota.manager.operations.rules import check_service
 from flota.rpc.errors import FlotaError
 from flota.stacks.errors import ComposeError
-from tests.unit.stacks.help import stack
+from tests.unit.stacks.helpers import stack
 
 TAKEN = ""
 LONG = "x" * 40_000

@@ -13,7 +13,7 @@ from flota.stacks.errors import ComposeError
 from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from flota.v1.types_pb2 import OnLoss
 from tests.unit.stacks.exports import exported
-from tests.unit.stacks.help import stack
+from tests.unit.stacks.helpers import stack
 
 
 def test_defaults_and_the_api() -> None:

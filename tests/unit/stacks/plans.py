@@ -8,7 +8,7 @@ from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import Plan, plan
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.stack_pb2 import StoredRevision
-from tests.unit.stacks.help import stack
+from tests.unit.stacks.helpers import stack
 
 
 def there(deployed: Stack) -> StackState:

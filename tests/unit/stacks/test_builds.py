@@ -8,7 +8,7 @@ from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack
 from flota.stacks.translation.builds import Build
 from flota.stacks.translation.stack import translate
-from tests.unit.stacks.help import project
+from tests.unit.stacks.helpers import project
 
 
 def built(text: str, **options: object) -> Stack:

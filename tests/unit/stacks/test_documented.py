@@ -19,7 +19,7 @@ from flota.stacks.compose.reading import read_document
 from flota.stacks.errors import ComposeError
 from flota.stacks.translation.ignored import SERVICE_KEYS
 from flota.stacks.translation.stack import translate
-from tests.unit.stacks.help import plain, refusal
+from tests.unit.stacks.helpers import plain, refusal
 from tests.unit.stacks.projects import CASES, FILES, Case
 from tests.unit.stacks.trees import SCHEMA
 

@@ -3,8 +3,8 @@
 import pytest
 
 from flota.stacks.compose.dotenv import read_raw, read_variables
-from flota.stacks.compose.notes import collecting
 from flota.stacks.compose.tree import Place
+from flota.stacks.compose.value_warnings import collecting
 from flota.stacks.errors import ComposeError
 
 MINE = {"HOME": "/root", "A": "mine"}

@@ -15,7 +15,7 @@ from flota.stacks.translation.exporting import export
 from flota.stacks.translation.stack import translate
 from tests.examples import fewer
 from tests.unit.stacks.exports import exported
-from tests.unit.stacks.help import stack
+from tests.unit.stacks.helpers import stack
 from tests.unit.stacks.projects import CASES, FILES, Case
 from tests.unit.stacks.trees import DOCUMENTS
 from tests.unit.stacks.written import ENVIRONMENT, written

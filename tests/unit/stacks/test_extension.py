@@ -10,7 +10,7 @@ from flota.stacks.translation.exporting import export
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import HealthConfig, PlacementStrategy, RebalancePolicy
-from tests.unit.stacks.help import refusal, spec, stack
+from tests.unit.stacks.helpers import refusal, spec, stack
 from tests.unit.stacks.plans import changes
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from flota.stacks.compose.loading import load, read_source
-from tests.unit.stacks.help import plain, project, refusal, service, spec, stack
+from tests.unit.stacks.helpers import plain, project, refusal, service, spec, stack
 
 
 def port(target: int, published: str | None = None, protocol: str = "tcp", mode: str = "ingress", **more: Any) -> Any:

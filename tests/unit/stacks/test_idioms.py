@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.stacks.help import refusal, spec, stack
+from tests.unit.stacks.helpers import refusal, spec, stack
 
 
 @pytest.mark.parametrize(

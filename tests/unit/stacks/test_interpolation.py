@@ -3,7 +3,7 @@
 import pytest
 
 from flota.stacks.compose.interpolation import BadTemplate, Variables
-from tests.unit.stacks.help import project, refusal
+from tests.unit.stacks.helpers import project, refusal
 
 VALUES = {"A": "a", "EMPTY": "", "B": "$A", "NAME_2": "n"}
 

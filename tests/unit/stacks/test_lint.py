@@ -4,7 +4,7 @@ import pytest
 
 from flota.stacks.compose.reading import read_document
 from flota.stacks.lint import RULES, poll
-from tests.unit.stacks.help import project
+from tests.unit.stacks.helpers import project
 
 
 def found(text: str) -> list[tuple[str, int, str]]:

@@ -7,7 +7,7 @@ import pytest
 from flota.stacks.compose.loading import Source, load, project_folder, read_source
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.errors import ComposeError
-from tests.unit.stacks.help import plain, project, write
+from tests.unit.stacks.helpers import plain, project, write
 
 
 def loaded(folder: Path, *files: str, **options: object):  # type: ignore[no-untyped-def]

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.stacks.help import plain, project
+from tests.unit.stacks.helpers import plain, project
 
 
 def merged(base: str, over: str, *more: str, top: str = "") -> Any:
@@ -126,7 +126,7 @@ def test_top_level_objects_are_merged_too() -> None:
 
 
 def test_errors_after_merging_name_the_file_that_said_it() -> None:
-    from tests.unit.stacks.help import refusal
+    from tests.unit.stacks.helpers import refusal
 
     base = "services:\n  web: {image: x}"
     assert refusal(base, "services:\n  web:\n    secrets: [nope]").startswith(

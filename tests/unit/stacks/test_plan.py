@@ -12,7 +12,7 @@ from flota.stacks.model import StackState
 from flota.stacks.plan import Change, plan
 from flota.stacks.translation.stack import translate
 from tests.examples import fewer
-from tests.unit.stacks.help import stack
+from tests.unit.stacks.helpers import stack
 from tests.unit.stacks.plans import between, changes, there, web
 from tests.unit.stacks.projects import CASES, Case
 from tests.unit.stacks.trees import DOCUMENTS

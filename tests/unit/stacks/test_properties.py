@@ -20,7 +20,7 @@ from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack
 from flota.stacks.translation.stack import translate
 from tests.examples import fewer
-from tests.unit.stacks.help import plain
+from tests.unit.stacks.helpers import plain
 from tests.unit.stacks.trees import ANYTHING, DOCUMENTS, NEARLY, NOISE
 from tests.unit.stacks.written import ENVIRONMENT, written
 

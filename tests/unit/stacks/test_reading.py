@@ -9,7 +9,7 @@ from hypothesis import strategies as some
 from flota.stacks.compose.reading import MAX_DEPTH, MAX_VALUES, read_document, resolve
 from flota.stacks.compose.tree import place_at, text_of
 from flota.stacks.errors import ComposeError
-from tests.unit.stacks.help import read
+from tests.unit.stacks.helpers import read
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from flota.specs.rules.service import check_service
 from flota.stacks.errors import ComposeError
 from flota.stacks.extension import extension_tree
 from flota.stacks.plan import differences
-from tests.unit.stacks.help import stack
+from tests.unit.stacks.helpers import stack
 
 KEYS = {
     "schedule": "0 3 * * *",

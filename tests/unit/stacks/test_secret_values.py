@@ -17,7 +17,7 @@ from flota.stacks.records import trim
 from flota.stacks.translation.stack import translate
 from flota.stacks.versions import GENERATED, OBJECT
 from flota.v1.objects_pb2 import Secret
-from tests.unit.stacks.help import project, refusal, stack
+from tests.unit.stacks.helpers import project, refusal, stack
 from tests.unit.stacks.plans import between, there
 
 

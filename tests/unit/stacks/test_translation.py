@@ -10,7 +10,7 @@ from flota.specs.defaults import with_defaults
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.ordering import Cycle, in_order
 from flota.v1.types_pb2 import Mount, PortConfig
-from tests.unit.stacks.help import spec, stack
+from tests.unit.stacks.helpers import spec, stack
 
 
 def fields(message: Any) -> Any:

@@ -12,8 +12,8 @@ from flota.v1.image_references import ImageReference
 from flota.worker.images.credentials import credentials, name_and_password
 from flota.worker.images.errors import PullRefused
 from flota.worker.images.registry.configuration import Configuration, Endpoint, SwarmRegistries, with_ranges
+from flota.worker.images.registry.connectivity import takes_connections
 from flota.worker.images.registry.failures import Failures
-from flota.worker.images.registry.reaching import takes_connections
 
 if TYPE_CHECKING:
     from flota.worker.images.registry.pushing import Destination

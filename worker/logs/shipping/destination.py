@@ -19,7 +19,7 @@ from flota.v1 import log_drivers
 from flota.worker import metrics
 from flota.worker.logs.shipping.fluentd import Fluentd
 from flota.worker.logs.shipping.gelf import Gelf
-from flota.worker.logs.shipping.order import Order
+from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line, Spool
 from flota.worker.logs.shipping.syslog import Syslog
 

@@ -10,9 +10,9 @@ import struct
 from collections.abc import Mapping, Sequence
 
 from flota.v1 import log_drivers
-from flota.worker.logs.shipping.order import Order
+from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
-from flota.worker.logs.shipping.wires import Stream, trusted
+from flota.worker.logs.shipping.transports import Stream, trusted
 
 _SECOND = 1_000_000_000
 _ANSWER_LIMIT = 30.0

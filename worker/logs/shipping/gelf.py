@@ -10,9 +10,9 @@ import zlib
 from collections.abc import Iterator, Sequence
 
 from flota.v1 import log_drivers
-from flota.worker.logs.shipping.order import Order
+from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
-from flota.worker.logs.shipping.wires import wire_to
+from flota.worker.logs.shipping.transports import wire_to
 
 _ERROR, _INFORMATION = 3, 6
 _MILLION = 1_000_000

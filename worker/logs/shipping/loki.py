@@ -15,7 +15,7 @@ import structlog
 import urllib3
 
 from flota.v1 import log_drivers
-from flota.worker.logs.shipping.order import Order
+from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
 
 _log = structlog.get_logger("logs")

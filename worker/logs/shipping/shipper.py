@@ -24,7 +24,7 @@ import structlog
 from flota.base.background import cancel
 from flota.worker.logs.changes import Changes
 from flota.worker.logs.shipping.destination import Destination, Source
-from flota.worker.logs.shipping.order import Order, owner_of
+from flota.worker.logs.shipping.log_config import Order, owner_of
 from flota.worker.logs.shipping.reading import Spool
 
 _log = structlog.get_logger("logs")

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from flota.v1 import log_drivers
-from flota.worker.logs.shipping.order import Order
+from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
-from flota.worker.logs.shipping.wires import trusted, wire_to
+from flota.worker.logs.shipping.transports import trusted, wire_to
 
 _ERROR, _INFORMATION = 3, 6
 _SECOND = 1_000_000_000

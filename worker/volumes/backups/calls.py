@@ -38,7 +38,7 @@ from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories
-from flota.worker.runtime import mounts, shares
+from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.volumes import driver_mounts, origins
@@ -135,7 +135,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
         repository = self._open(request.repository)
         snapshot = BackupSnapshot(cluster_id=request.cluster_id, node=self._hostname, origin=_origin(volume))
-        snapshot.former_origins.extend(await shares.call(data, partial(origins.recorded, data.parent, volume)))
+        snapshot.former_origins.extend(await network_shares.call(data, partial(origins.recorded, data.parent, volume)))
         snapshot.labels.update(volume.labels)
         snapshot.options.update(_options(volume))
         repository_id = await repository.prepare(request.expected.ids, request.lost_hosts)
@@ -155,7 +155,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
     async def _read(self, jobs: list[_Job]) -> None:
         """Take the local snapshot of all volumes. A live backup has none, and is saved here."""
         for job in jobs:
-            sizes = await shares.call(("size", job.volume), partial(restored.measure, job.data))
+            sizes = await network_shares.call(("size", job.volume), partial(restored.measure, job.data))
             job.made.snapshot.size_bytes, job.made.snapshot.hole_bytes = sizes
         if frozen := [job for job in jobs if not job.request.plan.live]:
             await self._take_state({job.volume: job.source for job in frozen}, max(job.pause for job in frozen))

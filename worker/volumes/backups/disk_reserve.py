@@ -8,7 +8,7 @@ from pathlib import Path
 
 from flota.base.restic.access import ResticError, parse_url
 from flota.base.restic.repository import ROOM_POLL_INTERVAL, Repository
-from flota.worker.runtime import shares
+from flota.worker.runtime import network_shares
 from flota.worker.volumes import space
 
 # restic cannot limit its cache, which holds a repository's index and directory listings.
@@ -25,7 +25,7 @@ async def kept_free(repository: Repository, url: str, volumes: Path) -> AsyncIte
     """Stop a backup to the disk of `volumes` at the reserve, and remove its data. Raises NoRoom."""
     address = parse_url(url)
     target = Path(address.path or "/")
-    if address.kind != "directory" or not await shares.call(target, partial(_is_same_disk, target, volumes)):
+    if address.kind != "directory" or not await network_shares.call(target, partial(_is_same_disk, target, volumes)):
         yield
         return
     try:

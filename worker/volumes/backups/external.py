@@ -15,7 +15,7 @@ from flota.base.background import to_the_end
 from flota.base.durable_files import sync_directory
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.worker import private_directories
-from flota.worker.runtime import mounts, shares
+from flota.worker.runtime import mounts, network_shares
 from flota.worker.volumes import driver_mounts
 
 _PARTIAL, _COMPLETE = ".flota-restore.part", ".flota-restore"
@@ -61,13 +61,13 @@ async def _mount(name: str, options: Mapping[str, str], root: Path) -> set[str]:
     private_directories.directory(root.parent)
     await asyncio.to_thread(root.mkdir)
     await driver_mounts.mount(name, options, root)
-    return set(await shares.call(root, partial(os.listdir, root)))
+    return set(await network_shares.call(root, partial(os.listdir, root)))
 
 
 async def unmount(root: Path) -> None:
     """Unmount the storage and remove its mount point, if there is one. Raises OSError."""
     if root.parent.exists() and root.name in os.listdir(root.parent):
-        await shares.call(("unmount", root.name), partial(mounts.unmount, root))
+        await network_shares.call(("unmount", root.name), partial(mounts.unmount, root))
         await asyncio.to_thread(root.rmdir)
 
 

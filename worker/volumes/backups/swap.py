@@ -14,7 +14,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeSwap
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import marks
+from flota.worker.volumes import storage_markers
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, Volumes, check_name
 
@@ -58,7 +58,7 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
         sync_directory(volumes.directory)
         # The token of an unfinished copy of the image's files belongs to the former data.
         (data.parent / "filling").unlink(missing_ok=True)
-        marks.forget(data.parent)
+        storage_markers.forget(data.parent)
         if data.exists():
             data.rename(kept)
         labels = (volumes.get(one.name) or Volume(one.name, "")).labels

@@ -12,7 +12,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
-from flota.worker.volumes import marks, space
+from flota.worker.volumes import space, storage_markers
 from flota.worker.volumes.copies.snapshots import NoState, Snapshot, Snapshots
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.transfer import sessions
@@ -92,7 +92,7 @@ class RoundCalls:
             if why := why_not_sent(volume.epoch, volume.serial, asked):
                 raise FailedPrecondition(why)
             # The new generation tells `_data` from any duplicate that is older than this round.
-            await to_the_end(asyncio.to_thread(marks.advance, volumes.directory / asked.name, False))
+            await to_the_end(asyncio.to_thread(storage_markers.advance, volumes.directory / asked.name, False))
             # A late round of an earlier leader must not take the mark back.
             if volume.epoch < asked.epoch or not serial < volume.serial < MOVE_SERIALS:
                 await to_the_end(asyncio.to_thread(volumes.write, replace(volume, epoch=asked.epoch, serial=serial)))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.stored import json_text, read_json
-from flota.worker.volumes import marks, space
+from flota.worker.volumes import space, storage_markers
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.frames import Change
@@ -32,7 +32,7 @@ def record(directory: Path, epoch: int, serial: int) -> None:
     """Raises Unreadable, OSError."""
     if state(directory) != (epoch, serial):
         if serial:
-            marks.remember(directory)
+            storage_markers.remember(directory)
         path = directory / "volume.json"
         write_durably(path, json_text({"epoch": epoch, "serial": serial}, before=read_json(path)))
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from flota.specs.volumes.room import Size
+from flota.specs.volumes.free_space import Size
 from flota.worker.volumes import space
 from flota.worker.volumes.transfer import attributes, frames, tree
 from flota.worker.volumes.transfer.applier import Applier

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_transfers_pb2 import CheckTaskRequest
-from flota.worker.runtime import devices, mount_config, shares
+from flota.worker.runtime import devices, mount_config, network_shares
 from flota.worker.runtime.container import BadContainer
 
 # Seconds for a path to answer: it may be on a network share.
@@ -26,7 +26,7 @@ async def check(request: CheckTaskRequest) -> None:
             continue
         try:
             async with asyncio.timeout(_PATH_TIMEOUT):
-                await shares.call(Path(path), probe)
+                await network_shares.call(Path(path), probe)
         except TimeoutError:
             raise BadContainer(f"path {path} does not answer within {_PATH_TIMEOUT:g} s") from None
     if request.devices:

@@ -12,8 +12,8 @@ ROOT = Path(__file__).resolve().parents[4]
 SLOW_PULL = """
 import json, os, signal, subprocess, sys, time
 sys.path.insert(0, sys.argv[1])
-from tests.unit.images.making import MadeImage, tar
-from tests.unit.images.odd_registry import odd_registry
+from tests.unit.worker.images.making import MadeImage, tar
+from tests.unit.worker.images.odd_registry import odd_registry
 
 image = MadeImage([tar([("one", b"1")])])
 layer = json.loads(image.manifest)["layers"][0]["digest"]

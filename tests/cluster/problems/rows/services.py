@@ -1,6 +1,6 @@
 """Rows for services, jobs, updates and deploys."""
 
-from tests.cluster.following.repository import Repository
+from tests.cluster.git_sync.repository import Repository
 from tests.cluster.problems.frame import row
 from tests.cluster.waiting import wait_until
 

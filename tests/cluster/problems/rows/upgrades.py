@@ -1,6 +1,6 @@
 """Rows for what earlier releases leave behind in an upgraded swarm."""
 
-from tests.cluster.following.repository import Repository
+from tests.cluster.git_sync.repository import Repository
 from tests.cluster.problems.frame import row
 from tests.cluster.problems.rows.services import STACK
 

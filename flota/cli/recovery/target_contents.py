@@ -1,0 +1,99 @@
+"""Reads what a backup target holds, without a daemon. It writes nothing and takes no lock."""
+
+import asyncio
+import copy
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from flota.base.restic.access import ResticError
+from flota.base.restic.listing import volume_names
+from flota.base.restic.repository import Repository
+from flota.client.formatting import decimal_size
+from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
+from flota.v1.image_references import ImageReference
+
+_MAX_CONCURRENT = 4
+
+
+@dataclass
+class Contents:
+    """Snapshots, the oldest first."""
+
+    swarm: list[BackupSnapshot]
+    volumes: dict[str, list[BackupSnapshot]] = field(default_factory=dict)
+    # By volume: why its repository cannot be read.
+    errors: dict[str, str] = field(default_factory=dict)
+
+    def snapshots(self) -> Iterator[BackupSnapshot]:
+        """Those of swarms and of volumes."""
+        yield from self.swarm
+        for snapshots in self.volumes.values():
+            yield from snapshots
+
+    def rows(self) -> Iterator[dict[str, str]]:
+        """One row for each swarm, volume and image of each swarm."""
+        groups = defaultdict(list)
+        for snapshot in self.swarm:
+            groups["swarm", "", snapshot.cluster_id].append(snapshot)
+        for name, snapshots in sorted(self.volumes.items()):
+            for snapshot in snapshots:
+                groups["volume", name, snapshot.cluster_id].append(snapshot)
+        for snapshot in self.swarm:
+            for name in image_names(snapshot):
+                groups["image", name, snapshot.cluster_id].append(snapshot)
+        for (kind, name, swarm), snapshots in groups.items():
+            yield {
+                "Kind": kind,
+                "Name": name,
+                "Backups": str(len(snapshots)),
+                "Newest": f"{snapshots[-1].time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",
+                "Size": decimal_size(snapshots[-1].size_bytes) if kind != "image" else "",
+                "Swarm": swarm,
+            }
+
+
+def image_names(backup: BackupSnapshot) -> list[str]:
+    """The tags of a backup's images, and the short ids of those without a tag."""
+    tagged = {one.snapshot_id for one in backup.images if not one.reference.startswith("sha256:")}
+    tags = {one.reference for one in backup.images if not one.reference.startswith("sha256:")}
+    ids = {one.reference[:19] for one in backup.images if one.snapshot_id not in tagged}
+    return sorted(ImageReference.parse(tag).familiar for tag in tags) + sorted(ids)
+
+
+def repository(access: BackupRepository, volume: str = "", images: bool = False) -> Repository:
+    """Another repository of the same target."""
+    other = copy.deepcopy(access)
+    other.volume, other.images = volume, images
+    return Repository(other)
+
+
+async def read_contents(access: BackupRepository) -> Contents:
+    """Raises ResticError if the target, or its repository of the swarm, cannot be read."""
+    names = await volume_names(access)
+    found, slots = Contents(await repository(access).snapshots()), asyncio.Semaphore(_MAX_CONCURRENT)
+
+    async def read(name: str) -> None:
+        async with slots:
+            try:
+                found.volumes[name] = await repository(access, name).snapshots()
+            except ResticError as error:
+                found.errors[name] = str(error)
+
+    await asyncio.gather(*map(read, names))
+    return found
+
+
+async def is_in_use(access: BackupRepository, volumes: Iterable[str]) -> bool:
+    """Whether a process holds a lock in the repository of the swarm, or of one of the volumes."""
+    slots = asyncio.Semaphore(_MAX_CONCURRENT)
+
+    async def is_locked(name: str) -> bool:
+        async with slots:
+            # A repository that cannot be read is reported by the plan.
+            with suppress(ResticError):
+                return await repository(access, name).is_in_use()
+            return False
+
+    return any(await asyncio.gather(*map(is_locked, ["", *volumes])))

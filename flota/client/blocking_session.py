@@ -1,0 +1,121 @@
+"""A session for commands that only read from this machine's daemon: its calls block, and need no event loop.
+
+Each call is tried with flota.rpc.blocking_read. From the first one that does not simply succeed, an ordinary session
+makes
+them, so errors and warnings are the same as everywhere.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Coroutine
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, cast
+
+from flota.client.addresses import socket_path
+from flota.client.session import Session
+from flota.client.targets import Target
+from flota.rpc import blocking_read
+
+if TYPE_CHECKING:
+    import asyncio
+
+    import grpc.aio
+
+    from flota.v1.control_pb2_grpc import ControlAsyncStub
+    from flota.v1.local_pb2_grpc import LocalAsyncStub
+
+_READS = ("Get", "List", "Info")
+
+
+class DirectSession(Session):
+    """Use it through `run`. It has no streams, and its coroutines must not use asyncio: `gather` is here for that."""
+
+    def __init__(self, target: Target, warn: Callable[[str], None], on_stale: Callable[[str], None]) -> None:
+        super().__init__(target, "", warn, on_stale)
+        self._ordinary = Session(target, "", warn, on_stale)
+        self._runner: asyncio.Runner | None = None
+
+    def run(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` to its end. A failed call leaves it as a ClientError."""
+        try:
+            with self.typed_errors():
+                work.send(None)
+        except StopIteration:
+            pass
+        else:
+            raise RuntimeError("a command with a DirectSession waits for something other than its calls")
+        finally:
+            work.close()
+            if self._runner is not None:
+                with self._runner:
+                    self._runner.run(self._ordinary.close())
+
+    @property
+    def channel(self) -> grpc.aio.Channel:
+        """For the generated stubs of other services."""
+        return cast("grpc.aio.Channel", _Channel(self))
+
+    @functools.cached_property
+    def control(self) -> ControlAsyncStub:
+        return cast("ControlAsyncStub", _Stub(self, "control", "Control"))
+
+    @functools.cached_property
+    def local(self) -> LocalAsyncStub:
+        return cast("LocalAsyncStub", _Stub(self, "local", "Local"))
+
+    async def gather(self, *calls: Awaitable[Any]) -> list[Any]:
+        """One after the other."""
+        try:
+            return [await call for call in calls]
+        finally:
+            for call in calls:
+                if isinstance(call, Coroutine):
+                    call.close()
+
+    async def call(self, path: str, parse: Callable[[bytes], Any], request: Any, **options: Any) -> Any:
+        """`options` are those of gRPC's calls. Raises AioRpcError."""
+        data = request.SerializeToString()
+        if self._runner is None:
+            only_reads = path.rpartition("/")[2].startswith(_READS)
+            if (
+                only_reads
+                and (answer := blocking_read.read(socket_path(self.host), path, data, options.get("timeout")))
+                is not None
+            ):
+                return parse(answer)
+            import asyncio
+
+            self._runner = asyncio.Runner()
+
+        async def with_grpc() -> Any:
+            return await self._ordinary.channel.unary_unary(path, response_deserializer=parse)(data, **options)
+
+        return self._runner.run(with_grpc())
+
+
+class _Stub:
+    """A service's methods, from its descriptor: the generated stub imports gRPC."""
+
+    def __init__(self, session: DirectSession, file: str, service: str) -> None:
+        self._session = session
+        self._service = import_module(f"flota.v1.{file}_pb2").DESCRIPTOR.services_by_name[service]
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+        from google.protobuf.message_factory import GetMessageClass
+
+        answer = GetMessageClass(self._service.methods_by_name[name].output_type)
+        return functools.partial(self._session.call, f"/{self._service.full_name}/{name}", answer.FromString)
+
+
+class _Channel:
+    def __init__(self, session: DirectSession) -> None:
+        self._session = session
+
+    def unary_unary(self, path: str, *, response_deserializer: Callable[[bytes], Any], **_: Any) -> Any:
+        return functools.partial(self._session.call, path, response_deserializer)
+
+    def unary_stream(self, path: str, **_: Any) -> None:
+        """A stub asks for all its methods when it is made."""
+
+    stream_unary = stream_stream = unary_stream

@@ -1,0 +1,189 @@
+"""Users of a manager's dashboard, known by their certificate, or at the dashboard's route by a session's cookie.
+
+Their requests go to the manager in their name, which applies their roles as for other clients: this module authorizes
+nothing. The process may make calls for users because it has its manager's identity, as managers do among themselves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import hmac
+import ipaddress
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+import grpc
+from aiohttp import web
+
+from flota.client.session import Session
+from flota.dashboard.access import Visitor
+from flota.dashboard.cluster import Watched
+from flota.dashboard.rights import Rights
+from flota.rpc.auth.callers import Caller
+from flota.rpc.auth.identity import MANAGER_OU, USER_OU, WORKER_OU, Identity, Shown, shown_in
+from flota.rpc.channels import node_channel
+from flota.rpc.forward import on_behalf_of
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.control_pb2 import GetClusterRequest
+from flota.v1.sessions_pb2 import BrowserSession, CloseSessionRequest, GetSessionRequest
+
+if TYPE_CHECKING:
+    from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
+
+# Browsers accept a cookie of this name only from the host itself, not from a service under the same domain.
+SESSION_COOKIE = "__Host-flota"
+_TOKEN = re.compile(r"[\w-]{16,128}", re.ASCII)
+_MAX_ENTRIES = 256
+# Of tokens at a time: anybody can send one, and the leader answers.
+_MAX_LOOKUPS = 8
+_CALL_SECONDS = 10.0
+_CHECK_SECONDS = 2.0
+# Where the HTTP request that is being answered comes from, for the audit log.
+_client_address: ContextVar[str] = ContextVar("client_address", default="")
+
+
+class PersonSession(Session):
+    """The command line's client with the rights of one user."""
+
+    def __init__(self, host: str, identity: Identity, address: str, user: str, serial: str) -> None:
+        """`address` is the network address of this machine's manager. An empty `user` is root."""
+        super().__init__(host)
+        self._own = Session(host)
+        connection = node_channel(identity, address)
+        kind = Kind.CALLER_USER if user else Kind.CALLER_LOCAL
+        self._channel = on_behalf_of(
+            lambda: Caller(kind, address=_client_address.get(), user=user, serial=serial), connection
+        )
+
+    @functools.cached_property
+    def agent(self) -> AgentAsyncStub:
+        """Used only to resolve an image's tag."""
+        return self._own.agent
+
+    @functools.cached_property
+    def local(self) -> LocalAsyncStub:
+        """Used only for data about this machine."""
+        return self._own.local
+
+    async def close(self) -> None:
+        """Close both."""
+        await super().close()
+        await self._own.close()
+
+
+class People:
+    """The visitors of this process, by certificate or by the token of their session."""
+
+    def __init__(self, cluster: Watched, connect: Callable[[str, str], Session]) -> None:
+        """`connect` makes the client of a user's name and serial number."""
+        self._cluster = cluster
+        self._connect = connect
+        self._known: dict[tuple[str, str], Visitor] = {}
+        self._lookups = asyncio.Semaphore(_MAX_LOOKUPS)
+
+    def is_relayed(self, request: web.Request) -> bool:
+        """Whether the request comes from the front door of one of the cluster's nodes
+        (flota/reverse_proxy/dashboard_relay.py).
+        """
+        shown = _shown(request)
+        return shown.unit in (MANAGER_OU, WORKER_OU) and shown.name in self._cluster.tables.nodes
+
+    def address_of(self, request: web.Request) -> str:
+        """The browser's address."""
+        if self.is_relayed(request):
+            with suppress(ValueError):
+                return str(ipaddress.ip_address(request.headers.get("X-Real-IP", "").partition("%")[0]))
+        return request.remote or ""
+
+    async def of(self, request: web.Request) -> Visitor | None:
+        """None without a user's certificate or a session. Raises AioRpcError, also for a removed user's certificate."""
+        _client_address.set(self.address_of(request))
+        shown = _shown(request)
+        if shown.unit == USER_OU:
+            visitor = await self._visitor(shown.name, shown.serial)
+            assert visitor.session is not None
+            user = (await visitor.session.control.GetCluster(GetClusterRequest())).cluster.users[shown.name]
+            visitor.rights = Rights(user.role, tuple(user.stacks))
+            return visitor
+        token = request.cookies.get(SESSION_COOKIE, "")
+        stored = await self.look_up(token) if self.is_relayed(request) else None
+        if stored is None or stored.is_link:
+            return None
+        visitor = await self._visitor(stored.user, stored.serial, token)
+        visitor.rights = Rights(stored.role, tuple(stored.stacks))
+        return visitor
+
+    async def look_up(self, token: str) -> BrowserSession | None:
+        """The session or link, unless it has ended. Raises AioRpcError."""
+        if not _TOKEN.fullmatch(token):
+            return None
+        try:
+            async with self._lookups:
+                stub = self._cluster.session.sessions
+                return (await stub.GetSession(GetSessionRequest(token=token), timeout=_CALL_SECONDS)).session
+        except grpc.aio.AioRpcError as error:
+            if error.code() != grpc.StatusCode.NOT_FOUND:
+                raise
+            return None
+
+    async def leave(self, visitor: Visitor) -> None:
+        """End the visitor's session on all managers. Raises AioRpcError."""
+        await self._cluster.session.sessions.CloseSession(
+            CloseSessionRequest(token=visitor.token), timeout=_CALL_SECONDS
+        )
+
+    async def end_streams(self) -> None:
+        """Cancel the open pages, logs and shells of sessions that have ended; until cancelled."""
+        while True:
+            await asyncio.sleep(_CHECK_SECONDS)
+            for visitor in [one for one in self._known.values() if one.token and one.requests]:
+                with suppress(grpc.aio.AioRpcError):
+                    if await self.look_up(visitor.token) is None:
+                        visitor.end_requests()
+
+    async def _visitor(self, name: str, serial: str, token: str = "") -> Visitor:
+        key = name, token or serial
+        visitor = self._known.pop(key, None)
+        if visitor is None:
+            visitor = Visitor(name=name, token=token, session=self._connect(name, serial))
+            if token:
+                # The same on every manager, so that a form outlives the one that rendered it.
+                visitor.csrf = hmac.new(token.encode(), b"csrf", "sha256").hexdigest()
+        self._known[key] = visitor
+        if len(self._known) > _MAX_ENTRIES:
+            # The least recently seen, but not one with an open shell: a user can log in any number of times.
+            await self._forget(min(list(self._known)[:-1], key=lambda one: bool(self._known[one].requests)))
+        return visitor
+
+    @asynccontextmanager
+    async def acting_for(self, request: web.Request, user: str, serial: str) -> AsyncIterator[Session]:
+        """A session with the rights of a stored user, such as the owner of a webhook."""
+        _client_address.set(self.address_of(request))
+        session = self._connect(user, serial)
+        try:
+            yield session
+        finally:
+            await session.close()
+
+    async def _forget(self, shown: tuple[str, str]) -> None:
+        visitor = self._known.pop(shown)
+        visitor.end_requests()
+        if visitor.session is not None:
+            await visitor.session.close()
+
+    async def close(self) -> None:
+        """Close all sessions."""
+        for shown in [*self._known]:
+            await self._forget(shown)
+
+
+PEOPLE: web.AppKey[People | None] = web.AppKey("people")
+
+
+def _shown(request: web.Request) -> Shown:
+    tls = request.transport.get_extra_info("ssl_object") if request.transport is not None else None
+    return shown_in(tls) if tls is not None else Shown()

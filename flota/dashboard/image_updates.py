@@ -1,0 +1,137 @@
+"""Updates a service to the newest image of its tag, on a click or when CI calls the service's webhook.
+
+The cluster stores a digest of each webhook's token, in a config that lists omit. The token allows this update and
+nothing else, with the rights of the user who created the webhook (manager/access/webhooks.py).
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import secrets
+from collections.abc import Mapping
+from typing import Any
+
+import grpc
+from aiohttp import web
+
+from flota.client import lookup
+from flota.client.errors import ClientError
+from flota.client.image_pins import pin
+from flota.client.retry import retry_on_conflict
+from flota.client.session import Session
+from flota.dashboard import services
+from flota.dashboard.actions import done
+from flota.dashboard.authentication import PEOPLE
+from flota.dashboard.pages import CLUSTER, session_of, show
+from flota.specs.dashboard import host_of
+from flota.specs.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
+from flota.v1.control_pb2 import CreateConfigRequest, RemoveConfigRequest, UpdateServiceRequest
+from flota.v1.image_references import ImageReference
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ConfigSpec
+from flota.v1.stack_records import RECORD
+
+routes = web.RouteTableDef()
+
+_HOOK_DIGEST = "flota.dashboard.digest"
+
+
+async def take_newest(session: Session, wanted: str) -> tuple[bool, list[str]]:
+    """Update a service to the current image of its tag. Returns whether that changed it, and warnings."""
+    warnings: list[str] = []
+
+    async def once() -> bool:
+        service = await lookup.service(session, wanted)
+        before = service.spec.task.container.image
+        name = ImageReference.parse(before)
+        if name.digest and not name.tag:
+            raise ClientError(f"{before} names no tag: what is newer than it cannot be known")
+        stored = copy.deepcopy(service.spec)
+        service.spec.task.container.image = before.partition("@")[0]
+        warnings[:] = await pin(session, service.spec, stored)
+        after = service.spec.task.container.image
+        if (warnings and "@" not in after) or after == before:
+            # Without an answer from the registry the service is not changed.
+            return False
+        await session.control.UpdateService(
+            UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
+        )
+        return True
+
+    return await retry_on_conflict(once), warnings
+
+
+@routes.post("/services/{name}/newest")
+async def newest(request: web.Request) -> web.StreamResponse:
+    """By a click."""
+    name = request.match_info["name"]
+    changed, warnings = await take_newest(session_of(request), name)
+    if warnings and not changed:
+        raise ClientError(warnings[0])
+    said = f"{name} is updated to the newest image" if changed else f"{name} has the newest image"
+    return await done(request, "; ".join([said, *warnings]))
+
+
+async def _forget_hooks(request: web.Request, service: Service) -> None:
+    for config in [*request.app[CLUSTER].tables.configs.values()]:
+        if services.is_hook(config, service.id):
+            await session_of(request).control.RemoveConfig(RemoveConfigRequest(config_id=config.id))
+
+
+@routes.post("/services/{name}/hook")
+async def make_hook(request: web.Request) -> web.StreamResponse:
+    """Create a webhook URL for CI. The cluster stores only the token's digest, so the URL is shown once."""
+    session = session_of(request)
+    service = await lookup.service(session, request.match_info["name"])
+    await _forget_hooks(request, service)
+    token = secrets.token_urlsafe(24)
+    spec = ConfigSpec(data=b"hook")
+    spec.annotations.name = f"{service.id}.hook"
+    digest = hashlib.sha256(token.encode()).hexdigest()
+    spec.annotations.labels.update({RECORD: HOOK, HOOK_SERVICE: service.id, _HOOK_DIGEST: digest})
+    await session.control.CreateConfig(CreateConfigRequest(spec=spec))
+
+    async def make() -> Mapping[str, Any]:
+        route = host_of(request.app[CLUSTER].cluster)
+        origin = f"https://{route}" if route else f"{request.scheme}://{request.host}"
+        return {"service": services.find(request), "url": f"{origin}/hooks/{token}"}
+
+    return await show(request, "hook.html", make)
+
+
+@routes.post("/services/{name}/hook/remove")
+async def remove_hook(request: web.Request) -> web.StreamResponse:
+    """Remove the webhook."""
+    await _forget_hooks(request, await lookup.service(session_of(request), request.match_info["name"]))
+    return await done(request, "The webhook is removed")
+
+
+async def _update_as_owner(request: web.Request, labels: Mapping[str, str]) -> tuple[bool, list[str]]:
+    people, own, user = request.app[PEOPLE], request.app[CLUSTER].session, labels.get(HOOK_USER, "")
+    if people is not None:
+        async with people.acting_for(request, user, labels.get(HOOK_SERIAL, "")) as session:
+            return await take_newest(session, labels[HOOK_SERVICE])
+    if user and own.host.startswith("unix:"):
+        raise ClientError(
+            f"this webhook is user {user}'s, and this dashboard is root's: call it on a manager's dashboard"
+        )
+    return await take_newest(own, labels[HOOK_SERVICE])
+
+
+@routes.post("/hooks/{token}", name="hook")
+async def hook(request: web.Request) -> web.StreamResponse:
+    """The webhook that CI calls after pushing an image: authorized by its token, without a session."""
+    digest = hashlib.sha256(request.match_info["token"].encode()).hexdigest()
+    for config in request.app[CLUSTER].tables.configs.values():
+        labels = config.spec.annotations.labels
+        if labels.get(RECORD) == HOOK and labels.get(_HOOK_DIGEST) == digest:
+            try:
+                changed, warnings = await _update_as_owner(request, labels)
+            except (ClientError, grpc.aio.AioRpcError) as error:
+                text = error.details() if isinstance(error, grpc.aio.AioRpcError) else str(error)
+                return web.json_response({"updated": False, "error": text}, status=502)
+            if warnings and not changed:
+                return web.json_response({"updated": False, "error": warnings[0]}, status=502)
+            return web.json_response({"updated": changed} | ({"warning": warnings[0]} if warnings else {}))
+    return web.json_response({"updated": False, "error": "no such webhook"}, status=404)

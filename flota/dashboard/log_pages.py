@@ -1,0 +1,189 @@
+"""Logs of a service, a stack or a task as they are written; the nodes search them, with those of removed tasks.
+
+Lines are sent as text, without terminal escape codes. Slow pages cause backpressure up to the nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import grpc
+from aiohttp import web
+
+from flota.base.wall_time import wall_time
+from flota.client.formatting import seconds_of
+from flota.client.logs import LineSink, follow, select_by_name
+from flota.client.summaries import display_name
+from flota.dashboard import services
+from flota.dashboard.pages import CLUSTER, open_stream, session_of, show, tell
+from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogSelector, LogStream
+from flota.v1.task_states import slot_name
+
+routes = web.RouteTableDef()
+
+# Limit of buffered lines, before backpressure.
+_MAX_WAITING = 500
+_LONGEST = 4000
+_TAIL = 100
+_SINCE = {"15m": 900, "1h": 3600, "24h": 86400, "7d": 7 * 86400}
+_MAX_NOTES = 100
+_CODES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])|[\x00-\x08\x0b-\x1f\x7f]")
+
+
+def plain(data: bytes) -> str:
+    """A line as text, without escape codes, control characters and line end."""
+    return _CODES.sub("", data[: 4 * _LONGEST].decode("utf-8", "replace"))[:_LONGEST].rstrip("\n")
+
+
+class Reader(LineSink):
+    """Collects whole lines that match, for one page."""
+
+    def __init__(self, names: Names, words: str) -> None:
+        super().__init__()
+        self._task_names = names
+        self._words = words.encode().lower()
+        self.lines: list[tuple[float, str, str, str, str]] = []
+        self.notes: list[str] = []
+        self.news = asyncio.Event()
+        self._room = asyncio.Event()
+        self._room.set()
+
+    async def show_line(self, message: LogMessage, data: bytes) -> None:
+        """Buffer a line for the page."""
+        # A leader of an earlier release sends all lines.
+        if self._words and self._words not in data.lower():
+            return
+        await self._room.wait()
+        context = message.context
+        task, node = self._task_names.of(context)
+        stream = "err" if message.stream == LogStream.LOG_STREAM_STDERR else "out"
+        self.lines.append((seconds_of(message.timestamp), task, node, stream, plain(data)))
+        if len(self.lines) >= _MAX_WAITING:
+            self._room.clear()
+            self.news.set()
+
+    def warn(self, text: str) -> None:
+        """Show a warning on the page."""
+        self.notes = [*self.notes, text][:_MAX_NOTES]
+        self.news.set()
+
+    def flush(self) -> None:
+        """Send the buffered lines."""
+        if self.lines:
+            self.news.set()
+
+    def take(self) -> tuple[list[tuple[float, str, str, str, str]], list[str]]:
+        """Take the buffered lines, which makes room for more."""
+        lines, notes = self.lines, self.notes
+        self.lines, self.notes = [], []
+        self.news.clear()
+        self._room.set()
+        return lines, notes
+
+
+class Names:
+    """The current names of tasks and their nodes."""
+
+    def __init__(self, request: web.Request) -> None:
+        self._cluster = request.app[CLUSTER]
+
+    def of_task(self, task_id: str) -> str:
+        """Empty if the managers do not have the task."""
+        task = self._cluster.tables.tasks.get(task_id)
+        return "" if task is None else display_name(task) if task.slot else task.service_annotations.name
+
+    def of(self, context: LogContext) -> tuple[str, str]:
+        """The names of a line's task and node."""
+        archived = ".".join(filter(None, (context.service_name, slot_name(context.slot))))
+        node = self._cluster.tables.nodes.get(context.node_id)
+        hostname = node.description.hostname if node is not None else context.node_id[:12]
+        return self.of_task(context.task_id) or archived or context.task_id[:12], hostname
+
+
+@routes.get("/services/{name}/logs")
+async def service_logs(request: web.Request) -> web.StreamResponse:
+    """The log page, for all tasks or one of them; its lines come over a separate stream."""
+    names = Names(request)
+
+    async def make() -> Mapping[str, Any]:
+        task = request.query.get("task", "")
+        name = names.of_task(task)
+        return {"service": services.find(request), "q": request.query.get("q", ""), "task": name and task, "name": name}
+
+    # No updates of the page: browsers open only six connections to a host, and the log lines use one.
+    return await show(request, "logs.html", make, live=False)
+
+
+@routes.get("/logs")
+async def logs_by_name(request: web.Request) -> web.StreamResponse:
+    """The log page for the name of a stack or service, which need not exist any more."""
+
+    async def make() -> Mapping[str, Any]:
+        return {"service": None, "q": request.query.get("q", ""), "task": "", "name": request.query.get("name", "")}
+
+    return await show(request, "logs.html", make, live=False)
+
+
+def _subscription(request: web.Request) -> tuple[LogSelector, LogOptions]:
+    query, services = request.query, request.app[CLUSTER].tables.services
+    options = LogOptions(follow=True, text=query.get("q", "").strip(), ignore_case=True)
+    since = _SINCE.get(query.get("since", ""), 0)
+    if re.fullmatch(r"[0-9]{1,11}", query.get("after", "")):
+        options.since.FromSeconds(int(query["after"]))
+    elif since:
+        options.since.FromSeconds(int(wall_time()) - since)
+    elif not options.text:
+        options.tail = _TAIL
+    if query.get("task"):
+        return LogSelector(task_ids=[query["task"]]), options
+    if (service := services.get(query.get("service", ""))) is not None:
+        selector = LogSelector(service_ids=[service.id], service_name=service.spec.annotations.name)
+    elif query.get("service"):
+        selector = LogSelector(service_ids=[query["service"]])
+    else:
+        selector = select_by_name(query.get("name", ""), services.values())
+    # The newest lines of something that exists are those of its present tasks.
+    options.archived = bool(since or options.text or not selector.service_ids)
+    return selector if options.archived else LogSelector(service_ids=selector.service_ids), options
+
+
+@routes.get("/lines")
+async def lines(request: web.Request) -> web.StreamResponse:
+    """`service` or `task` is an id, `name` a stack's or service's; `q` is a text to search; `since` is a key of _SINCE.
+
+    A page that reconnects gives `after`, in seconds since 1970.
+    """
+    selector, options = _subscription(request)
+    reader = Reader(Names(request), options.text)
+    with open_stream(request) as response:
+        await response.prepare(request)
+        following = asyncio.create_task(follow(session_of(request), selector, options, reader))
+        following.add_done_callback(lambda _: reader.news.set())
+        try:
+            while True:
+                try:
+                    await asyncio.wait_for(reader.news.wait(), 15)
+                except TimeoutError:
+                    await response.write(b": here\n\n")
+                    continue
+                new, notes = reader.take()
+                if new or notes:
+                    await tell(response, "lines", {"lines": new, "notes": notes})
+                if following.done():
+                    await tell(response, *_ending(following))
+                    return response
+        finally:
+            following.cancel()
+            await asyncio.gather(following, return_exceptions=True)
+    return response
+
+
+def _ending(following: asyncio.Task[None]) -> tuple[str, str]:
+    """The last event and its text. After `lost` the page tries again."""
+    error = following.exception()
+    if isinstance(error, grpc.aio.AioRpcError):
+        return "lost" if error.code() == grpc.StatusCode.UNAVAILABLE else "end", error.details() or error.code().name
+    return "end", str(error) if error is not None else "All that was written has been shown: nothing more will come."

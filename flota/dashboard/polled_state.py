@@ -1,0 +1,77 @@
+"""The cluster's homes of volumes, backups and followed stacks. The Watch stream lacks them, so they are polled."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from google.protobuf.empty_pb2 import Empty
+
+from flota.client.compat.calls import unless_unimplemented
+from flota.client.formatting import seconds_of
+from flota.client.stacks.git_sync import followed
+from flota.specs.git_sync import short, state_of
+from flota.v1.backups_pb2 import BackupStatus, BackupTarget
+from flota.v1.following_pb2 import FollowedStack
+from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.volume_copies_pb2 import ListHomesRequest
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+
+_CALL_SECONDS = 10.0
+_TONES = {"synced": "ok", "failed": "bad", "error": "bad"}
+_HTTP = re.compile(r"(https?://)(?:[^/]*@)?([^?#]+)")
+_SSH = re.compile(r"ssh://(?:[^/]*@)?([\w.-]+)(?::\d+)?/(.+)|(?:[^/:]*@)?([\w.-]+):(?!//)/?(.+)")
+
+
+@dataclass(frozen=True)
+class Storage:
+    """One answer of the leader."""
+
+    homes: list[VolumeHome] = field(default_factory=list)
+    backups: list[BackupStatus] = field(default_factory=list)
+    targets: list[BackupTarget] = field(default_factory=list)
+    followed: dict[str, FollowedStack] = field(default_factory=dict)
+
+
+class Following(NamedTuple):
+    """How a followed stack stands. `commit` is the one that runs, `note` what is wrong."""
+
+    commit: str
+    tone: str
+    state: str
+    note: str
+    looked_at: float
+
+
+def following(stack: FollowedStack) -> Following:
+    """The view of it."""
+    status, (state, note) = stack.status, state_of(stack.status)
+    return Following(short(status.commit), _TONES.get(state, "busy"), state, note, seconds_of(status.looked_at))
+
+
+def web_page_of(url: str) -> str:
+    """A repository's page; empty if it has none. Git hosts serve it over HTTPS under the path that SSH has."""
+    if found := _HTTP.match(url):
+        return (found[1] + found[2]).removesuffix(".git")
+    if found := _SSH.fullmatch(url):
+        return f"https://{'/'.join(filter(None, found.groups()))}".removesuffix(".git")
+    return ""
+
+
+async def read_storage(session: Session) -> Storage:
+    """Empty under a leader of an older release. Raises gRPC's error."""
+    return Storage(
+        await _listed(session.volume_copies.ListHomes(ListHomesRequest(), timeout=_CALL_SECONDS), "homes"),
+        await _listed(session.backups.ListBackupStatuses(Empty(), timeout=_CALL_SECONDS), "statuses"),
+        await _listed(session.backups.ListBackupTargets(Empty(), timeout=_CALL_SECONDS), "targets"),
+        await followed(session),
+    )
+
+
+async def _listed(call: Awaitable[Any], name: str) -> list[Any]:
+    answer = await unless_unimplemented(call, None)
+    return [] if answer is None else list(getattr(answer, name))

@@ -1,0 +1,1 @@
+"""flota.docker_api: the Docker Engine API over HTTP, translated to the control API."""

@@ -1,0 +1,85 @@
+"""SSH agents of a client, each as a unix socket of this node, for `RUN --mount=type=ssh`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import grpc
+import grpc.aio
+
+from flota.docker_api.buildkit.messages_pb2 import Data, Name
+
+_CHUNK = 1 << 15
+
+
+@asynccontextmanager
+async def agents(channel: grpc.aio.Channel, names: Iterable[str]) -> AsyncIterator[dict[str, str]]:
+    """Name → socket of those that the client has. Raises AioRpcError."""
+    conversations: set[asyncio.Task[None]] = set()
+    servers = []
+
+    def answering(name: str) -> Any:
+        def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            task = asyncio.create_task(_converse(channel, name, reader, writer), name="an SSH agent's client")
+            conversations.add(task)
+            task.add_done_callback(conversations.discard)
+
+        return begin
+
+    with TemporaryDirectory(prefix="flota-buildkit-") as directory:
+        found = {}
+        try:
+            for number, name in enumerate(names):
+                if await _has(channel, name):
+                    found[name] = str(Path(directory) / f"agent-{number}")
+                    servers.append(await asyncio.start_unix_server(answering(name), found[name]))
+            yield found
+        finally:
+            for server in servers:
+                server.close()
+            for task in conversations:
+                task.cancel()
+            await asyncio.gather(*conversations, return_exceptions=True)
+
+
+async def _has(channel: grpc.aio.Channel, name: str) -> bool:
+    ask: Any = channel.unary_unary("/moby.sshforward.v1.SSH/CheckAgent", request_serializer=Name.SerializeToString)
+    try:
+        await ask(Name(name=name))
+    except grpc.aio.AioRpcError as error:
+        # Without --ssh the client has no such service, with others than this one it answers UNKNOWN.
+        if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNKNOWN):
+            raise
+        return False
+    return True
+
+
+async def _converse(
+    channel: grpc.aio.Channel, name: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> None:
+    """Pass one program's questions on to the agent, and its answers back."""
+    begin: Any = channel.stream_stream(
+        "/moby.sshforward.v1.SSH/ForwardAgent",
+        request_serializer=Data.SerializeToString,
+        response_deserializer=Data.FromString,
+    )
+
+    async def questions() -> AsyncIterator[Data]:
+        while data := await reader.read(_CHUNK):
+            yield Data(data=data)
+
+    going = begin(questions(), metadata=(("buildkit.ssh.id", name),))
+    try:
+        # The program sees the end of the connection.
+        with suppress(grpc.aio.AioRpcError, ConnectionError):
+            async for answer in going:
+                writer.write(answer.data)
+                await writer.drain()
+    finally:
+        going.cancel()
+        writer.close()

@@ -1,0 +1,94 @@
+"""/containers/{id}/archive: files of containers, as `docker cp` copies them."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import AsyncIterator
+
+from aiohttp import web
+
+from flota.docker_api import local_containers
+from flota.docker_api.http import Call, Route, nothing
+from flota.docker_api.streams import Streaming
+from flota.docker_api.translation import container
+from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api.values import time_of
+from flota.v1.containers_pb2 import ReadArchiveMessage, ReadArchiveRequest, WriteArchiveRequest
+
+_STAT = "X-Docker-Container-Path-Stat"
+
+
+async def _local_and_path(call: Call) -> tuple[container.Local, str]:
+    local = await local_containers.find(call, call.name())
+    if not call.query("path"):
+        raise InvalidArgument("bad parameter: path cannot be empty")
+    return local, call.query("path")
+
+
+async def _id_and_path(call: Call) -> tuple[str, str]:
+    local, path = await _local_and_path(call)
+    return local.task.id, path
+
+
+def _header(stat: ReadArchiveMessage.Stat) -> str:
+    shape = {
+        "name": stat.name,
+        "size": stat.size,
+        "mode": stat.mode,
+        "mtime": time_of(stat, "modified_at"),
+        "linkTarget": stat.link_target,
+    }
+    return base64.b64encode(json.dumps(shape).encode()).decode()
+
+
+async def poll(call: Call) -> web.StreamResponse:
+    """Stat a path."""
+    id, path = await _id_and_path(call)
+    async for told in call.backend.containers.ReadArchive(ReadArchiveRequest(id=id, path=path, only_stat=True)):
+        return web.Response(headers={_STAT: _header(told.stat)})
+    raise InvalidArgument.of("path", path, "a path in the container is needed")
+
+
+async def read(call: Call) -> web.StreamResponse:
+    """A tar of the files at a path."""
+    id, path = await _id_and_path(call)
+    reading = call.backend.containers.ReadArchive(ReadArchiveRequest(id=id, path=path))
+    out: Streaming | None = None
+    try:
+        async for told in reading:
+            if out is None:
+                out = Streaming(call, "application/x-tar")
+                out.response.headers[_STAT] = _header(told.stat)
+                await out.response.prepare(call.request)
+            else:
+                await out.write(told.data)
+    finally:
+        reading.cancel()
+    if out is None:
+        raise InvalidArgument.of("path", path, "a path in the container is needed")
+    return out.response
+
+
+async def write(call: Call) -> web.StreamResponse:
+    """Unpack the tar in the body into a directory; with copyUIDGID its files belong to the container's user."""
+    local, path = await _local_and_path(call)
+    start = WriteArchiveRequest.Start(id=local.task.id, path=path, keep_kinds=call.flag("noOverwriteDirNonDir"))
+    if call.flag("copyUIDGID"):
+        spec = local.task.spec.container
+        start.owner = spec.user or (await local_containers.image_of(call, local)).get("User") or ""
+
+    async def parts() -> AsyncIterator[WriteArchiveRequest]:
+        yield WriteArchiveRequest(start=start)
+        async for data in call.upload():
+            yield WriteArchiveRequest(data=data)
+
+    await call.backend.containers.WriteArchive(parts())
+    return nothing()
+
+
+ROUTES: list[Route] = [
+    ("HEAD", "/containers/{id}/archive", poll),
+    ("GET", "/containers/{id}/archive", read),
+    ("PUT", "/containers/{id}/archive", write),
+]

@@ -1,0 +1,196 @@
+"""/containers/{id}/attach: a connection to a container's main process, and its earlier output."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Any
+
+from aiohttp import web
+
+from flota.docker_api import local_containers
+from flota.docker_api.failures import HttpFailure
+from flota.docker_api.hijacked_streams import Output, detaching, end, first_of, pass_on, requests, size_of
+from flota.docker_api.http import Call, Route, nothing
+from flota.docker_api.streams import STDERR, STDOUT, Hijacked
+from flota.docker_api.translation import container
+from flota.docker_api.translation.host_config import config_as_asked
+from flota.specs.syntax.detach_keys import Detaching
+from flota.v1.containers_pb2 import ContainerLogsRequest
+from flota.v1.logs_pb2 import LogOptions, LogStream
+from flota.v1.objects_pb2 import Task
+from flota.v1.tasks_pb2 import AttachRequest, AttachStart
+
+_HEARTBEAT = 30.0
+# Terminals of tasks with an attached client, for `resize`.
+_attached: dict[str, asyncio.Queue[Any]] = {}
+
+
+async def attach(call: Call) -> web.StreamResponse:
+    """Earlier output (logs=1), then live output (stream=1), of the requested streams among stdout and stderr."""
+    local = await local_containers.find(call, call.name())
+    if local.paused:
+        raise HttpFailure(409, f"Container {call.name()} is paused, unpause the container before attach")
+    task = local.task
+    tty = task.spec.container.tty
+    keys = detaching(call.query("detachKeys"), tty=tty)
+    # Only a client of `docker run -i` ends the program's input with its own; others may follow.
+    is_only = local.plain is not None and bool(config_as_asked(local.plain).get("StdinOnce"))
+    if call.flag("logs") and task.log_driver.name == "none":
+        raise HttpFailure(501, "configured logging driver does not support reading")
+    if not call.flag("stream"):
+        output = await _open(call, tty)
+        await _send_log(call, task, output)
+        output.wire.close()
+        return output.wire.response
+    stdin = call.flag("stdin") and task.spec.container.open_stdin
+    queue: asyncio.Queue[Any] = asyncio.Queue()
+    first = AttachRequest(start=AttachStart(task=task.id, stdin=stdin))
+    conversation = call.backend.containers.AttachTo(requests(queue, first))
+    id = container.container_id(task)
+    try:
+        told = await first_of(conversation)
+        if told is None or told.WhichOneof("part") == "exit":
+            raise HttpFailure(409, f"container {id} is not running")
+        _attached[id] = queue
+        output = await _open(call, tty)
+        # New output is queued in the conversation from here on.
+        await _send_log(call, task, output)
+        feeding = asyncio.create_task(_feed(output.wire, queue, stdin, is_only, conversation, keys))
+        try:
+            await pass_on(conversation, output)
+        except asyncio.CancelledError:
+            # The client has detached or disconnected, or the gateway stops.
+            if not output.wire.gone and not feeding.done():
+                raise
+        finally:
+            feeding.cancel()
+            await asyncio.gather(feeding, return_exceptions=True)
+            await output.wire.finish()
+        return output.wire.response
+    finally:
+        _attached.pop(id, None)
+        end(conversation, queue)
+
+
+async def _open(call: Call, tty: bool) -> Output:
+    return await Output.open(call, raw=tty, stdout=call.flag("stdout"), stderr=call.flag("stderr"))
+
+
+@dataclass(frozen=True)
+class _WebSocketOutput:
+    """As Output, over a web socket: the requested streams as they come, without frames."""
+
+    wire: web.WebSocketResponse
+    stdout: bool
+    stderr: bool
+
+    async def write(self, stream: int, data: bytes) -> None:
+        """Write, and wait while the client does not read. Raises ConnectionError when it has gone."""
+        if self.stdout if stream == STDOUT else self.stderr:
+            await self.wire.send_bytes(data)
+
+
+async def _send_log(call: Call, task: Task, output: Output | _WebSocketOutput) -> None:
+    """Its log up to now, if requested."""
+    if not call.flag("logs") or not (output.stdout or output.stderr):
+        return
+    options = LogOptions()
+    options.until.GetCurrentTime()
+    going = call.backend.containers.ContainerLogs(ContainerLogsRequest(id=task.id, options=options))
+    try:
+        async for batch in going:
+            for line in batch.messages:
+                await output.write(STDERR if line.stream == LogStream.LOG_STREAM_STDERR else STDOUT, line.data)
+    except ConnectionError:
+        # The client has gone.
+        pass
+    finally:
+        going.cancel()
+
+
+async def _feed(
+    wire: Hijacked, queue: asyncio.Queue[Any], stdin: bool, is_only: bool, conversation: Any, keys: Detaching
+) -> None:
+    async for data in wire.chunks():
+        if stdin:
+            data, leaves = keys.feed(data)
+            if data:
+                await queue.put(AttachRequest(stdin=data))
+            if leaves:
+                conversation.cancel()
+                return
+    if wire.gone:
+        conversation.cancel()
+        return
+    if stdin and is_only:
+        await queue.put(AttachRequest(close_stdin=True))
+    await wire.until_gone()
+    conversation.cancel()
+
+
+async def attach_by_web_socket(call: Call) -> web.StreamResponse:
+    """As `attach`, over a web socket; without `stdout`, `stderr` and `stream` in the query all of them are meant."""
+    local = await local_containers.find(call, call.name())
+    keys = detaching(call.query("detachKeys"), tty=local.task.spec.container.tty)
+    streams = call.flag("stream", default=True)
+    if container.status(local) != "running":
+        raise HttpFailure(409, f"Container {container.container_id(local.task)} is {container.status(local)}")
+    stdin = call.flag("stdin") and streams and local.task.spec.container.open_stdin
+    queue: asyncio.Queue[Any] = asyncio.Queue()
+    first = AttachRequest(start=AttachStart(task=local.task.id, stdin=stdin))
+    conversation = call.backend.containers.AttachTo(requests(queue, first))
+    wire = web.WebSocketResponse(heartbeat=_HEARTBEAT)
+    await wire.prepare(call.request)
+    output = _WebSocketOutput(wire, call.flag("stdout", default=True), call.flag("stderr", default=True))
+
+    async def feed() -> None:
+        async for message in wire:
+            if stdin and message.type in (web.WSMsgType.BINARY, web.WSMsgType.TEXT):
+                data = message.data.encode() if isinstance(message.data, str) else message.data
+                data, leaves = keys.feed(data)
+                if data:
+                    await queue.put(AttachRequest(stdin=data))
+                if leaves:
+                    break
+        conversation.cancel()
+
+    feeding = asyncio.create_task(feed())
+    try:
+        await _send_log(call, local.task, output)
+        if streams:
+            async for told in conversation:
+                match told.WhichOneof("part"):
+                    case "stdout":
+                        await output.write(STDOUT, told.stdout)
+                    case "stderr":
+                        await output.write(STDERR, told.stderr)
+                    case "exit":
+                        break
+    except (asyncio.CancelledError, ConnectionError):
+        # The client has gone; or we end.
+        if not feeding.done():
+            raise
+    finally:
+        feeding.cancel()
+        end(conversation, queue)
+        await asyncio.gather(feeding, return_exceptions=True)
+        await wire.close()
+    return wire
+
+
+async def resize(call: Call) -> web.StreamResponse:
+    """Resize the terminal of a task's main process, while a client is attached."""
+    await call.backend.permit("/flota.v1.Containers/AttachTo", call.name())
+    task, size = (await local_containers.find(call, call.name())).task, size_of(call)
+    queue = _attached.get(container.container_id(task))
+    if queue is not None:
+        await queue.put(AttachRequest(resize=size))
+    return nothing()
+
+
+ROUTES: list[Route] = [
+    ("POST", "/containers/{id}/attach", attach),
+    ("GET", "/containers/{id}/attach/ws", attach_by_web_socket),
+    ("POST", "/containers/{id}/resize", resize),
+]

@@ -1,0 +1,22 @@
+"""/session and /grpc: clients of BuildKit speak gRPC over a connection that they have upgraded."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from flota.docker_api.buildkit.connections import SESSIONS, serve, serve_session
+from flota.docker_api.buildkit.services import Services
+from flota.docker_api.http import Call, Route
+
+
+async def session(call: Call) -> web.StreamResponse:
+    """The client serves its files, secrets and credentials for a build."""
+    return await serve_session(call, call.request.app[SESSIONS])
+
+
+async def control(call: Call) -> web.StreamResponse:
+    """The client requests builds, or asks for the build cache."""
+    return await serve(call, Services(call.backend, call.request.app[SESSIONS]).handlers())
+
+
+ROUTES: list[Route] = [("POST", "/session", session), ("POST", "/grpc", control)]

@@ -1,0 +1,139 @@
+"""/events: changes in the store and this node's container events, in Docker's format.
+
+Past events come from the managers (swarm) and from this node (its most recent container events).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Any
+
+import grpc
+import grpc.aio
+from aiohttp import web
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from flota.base.wall_time import seconds_until, wall_time_ns
+from flota.docker_api import selection
+from flota.docker_api.filters import Filters
+from flota.docker_api.http import Call, Route
+from flota.docker_api.streams import Streaming
+from flota.docker_api.translation.events import KINDS, Event, event_of, events_of
+from flota.docker_api.translation.machine import is_manager
+from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api.values import parse_time
+from flota.v1.containers_pb2 import WatchContainersRequest
+from flota.v1.control_pb2 import EventsRequest, WatchRequest
+from flota.v1.local_pb2 import InfoRequest
+
+# A manager that lost its leadership ends the watch; another one leads well within this time.
+_PAUSE, _TIMEOUT = 0.2, 30.0
+
+
+def _moment(call: Call, name: str) -> Timestamp | None:
+    """A time in the query; None when there is none. Raises InvalidArgument."""
+    if not call.query(name):
+        return None
+    try:
+        return parse_time(call.query(name))
+    except ValueError:
+        raise InvalidArgument.of(name, call.query(name), "Unix seconds or RFC 3339 are needed") from None
+
+
+def _passes(event: Event, wanted: Filters) -> bool:
+    return selection.passes(selection.EVENTS, wanted, event)
+
+
+async def events(call: Call) -> web.StreamResponse:
+    """Stream them, those since `since` first, as they happen until `until` or for ever."""
+    wanted = call.filters(selection.EVENTS)
+    since, until = _moment(call, "since"), _moment(call, "until")
+    if until == Timestamp():
+        # Old clients send 0 for "no end"; as `since` it means all remembered events.
+        until = None
+    limit = None if until is None else max(0.0, seconds_until(until.ToNanoseconds() / 1e9))
+    info = await call.backend.local.Info(InfoRequest())
+    # Send the headers only once the watches are open: clients then start the actions whose events they expect.
+    watch, version = await _opened(call) if is_manager(info) else (None, 0)
+    containers, past = await _opened_containers(call, since)
+    async with Streaming(call, "application/json") as out:
+        if watch is not None and since is not None:
+            past += await _past(call, EventsRequest(since=since, until=until), version)
+        for at, event in sorted(past, key=lambda one: one[0]):
+            if _passes(event, wanted) and (until is None or at <= until.ToNanoseconds()):
+                await out.line(event.shape(at))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limit):
+                following = [_follow(call, watch, out, wanted)] if watch is not None else []
+                await asyncio.gather(*following, _follow_containers(containers, out, wanted))
+    return out.response
+
+
+async def _opened_containers(call: Call, since: Timestamp | None) -> tuple[Any, list[tuple[int, Event]]]:
+    """A watch over this machine's containers without gaps, and the events before it."""
+    watch = call.backend.containers.WatchContainers(WatchContainersRequest(since=since))
+    past: list[tuple[int, Event]] = []
+    async for told in watch:
+        if not told.action:
+            break
+        past.append((told.at.ToNanoseconds(), event_of(told)))
+    return watch, past
+
+
+async def _follow_containers(watch: Any, out: Streaming, wanted: Filters) -> None:
+    try:
+        async for told in watch:
+            event = event_of(told)
+            if _passes(event, wanted):
+                await out.line(event.shape(told.at.ToNanoseconds()))
+    finally:
+        watch.cancel()
+
+
+async def _past(call: Call, request: EventsRequest, version: int) -> list[tuple[int, Event]]:
+    """Swarm events that the managers remember, with their times, up to the version at which the watch begins."""
+    return [
+        (told.at.ToNanoseconds(), Event(told.kind, told.action, told.id, dict(told.attributes)))
+        async for told in call.backend.control.Events(request)
+        if told.kind in KINDS and told.version.index <= version
+    ]
+
+
+async def _opened(call: Call) -> tuple[Any, int]:
+    """A watch that has delivered the current state and its version: from here on it delivers changes."""
+    watch = call.backend.control.Watch(
+        WatchRequest(selectors=[WatchRequest.Selector(kind=kind) for kind in KINDS], include_existing=True)
+    )
+    async for message in watch:
+        if not message.kind:
+            return watch, message.version.index
+    return watch, 0
+
+
+async def _follow(call: Call, watch: Any, out: Streaming, wanted: Filters) -> None:
+    broken = 0.0
+    while True:
+        try:
+            if watch is None:
+                watch, _ = await _opened(call)
+            async for message in watch:
+                broken = 0.0
+                for event in events_of(message):
+                    if _passes(event, wanted):
+                        await out.line(event.shape(wall_time_ns()))
+        except grpc.aio.AioRpcError as error:
+            if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED):
+                raise
+            broken = broken or time.monotonic()
+            if time.monotonic() - broken > _TIMEOUT:
+                raise
+        finally:
+            if watch is not None:
+                watch.cancel()
+        watch = None
+        await asyncio.sleep(_PAUSE)
+
+
+ROUTES: list[Route] = [("GET", "/events", events)]

@@ -1,0 +1,235 @@
+"""/networks: those of the swarm, and those local to this machine (bridge, host, none and user-defined bridges)."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import grpc
+import grpc.aio
+from aiohttp import web
+
+from flota.docker_api import local_containers, selection
+from flota.docker_api.failures import HttpFailure
+from flota.docker_api.http import Call, Route, answer, nothing
+from flota.docker_api.selection import AnyNetwork
+from flota.docker_api.translation import container, requests
+from flota.docker_api.translation.machine import is_manager
+from flota.docker_api.translation.unsupported import refuse_of_bridge
+from flota.rpc.errors import NotFound, Unsupported
+from flota.specs.docker_api import responses
+from flota.v1.containers_pb2 import CreateBridgeRequest, RemoveBridgeRequest
+from flota.v1.control_pb2 import (
+    CreateNetworkRequest,
+    GetNetworkRequest,
+    ListFilters,
+    ListNetworksRequest,
+    ListNodesRequest,
+    ListServicesRequest,
+    ListTasksRequest,
+    RemoveNetworkRequest,
+)
+from flota.v1.local_pb2 import InfoRequest
+from flota.v1.network_options import BRIDGE, PREDEFINED
+from flota.v1.objects_pb2 import Network, Task
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import PortConfig, TaskState
+
+# A task's grace is 10 s unless the service says another.
+_TIMEOUT, _PAUSE = 60.0, 0.2
+_THERE = ("running", "paused")
+
+
+async def _of_swarm(call: Call) -> list[Network]:
+    """The swarm's networks; none on a worker."""
+    if not is_manager(await call.backend.local.Info(InfoRequest())):
+        return []
+    return list((await call.backend.control.ListNetworks(ListNetworksRequest())).networks)
+
+
+async def _used(call: Call) -> set[str]:
+    """Ids of networks that services use."""
+    services = (await call.backend.control.ListServices(ListServicesRequest())).services
+    attached = {each.target for service in services for each in service.spec.task.networks}
+    return attached | {each.network_id for service in services for each in service.endpoint.virtual_ips}
+
+
+async def ls(call: Call) -> web.StreamResponse:
+    """All networks that fulfil the filters."""
+    wanted = call.filters(selection.NETWORKS)
+    wanted.one_of("type", ("custom", "builtin"))
+    of_swarm = await _of_swarm(call)
+    used = await _used_anywhere(call, of_swarm) if "dangling" in wanted else set()
+    there = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]
+    found = selection.select(selection.NETWORKS, wanted, there, AnyNetwork(Network()))
+    return answer([responses.network(each.network) for each in found])
+
+
+async def _used_anywhere(call: Call, of_swarm: list[Network]) -> set[str]:
+    """Ids of networks in use, as far as this node knows."""
+    return {*await _used_here(call), *(await _used(call) if of_swarm else ())}
+
+
+async def inspect(call: Call) -> web.StreamResponse:
+    """One network by id or name, with the containers of this node that are on it."""
+    scope = call.query("scope")
+    # Services refer to the predefined networks as to networks of the swarm.
+    if (scope in ("", "local") or call.name() in PREDEFINED) and (
+        local := await local_containers.bridge(call, call.name())
+    ) is not None:
+        tasks = [one.task for one in await local_containers.all_of(call) if container.status(one) in _THERE]
+        return answer(responses.network(local) | {"Containers": responses.endpoints(local, tasks)})
+    if scope not in ("", "swarm", "global"):
+        raise NotFound(f"network {call.name()} not found")
+    return await _inspect_of_swarm(call)
+
+
+async def _used_here(call: Call) -> set[str]:
+    """Ids of networks that containers of this machine use."""
+    containers = await local_containers.all_of(call)
+    return {each.network_id for one in containers for each in one.task.networks if each.addresses}
+
+
+async def _inspect_of_swarm(call: Call) -> web.StreamResponse:
+    control = call.backend.control
+    try:
+        network = (await control.GetNetwork(GetNetworkRequest(network_id=call.name()))).network
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
+            raise NotFound(f"network {call.name()} not found") from None
+        raise
+    tasks = [one.task for one in await local_containers.plain_ones(call)]
+    here = (await call.backend.local.Info(InfoRequest())).node_id
+    states = [TaskState.TASK_STATE_RUNNING]
+    request = ListTasksRequest(filters=ListFilters(node_ids=[here], desired_states=states))
+    tasks += (await control.ListTasks(request)).tasks
+    shape = responses.network(network) | {"Containers": responses.endpoints(network, tasks)}
+    if call.flag("verbose"):
+        request = ListTasksRequest(filters=ListFilters(desired_states=states))
+        everywhere = [task for task in (await control.ListTasks(request)).tasks if _is_on(task, network)]
+        services = (await control.ListServices(ListServicesRequest())).services
+        nodes = (await control.ListNodes(ListNodesRequest())).nodes
+        shape |= {
+            "Services": responses.network_services(network, services, everywhere),
+            "Peers": responses.network_peers(nodes, everywhere),
+        }
+    return answer(shape)
+
+
+async def create(call: Call) -> web.StreamResponse:
+    """Create a network: local to this machine (bridge, the default), of the swarm (overlay), or either (the others)."""
+    given = await call.body()
+    spec = requests.network_spec(given)
+    name = spec.annotations.name
+    if name in PREDEFINED:
+        raise HttpFailure(403, f"operation is not permitted on predefined {name} network")
+    match given.text("Driver") or BRIDGE:
+        case "bridge":
+            refuse_of_bridge(given)
+            spec.driver.name = BRIDGE
+            made = (await call.backend.containers.CreateBridge(CreateBridgeRequest(spec=spec))).network
+        case "macvlan" | "ipvlan" if given.text("Scope") != "swarm":
+            made = (await call.backend.containers.CreateBridge(CreateBridgeRequest(spec=spec))).network
+        case "overlay" | "macvlan" | "ipvlan":
+            made = (await call.backend.control.CreateNetwork(CreateNetworkRequest(spec=spec))).network
+        case driver:
+            raise Unsupported(
+                f"network driver {driver!r} is not supported: only bridge, overlay, macvlan and ipvlan are"
+            )
+    return answer({"Id": made.id, "Warning": ""}, 201)
+
+
+async def remove(call: Call) -> web.StreamResponse:
+    """Remove an unused network, of this machine or of the swarm."""
+    local = await local_containers.bridge(call, call.name())
+    if local is None:
+        if not is_manager(await call.backend.local.Info(InfoRequest())):
+            raise NotFound(f"network {call.name()} not found")
+        return await _remove_from_swarm(call)
+    name = local.spec.annotations.name
+    if local.id in PREDEFINED:
+        raise HttpFailure(403, f"{name} is a pre-defined network and cannot be removed")
+    try:
+        await call.backend.containers.RemoveBridge(RemoveBridgeRequest(id=local.id))
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
+            raise HttpFailure(403, error.details() or "") from None
+        raise
+    return nothing(204)
+
+
+async def _remove_from_swarm(call: Call) -> web.StreamResponse:
+    """One of the swarm.
+
+    `docker stack rm` removes services and, right after, their networks. So this waits for tasks that are still
+    stopping, but not for services that use the network.
+    """
+    request = RemoveNetworkRequest(network_id=call.name())
+    timeout_seconds = time.monotonic() + _TIMEOUT
+    unused = False
+    while True:
+        try:
+            await call.backend.control.RemoveNetwork(request)
+            return nothing(204)
+        except grpc.aio.AioRpcError as error:
+            if error.code() != grpc.StatusCode.FAILED_PRECONDITION or time.monotonic() > timeout_seconds:
+                raise
+            found = await call.backend.control.GetNetwork(GetNetworkRequest(network_id=call.name()))
+            if await _has_users(call, found.network):
+                raise
+            if unused:
+                raise
+            # The tasks may have ended since the refusal: try once more.
+            tasks = (await call.backend.control.ListTasks(ListTasksRequest())).tasks
+            unused = not any(_is_on(task, found.network) for task in tasks)
+        await asyncio.sleep(_PAUSE)
+
+
+async def _has_users(call: Call, network: Network) -> bool:
+    """Whether services use it; the ingress network is used by services that publish ports."""
+    if not network.spec.ingress:
+        return network.id in await _used(call)
+    services = (await call.backend.control.ListServices(ListServicesRequest())).services
+    ports = (port for service in services for port in service.spec.endpoint.ports)
+    return any(port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in ports)
+
+
+def _is_on(task: Task, network: Network) -> bool:
+    return any(each.network_id == network.id for each in task.networks) and not is_terminal(task)
+
+
+async def prune(call: Call) -> web.StreamResponse:
+    """Remove all unused networks."""
+    wanted = call.filters(selection.NETWORKS_PRUNE)
+    deleted, refusal = [], None
+    of_swarm = await _of_swarm(call)
+    used = {*PREDEFINED, *await _used_anywhere(call, of_swarm)}
+    there = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]
+    for one in selection.select(selection.NETWORKS_PRUNE, wanted, there, AnyNetwork(Network())):
+        network = one.network
+        if one.is_used or network.spec.ingress:
+            continue
+        try:
+            if responses.network_scope(network) == "local":
+                await call.backend.containers.RemoveBridge(RemoveBridgeRequest(id=network.id))
+            else:
+                await call.backend.control.RemoveNetwork(RemoveNetworkRequest(network_id=network.id))
+            deleted.append(network.spec.annotations.name)
+        except grpc.aio.AioRpcError as error:
+            if error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                # Another stack's network must not keep the user's own ones from being removed.
+                refusal = error
+            elif error.code() not in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND):
+                raise
+    if refusal is not None and not deleted:
+        raise refusal
+    return answer({"NetworksDeleted": deleted or None})
+
+
+ROUTES: list[Route] = [
+    ("GET", "/networks", ls),
+    ("POST", "/networks/create", create),
+    ("POST", "/networks/prune", prune),
+    ("GET", "/networks/{id}", inspect),
+    ("DELETE", "/networks/{id}", remove),
+]

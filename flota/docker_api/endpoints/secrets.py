@@ -1,0 +1,125 @@
+"""/secrets and /configs"""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from flota.docker_api import selection
+from flota.docker_api.http import Call, Route, answer, nothing
+from flota.docker_api.translation import requests
+from flota.specs.docker_api import responses
+from flota.specs.ownership import GENERATED, STACK
+from flota.v1.control_pb2 import (
+    CreateConfigRequest,
+    CreateSecretRequest,
+    GetConfigRequest,
+    GetSecretRequest,
+    ListConfigsRequest,
+    ListFilters,
+    ListSecretsRequest,
+    RemoveConfigRequest,
+    RemoveSecretRequest,
+    UpdateConfigRequest,
+    UpdateSecretRequest,
+)
+from flota.v1.objects_pb2 import Config, Secret
+from flota.v1.stack_records import RECORD, is_record
+from flota.v1.types_pb2 import Version
+
+
+async def secrets(call: Call) -> web.StreamResponse:
+    """All secrets that fulfil the filters, without their data. Generated ones not if a filter names their stack."""
+    wanted = call.filters(selection.FILES)
+    there = list((await call.backend.control.ListSecrets(ListSecretsRequest())).secrets)
+    if any(label.startswith(STACK) for label in wanted.get("label")):
+        # `docker stack rm` removes what this filter finds, and keeps the volumes that depend on these secrets.
+        there = [each for each in there if GENERATED not in each.spec.annotations.labels]
+    return answer([responses.secret(secret) for secret in selection.select(selection.FILES, wanted, there, Secret())])
+
+
+async def secret(call: Call) -> web.StreamResponse:
+    """One secret, without its data."""
+    return answer(
+        responses.secret((await call.backend.control.GetSecret(GetSecretRequest(secret_id=call.name()))).secret)
+    )
+
+
+async def create_secret(call: Call) -> web.StreamResponse:
+    """A new secret."""
+    request = CreateSecretRequest(spec=requests.secret_spec(await call.body()))
+    return answer({"ID": (await call.backend.control.CreateSecret(request)).secret.id}, 201)
+
+
+async def update_secret(call: Call) -> web.StreamResponse:
+    """Change a secret's labels; nothing else of it may change."""
+    request = UpdateSecretRequest(
+        secret_id=call.name(),
+        version=Version(index=call.object_version()),
+        spec=requests.secret_spec(await call.body()),
+    )
+    await call.backend.control.UpdateSecret(request)
+    return nothing()
+
+
+async def remove_secret(call: Call) -> web.StreamResponse:
+    """Remove a secret."""
+    await call.backend.control.RemoveSecret(RemoveSecretRequest(secret_id=call.name()))
+    return nothing(204)
+
+
+async def configs(call: Call) -> web.StreamResponse:
+    """All configs that fulfil the filters. Stack records only if a filter names them or their stack."""
+    wanted = call.filters(selection.FILES)
+    records = any(label.startswith((RECORD, STACK)) for label in wanted.get("label"))
+    stored = (await call.backend.control.ListConfigs(ListConfigsRequest())).configs
+    there = [each for each in stored if not is_record(each)]
+    if records:
+        # Revisions are listed only when a filter asks for them.
+        request = ListConfigsRequest(filters=ListFilters(labels={RECORD: ""}))
+        there += (await call.backend.control.ListConfigs(request)).configs
+    found = selection.select(selection.FILES, wanted, there, Config())
+    return answer([responses.config(each) for each in found])
+
+
+async def config(call: Call) -> web.StreamResponse:
+    """One config."""
+    return answer(
+        responses.config((await call.backend.control.GetConfig(GetConfigRequest(config_id=call.name()))).config)
+    )
+
+
+async def create_config(call: Call) -> web.StreamResponse:
+    """A new config."""
+    request = CreateConfigRequest(spec=requests.config_spec(await call.body()))
+    return answer({"ID": (await call.backend.control.CreateConfig(request)).config.id}, 201)
+
+
+async def update_config(call: Call) -> web.StreamResponse:
+    """Change a config's labels; nothing else of it may change."""
+    request = UpdateConfigRequest(
+        config_id=call.name(),
+        version=Version(index=call.object_version()),
+        spec=requests.config_spec(await call.body()),
+    )
+    await call.backend.control.UpdateConfig(request)
+    return nothing()
+
+
+async def remove_config(call: Call) -> web.StreamResponse:
+    """Remove a config."""
+    await call.backend.control.RemoveConfig(RemoveConfigRequest(config_id=call.name()))
+    return nothing(204)
+
+
+ROUTES: list[Route] = [
+    ("GET", "/secrets", secrets),
+    ("POST", "/secrets/create", create_secret),
+    ("GET", "/secrets/{id}", secret),
+    ("DELETE", "/secrets/{id}", remove_secret),
+    ("POST", "/secrets/{id}/update", update_secret),
+    ("GET", "/configs", configs),
+    ("POST", "/configs/create", create_config),
+    ("GET", "/configs/{id}", config),
+    ("DELETE", "/configs/{id}", remove_config),
+    ("POST", "/configs/{id}/update", update_config),
+]

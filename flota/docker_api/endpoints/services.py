@@ -1,0 +1,174 @@
+"""/services"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from aiohttp import web
+
+from flota.docker_api import selection
+from flota.docker_api.http import Call, Route, answer, nothing
+from flota.docker_api.translation import original_spec, requests
+from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.docker_api import responses
+from flota.specs.docker_json import keep_allow_lists, keep_ours
+from flota.specs.routing import earlier_releases
+from flota.specs.syntax import traefik
+from flota.v1 import features
+from flota.v1.control_pb2 import (
+    CreateServiceRequest,
+    GetClusterRequest,
+    GetServiceRequest,
+    ListNetworksRequest,
+    ListServicesRequest,
+    ListServicesResponse,
+    ListServiceStatusesRequest,
+    RemoveServiceRequest,
+    UpdateServiceRequest,
+)
+from flota.v1.network_options import DEFAULT_NETWORK, HOST, NONE
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import NetworkAttachmentConfig, Version
+
+_MODES = ("replicated", "global", "replicated-job", "global-job")
+
+
+async def ls(call: Call) -> web.StreamResponse:
+    """All services that fulfil the filters; with status=true how many of their tasks run."""
+    wanted = call.filters(selection.SERVICES)
+    wanted.one_of("mode", _MODES)
+    control = call.backend.control
+    statuses = {}
+    answered: ListServicesResponse
+    if call.flag("status"):
+        answered, counted = await asyncio.gather(
+            control.ListServices(ListServicesRequest()), control.ListServiceStatuses(ListServiceStatusesRequest())
+        )
+        statuses = {each.service_id: each for each in counted.statuses}
+    else:
+        answered = await control.ListServices(ListServicesRequest())
+    found, network = [], await _default_network(call, answered.services)
+    for service in selection.select(selection.SERVICES, wanted, answered.services, Service()):
+        shape = _shown(service, network, defaults=False)
+        if service.id in statuses:
+            shape["ServiceStatus"] = responses.service_status(statuses[service.id])
+            if service.spec.HasField("replicated_job"):
+                # As in Docker, also when they have completed.
+                shape["ServiceStatus"]["DesiredTasks"] = service.spec.replicated_job.max_concurrent
+        found.append(shape)
+    return answer(found)
+
+
+async def inspect(call: Call) -> web.StreamResponse:
+    """One service by id or name."""
+    request = GetServiceRequest(service_id=call.name())
+    found = await call.backend.control.GetService(request)
+    network = await _default_network(call, [found.service])
+    return answer(_shown(found.service, network, defaults=call.flag("insertDefaults")))
+
+
+async def _default_network(call: Call, services: Iterable[Service]) -> str:
+    """The id of the default network; empty if no Docker client wrote any of these services, so that none hides it."""
+    if not any(service.as_given for service in services):
+        return ""
+    networks = (await call.backend.control.ListNetworks(ListNetworksRequest())).networks
+    return next((one.id for one in networks if one.spec.annotations.name == DEFAULT_NETWORK), "")
+
+
+async def _stay_on_default_network(call: Call, asked: ServiceSpec, stored: Service) -> list[str]:
+    """Keep the default network when `docker service update --network-add` adds a first network. Returns warnings.
+
+    That command appends to the networks that it read, which do not include a default network that nobody asked for.
+    Other clients send the whole list that they want. The networks `host` and `none` exclude all others.
+    """
+    if not asked.task.networks or not call.request.headers.get("User-Agent", "").startswith("Docker-Client/"):
+        return []
+    default = await _default_network(call, [stored])
+    was_hidden = "Networks" not in _shown(stored, default, defaults=False)["Spec"]["TaskTemplate"]
+    if not (default and was_hidden) or any(
+        one.target in (default, DEFAULT_NETWORK, HOST, NONE) for one in asked.task.networks
+    ):
+        return []
+    asked.task.networks.insert(0, NetworkAttachmentConfig(target=default))
+    return [f"the service stays on the network {DEFAULT_NETWORK}; --network-rm {DEFAULT_NETWORK} removes it from there"]
+
+
+def _shown(service: Service, default_network: str, *, defaults: bool) -> original_spec.Json:
+    shape = responses.service(service)
+    for key in shape.keys() & {"Spec", "PreviousSpec"}:
+        original_spec.restore(shape[key], service.as_given, defaults=defaults, default_network=default_network)
+    return shape
+
+
+async def create(call: Call) -> web.StreamResponse:
+    """A new service."""
+    given = await call.body()
+    spec = requests.service_spec(given)
+    warnings = [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
+    spec.task.container.registry_auth = call.registry_auth()
+    made = await call.backend.control.CreateService(
+        CreateServiceRequest(spec=spec, as_given=original_spec.remember(given))
+    )
+    warnings += call.backend.image_warnings.take(spec.task.container.image)
+    return answer({"ID": made.service.id, "Warnings": [*warnings, *made.warnings] or None}, 201)
+
+
+async def update(call: Call) -> web.StreamResponse:
+    """Replace the spec, or roll back to the previous one. Registry credentials stay unless the request has new ones."""
+    rollback = call.query("rollback")
+    if rollback not in ("", "none", "previous"):
+        raise InvalidArgument.of("rollback", rollback, "previous or none is needed")
+    request = UpdateServiceRequest(service_id=call.name(), version=Version(index=call.object_version()))
+    warnings: list[str] = []
+    if rollback == "previous":
+        request.rollback = UpdateServiceRequest.ROLLBACK_PREVIOUS
+    else:
+        given = await call.body()
+        request.spec.CopyFrom(requests.service_spec(given))
+        stored = await call.backend.control.GetService(GetServiceRequest(service_id=call.name()))
+        keep_ours(given, request.spec, stored.service.spec)
+        keep_allow_lists(request.spec.endpoint.ports, stored.service.spec.endpoint.ports)
+        container = given.part("TaskTemplate").part("ContainerSpec")
+        requests.set_apparmor(container, request.spec.task.container)
+        requests.replace_network_check(container, request.spec.task.container)
+        if call.version < (1, 44) and not container.part("Privileges").has("NoNewPrivileges"):
+            # These clients do not know the field, and would drop the protection.
+            request.spec.task.container.no_new_privileges = stored.service.spec.task.container.no_new_privileges
+        request.as_given = original_spec.remember(given)
+        if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
+            warnings = await _follow_labels(call, request.spec, stored.service.spec)
+        warnings += await _stay_on_default_network(call, request.spec, stored.service)
+        request.spec.task.container.registry_auth = call.registry_auth()
+    done = await call.backend.control.UpdateService(request)
+    warnings += call.backend.image_warnings.take(request.spec.task.container.image)
+    return answer({"Warnings": [*warnings, *done.warnings] or None})
+
+
+async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) -> list[str]:
+    """Give `asked` the routes of its labels for Traefik, if those have changed. Returns warnings."""
+    if traefik.traefik_labels(asked) == traefik.traefik_labels(stored):
+        return []
+    services = (await call.backend.control.ListServices(ListServicesRequest())).services
+    warnings = traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
+    # A leader of an earlier release would accept routers, which then answer 403.
+    cluster = (await call.backend.control.GetCluster(GetClusterRequest())).cluster
+    if not features.supports(cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(asked)):
+        raise FailedPrecondition(features.refusal(cluster, features.ROUTERS, what))
+    return warnings
+
+
+async def remove(call: Call) -> web.StreamResponse:
+    """Remove a service."""
+    await call.backend.control.RemoveService(RemoveServiceRequest(service_id=call.name()))
+    return nothing()
+
+
+ROUTES: list[Route] = [
+    ("GET", "/services", ls),
+    ("POST", "/services/create", create),
+    ("GET", "/services/{id}", inspect),
+    ("DELETE", "/services/{id}", remove),
+    ("POST", "/services/{id}/update", update),
+]

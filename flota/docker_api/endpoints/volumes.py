@@ -1,0 +1,88 @@
+"""/volumes: named volumes of this machine."""
+
+from __future__ import annotations
+
+import grpc
+import grpc.aio
+from aiohttp import web
+
+from flota.docker_api import selection
+from flota.docker_api.failures import HttpFailure, failure_of
+from flota.docker_api.http import Call, Route, answer, nothing
+from flota.docker_api.translation import volume as shapes
+from flota.rpc.errors import NotFound, Unsupported
+from flota.v1.local_pb2 import (
+    Chosen,
+    CreateVolumeRequest,
+    ListVolumesRequest,
+    PruneVolumesRequest,
+    RemoveVolumeRequest,
+)
+from flota.v1.types_pb2 import Driver, Volume
+
+_ANONYMOUS_ONLY = (1, 42)
+
+
+async def _all(call: Call) -> list[Volume]:
+    return list((await call.backend.agent.ListVolumes(ListVolumesRequest())).volumes)
+
+
+async def ls(call: Call) -> web.StreamResponse:
+    """All volumes that fulfil the filters."""
+    wanted = call.filters(selection.VOLUMES)
+    volumes = [
+        shapes.shown(volume) for volume in selection.select(selection.VOLUMES, wanted, await _all(call), Volume())
+    ]
+    return answer({"Volumes": volumes, "Warnings": None})
+
+
+async def inspect(call: Call) -> web.StreamResponse:
+    """One volume."""
+    for volume in await _all(call):
+        if volume.name == call.name():
+            return answer(shapes.shown(volume))
+    raise NotFound(f"get {call.name()}: no such volume")
+
+
+async def create(call: Call) -> web.StreamResponse:
+    """Create a volume, or return the existing one of that name."""
+    given = await call.body()
+    if given.has("ClusterVolumeSpec"):
+        raise Unsupported("cluster volumes (CSI) are not supported")
+    driver = Driver(name=given.text("Driver"), options=given.labels("DriverOpts"))
+    request = CreateVolumeRequest(name=given.text("Name"), driver=driver, labels=given.labels("Labels"))
+    return answer(shapes.shown((await call.backend.agent.CreateVolume(request)).volume), 201)
+
+
+async def remove(call: Call) -> web.StreamResponse:
+    """Remove a volume and its data."""
+    try:
+        await call.backend.agent.RemoveVolume(RemoveVolumeRequest(name=call.name(), force=call.flag("force")))
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
+            # In use: Docker's clients know it by its status.
+            raise HttpFailure(409, f"remove {call.name()}: volume is in use: {failure_of(error)}") from None
+        raise
+    return nothing(204)
+
+
+async def prune(call: Call) -> web.StreamResponse:
+    """Remove volumes that no task uses."""
+    wanted = call.filters(selection.VOLUMES_PRUNE)
+    if "all" not in wanted:
+        # Since API 1.42 named volumes are removed only on request.
+        wanted.put("all", ["true" if call.version < _ANONYMOUS_ONLY else "false"])
+    chosen = selection.select(selection.VOLUMES_PRUNE, wanted, await _all(call), Volume())
+    # As in Docker, volumes with driver options are kept: their storage may be shared.
+    only = Chosen(names=[volume.name for volume in chosen if not volume.options])
+    done = await call.backend.agent.PruneVolumes(PruneVolumesRequest(all=True, only=only))
+    return answer({"VolumesDeleted": list(done.names) or None, "SpaceReclaimed": done.reclaimed_bytes})
+
+
+ROUTES: list[Route] = [
+    ("GET", "/volumes", ls),
+    ("POST", "/volumes/create", create),
+    ("POST", "/volumes/prune", prune),
+    ("GET", "/volumes/{id}", inspect),
+    ("DELETE", "/volumes/{id}", remove),
+]

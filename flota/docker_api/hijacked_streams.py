@@ -1,0 +1,110 @@
+"""Shared by attach and exec: a hijacked HTTP connection on one side, a gRPC stream to the worker on the other."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+import grpc.aio
+
+from flota.docker_api.failures import failure_of
+from flota.docker_api.http import Call
+from flota.docker_api.streams import MULTIPLEXED, RAW, STDERR, STDOUT, Hijacked, frame
+from flota.rpc.errors import InvalidArgument
+from flota.specs.syntax.detach_keys import USUAL, Detaching, keys_of
+from flota.v1.tasks_pb2 import TerminalSize
+
+
+@dataclass(frozen=True)
+class Output:
+    """A program's output on its way to the client: the requested streams, in frames unless `raw`."""
+
+    wire: Hijacked
+    raw: bool
+    stdout: bool
+    stderr: bool
+
+    @classmethod
+    async def open(cls, call: Call, *, raw: bool, stdout: bool, stderr: bool) -> Output:
+        """Take the client's connection."""
+        modern = call.version >= (1, 42)
+        wire = await Hijacked.open(call, MULTIPLEXED if modern and not raw else RAW)
+        return cls(wire, raw, stdout, stderr)
+
+    async def write(self, stream: int, data: bytes) -> None:
+        """Write, and wait while the client does not read. Raises ConnectionError when it has gone."""
+        if self.stdout if stream == STDOUT else self.stderr:
+            await self.wire.write(data if self.raw else frame(stream, data))
+
+
+async def pass_on(conversation: Any, output: Output, started: Callable[[int], None] | None = None) -> int:
+    """Forward all output until the program ends; returns the exit status. `started` is called with its process id."""
+    runs = started is None
+    try:
+        async for told in conversation:
+            match told.WhichOneof("part"):
+                case "started" if started is not None:
+                    started(told.started.pid)
+                    runs = told.started.pid > 0
+                case "stdout":
+                    await output.write(STDOUT, told.stdout)
+                case "stderr":
+                    await output.write(STDERR, told.stderr)
+                case "exit":
+                    if told.exit.error and not runs:
+                        # The command could not be run: this connection is the only way to tell the client why.
+                        await output.write(STDERR, f"{told.exit.error}\r\n".encode())
+                    return int(told.exit.code)
+    except ConnectionError:
+        return 0
+    except grpc.aio.AioRpcError as error:
+        if started is None and error.code() == grpc.StatusCode.FAILED_PRECONDITION:
+            # A program that never ran: the request that was to start it tells the client why.
+            return 0
+        await output.write(STDERR, f"{failure_of(error)}\r\n".encode())
+        return 126
+    return 0
+
+
+async def first_of(conversation: Any) -> Any:
+    """The worker's first message; None when it sends none."""
+    async for told in conversation:
+        return told
+    return None
+
+
+async def requests(queue: asyncio.Queue[Any], first: Any) -> AsyncIterator[Any]:
+    """The requests to the worker."""
+    yield first
+    while (request := await queue.get()) is not None:
+        yield request
+
+
+def end(conversation: Any, queue: asyncio.Queue[Any]) -> None:
+    """End the call, finished or not: no more requests go to the worker. `queue` is that of `requests`.
+
+    Cancelling the call alone would leave a task behind that waits for the next request.
+    """
+    queue.put_nowait(None)
+    conversation.cancel()
+
+
+def detaching(text: str, *, tty: bool) -> Detaching:
+    """Watches for the detach keys; only terminals have them. Raises InvalidArgument."""
+    try:
+        keys = keys_of(text or USUAL)
+    except ValueError as error:
+        raise InvalidArgument.of("detachKeys", text, str(error)) from None
+    return Detaching(keys if tty else b"")
+
+
+def size_of(call: Call) -> TerminalSize:
+    """The query's h and w. Raises InvalidArgument."""
+    rows, columns = call.number("h"), call.number("w")
+    for name, value in (("h", rows), ("w", columns)):
+        if not 0 <= value < 65536:
+            raise InvalidArgument.of(name, value, "0 to 65535 is allowed")
+    return TerminalSize(rows=rows, columns=columns)

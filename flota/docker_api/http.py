@@ -1,0 +1,163 @@
+"""One request and its answer, as the endpoints see them. Endpoints use aiohttp directly only for streams."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from importlib.metadata import version
+from typing import Any
+from urllib.parse import parse_qsl
+
+from aiohttp import web
+
+from flota.docker_api.api_versions import NEWEST
+from flota.docker_api.backend import Backend
+from flota.docker_api.filters import Filters
+from flota.docker_api.translation.fields import Fields, parse_json
+from flota.rpc.errors import InvalidArgument
+
+HEADERS = {
+    "Api-Version": ".".join(map(str, NEWEST)),
+    "Docker-Experimental": "false",
+    "Ostype": "linux",
+    "Server": f"flota/{version('flota')} (linux)",
+}
+BACKEND = web.AppKey("backend", Backend)
+_FORM = "application/x-www-form-urlencoded"
+_CHUNK = 256 << 10
+# In the request of a user.
+PERSON = "person"
+
+
+class Call:
+    """See the module's docstring."""
+
+    def __init__(self, request: web.Request) -> None:
+        self.request = request
+        # A user's, or root's.
+        self.backend: Backend = request.get(PERSON) or request.app[BACKEND]
+        # The query's, after those of a form in the body.
+        self.parameters = request.query
+        self._uploader: asyncio.Task[Any] | None = None
+        self._is_answered = False
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers of every answer."""
+        return HEADERS
+
+    @property
+    def version(self) -> tuple[int, int]:
+        """The client's API version; the newest when the path has none."""
+        text = self.request.match_info.get("version", "")
+        if not text:
+            return NEWEST
+        major, _, minor = text.partition(".")
+        return int(major), int(minor)
+
+    async def upload(self) -> AsyncIterator[bytes]:
+        """The body in pieces, for the task in which gRPC passes it on."""
+        if self._is_answered:
+            raise ConnectionAbortedError("the request is answered")
+        self._uploader = asyncio.current_task()
+        async for data in self.request.content.iter_chunked(_CHUNK):
+            yield data
+
+    async def end_upload(self) -> None:
+        """End the task that reads `upload`, which gRPC leaves waiting after a refusal.
+
+        aiohttp reads the rest of the body so that the client gets to see the answer, and cannot beside another reader.
+        """
+        self._is_answered = True
+        if self._uploader is not None and self._uploader.cancel():
+            await asyncio.wait([self._uploader])
+
+    def name(self, part: str = "id") -> str:
+        """The name in the path."""
+        return self.request.match_info[part]
+
+    def query(self, name: str) -> str:
+        """A value in the query; empty when absent."""
+        return self.parameters.get(name, "")
+
+    def flag(self, name: str, default: bool = False) -> bool:
+        """A value that is true or false, as Go's server reads it."""
+        text = self.query(name).strip().lower()
+        return text not in ("0", "no", "false", "none") if text else default
+
+    def number(self, name: str) -> int:
+        """A whole number in the query; 0 when absent. Raises InvalidArgument."""
+        text = self.query(name)
+        if text and not (text.isascii() and text.lstrip("-").isdigit()):
+            raise InvalidArgument.of(name, text, "a whole number is needed")
+        return int(text or 0)
+
+    def filters(self, known: Collection[str]) -> Filters:
+        """The query's filters; those in the given table of selection.py are allowed. Raises InvalidArgument."""
+        return Filters(self.query("filters"), known)
+
+    def object_version(self) -> int:
+        """The object's version on which an update is based. Raises InvalidArgument."""
+        text = self.query("version")
+        if not (text.isascii() and text.isdigit()):
+            raise InvalidArgument.of("version", text, "the Version.Index of the object as it was read is needed")
+        return int(text)
+
+    async def read_form(self) -> None:
+        """Read the parameters in a form (`curl -d signal=HUP`): ignoring a filter or a signal would do harm."""
+        if self.request.content_type != _FORM:
+            return
+        raw = await self.request.read()
+        # curl sends JSON with that type, too.
+        if not raw.lstrip().startswith(b"{"):
+            given = parse_qsl(raw.decode(errors="replace"), keep_blank_values=True)
+            self.parameters = self.request.rel_url.with_query([*given, *self.request.query.items()]).query
+
+    async def body(self) -> Fields:
+        """The JSON object in the body; empty when there is none. Raises InvalidArgument."""
+        raw = await self.request.read()
+        if not raw.strip():
+            return Fields({})
+        try:
+            return Fields(parse_json(raw))
+        except ValueError as error:
+            raise InvalidArgument(f"the request's body is not JSON: {error}") from None
+
+    def registry_auth(self) -> str:
+        """X-Registry-Auth; empty when it carries no credentials."""
+        text = self.request.headers.get("X-Registry-Auth", "")
+        try:
+            given = parse_json(base64.b64decode(text.translate(str.maketrans("-_", "+/")) + "=="))
+        except ValueError:
+            # Reported as invalid where the credentials are used.
+            return text
+        return text if isinstance(given, dict) and any(given.values()) else ""
+
+
+Handler = Callable[[Call], Awaitable[web.StreamResponse]]
+# method, path, handler
+Route = tuple[str, str, Handler]
+
+
+def answer(value: Any, status: int = 200) -> web.Response:
+    """JSON."""
+    return web.Response(
+        body=json.dumps(value, separators=(",", ":")).encode() + b"\n", status=status, content_type="application/json"
+    )
+
+
+def nothing(status: int = 200) -> web.Response:
+    """No body."""
+    return web.Response(status=status)
+
+
+def refusal(status: int, message: str) -> web.Response:
+    """An error in Docker's format."""
+    return answer({"message": message}, status)
+
+
+def routes(*several: Sequence[Route]) -> list[Route]:
+    """Several endpoints' routes in one list."""
+    return [route for one in several for route in one]

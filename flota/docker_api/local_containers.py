@@ -1,0 +1,241 @@
+"""The containers of this machine, of tasks and standalone, found by the names that Docker's clients use."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import grpc
+import grpc.aio
+
+from flota.base.wall_time import date_before
+from flota.docker_api.failures import HttpFailure
+from flota.docker_api.http import Call
+from flota.docker_api.translation import container
+from flota.docker_api.translation.container import Local
+from flota.docker_api.translation.host_config import with_image
+from flota.docker_api.translation.machine import is_manager
+from flota.rpc.errors import InvalidArgument, NotFound
+from flota.v1.containers_pb2 import (
+    ContainerSizesRequest,
+    ListBridgesRequest,
+    ListContainersRequest,
+    PlainContainer,
+    WaitContainerRequest,
+    WatchContainersRequest,
+)
+from flota.v1.control_pb2 import ListNetworksRequest
+from flota.v1.image_references import ImageReference
+from flota.v1.local_pb2 import (
+    InfoRequest,
+    InspectImageRequest,
+    InspectImageResponse,
+    ListImagesRequest,
+    ListLocalTasksRequest,
+    LocalContainer,
+)
+from flota.v1.network_options import HOST, NONE, PREDEFINED
+from flota.v1.objects_pb2 import Network, Task
+from flota.v1.task_states import task_name
+from flota.v1.types_pb2 import ContainerHealth
+
+
+async def all_of(call: Call) -> list[Local]:
+    """Containers of tasks (running or ended), and standalone ones."""
+    told = await call.backend.agent.ListTasks(ListLocalTasksRequest())
+    known = told.containers
+    others = await call.backend.containers.ListContainers(ListContainersRequest())
+    removed = set(others.removed_tasks)
+    tasks = (task for task in told.tasks if container.exists(task) and task.id not in removed)
+    return [_local(task, None, known[task.id]) for task in tasks] + [
+        _local(plain.task, plain, plain) for plain in others.containers
+    ]
+
+
+async def plain_ones(call: Call) -> list[Local]:
+    """Standalone containers."""
+    found = await call.backend.containers.ListContainers(ListContainersRequest())
+    return [_local(plain.task, plain, plain) for plain in found.containers]
+
+
+def _local(task: Task, plain: PlainContainer | None, known: LocalContainer | PlainContainer) -> Local:
+    health: ContainerHealth | None = known.health if known.HasField("health") else None
+    return Local(task, plain, known.image_id, known.log_path, health, known.paused)
+
+
+async def find(call: Call, wanted: str) -> Local:
+    """By id, name, or the beginning of an id. Raises NotFound, InvalidArgument (several)."""
+    return pick(await all_of(call), wanted)
+
+
+def pick(there: Iterable[Local], wanted: str) -> Local:
+    """Choose from a list by id, name, or the beginning of an id. Raises NotFound, InvalidArgument."""
+    wanted, there = wanted.removeprefix("/"), list(there)
+    exact = [one for one in there if wanted in (container.container_id(one.task), task_name(one.task))]
+    found = exact or [one for one in there if wanted and container.container_id(one.task).startswith(wanted)]
+    if len(found) > 1:
+        raise InvalidArgument(f"Multiple IDs found with provided prefix: {wanted}")
+    if not found:
+        raise NotFound(f"No such container: {wanted}")
+    return found[0]
+
+
+async def sizes(call: Call) -> Callable[[Local], dict[str, int]]:
+    """Size in bytes of each container's writable layer, and of all its files with the image's."""
+    written = (await call.backend.containers.ContainerSizes(ContainerSizesRequest())).written
+    images = (await call.backend.agent.ListImages(ListImagesRequest())).images
+    of_image = {image.id: image.size_bytes for image in images}
+
+    def of(local: Local) -> dict[str, int]:
+        own = written.get(local.task.id, 0)
+        return {"SizeRw": own, "SizeRootFs": own + of_image.get(local.image_id, 0)}
+
+    return of
+
+
+async def image_of(call: Call, local: Local) -> dict[str, Any]:
+    """The process settings of its image's configuration; empty when the image is gone."""
+    return (await image_configuration(call, local.image_id)).get("config") or {}
+
+
+async def image_configuration(call: Call, image_id: str) -> dict[str, Any]:
+    """An image's whole configuration; empty when it is gone."""
+    found = await _image(call, image_id)
+    return json.loads(found.configuration) if found is not None else {}
+
+
+async def image_id(call: Call, name: str) -> str:
+    """An image's id, by name or id; empty when there is none."""
+    found = await _image(call, name)
+    return found.image.id if found is not None else ""
+
+
+async def _image(call: Call, name: str) -> InspectImageResponse | None:
+    if not name:
+        return None
+    try:
+        return await call.backend.agent.InspectImage(InspectImageRequest(reference=name))
+    except grpc.aio.AioRpcError as error:
+        if error.code() in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.INVALID_ARGUMENT):
+            return None
+        raise
+
+
+async def with_images(call: Call, there: Iterable[Local]) -> list[Local]:
+    """The same containers, with the ports and programs of their images, and what these are called now."""
+    names = {
+        name: image.id
+        for image in (await call.backend.agent.ListImages(ListImagesRequest())).images
+        for name in image.references
+    }
+    images: dict[str, dict[str, Any]] = {}
+    found = []
+    for one in there:
+        if one.image_id not in images:
+            images[one.image_id] = await image_of(call, one)
+        found.append(with_image(one, images[one.image_id])._replace(image_name=_image_name(one, names)))
+    return found
+
+
+def _image_name(local: Local, names: Mapping[str, str]) -> str:
+    """As in Docker: the name in the spec while it leads to the container's image, else the image's id."""
+    name = local.task.spec.container.image
+    try:
+        wanted = ImageReference.parse(name)
+    except ValueError:
+        return name
+    is_id = local.image_id.removeprefix("sha256:").startswith(name.removeprefix("sha256:"))
+    if wanted.digest or is_id or names.get(wanted.tagged().familiar) == local.image_id:
+        return name
+    return local.image_id
+
+
+async def find_plain(call: Call, to_do: str) -> PlainContainer:
+    """The standalone container in the path.
+
+    Raises what `find` does, and 501 for a task's, which its service controls.
+    """
+    local = await find(call, call.name())
+    if local.plain is None:
+        service = local.task.service_annotations.name
+        raise HttpFailure(501, f"cannot {to_do} a container of service {service}: docker service update, scale, rm")
+    return local.plain
+
+
+async def bridges(call: Call) -> list[Network]:
+    """Networks local to this machine, with the pseudo-networks (host, none)."""
+    made = list((await call.backend.containers.ListBridges(ListBridgesRequest())).networks)
+    for name, driver in ((HOST, "host"), (NONE, "null")):
+        other = Network(id=name)
+        other.spec.annotations.name, other.spec.driver.name = name, driver
+        made.append(other)
+    return made
+
+
+async def bridge(call: Call, wanted: str) -> Network | None:
+    """The local network with that id, name or beginning of an id. Raises InvalidArgument (several)."""
+    there = await bridges(call)
+    exact = [each for each in there if wanted in (each.id, each.spec.annotations.name)]
+    found = exact or [each for each in there if wanted and each.id.startswith(wanted) and each.id not in PREDEFINED]
+    if len(found) > 1:
+        raise InvalidArgument(f"network {wanted} is ambiguous: {len(found)} networks match")
+    return found[0] if found else None
+
+
+async def networks(call: Call) -> dict[str, Network]:
+    """This machine's networks and the swarm's by id; without the swarm's when no manager can be reached."""
+    return {each.id: each for each in (*await bridges(call), *await swarm_networks(call))}
+
+
+async def swarm_networks(call: Call) -> list[Network]:
+    """The swarm's networks; none when no manager can be reached."""
+    try:
+        if not is_manager(await call.backend.local.Info(InfoRequest())):
+            return []
+        return list((await call.backend.control.ListNetworks(ListNetworksRequest(), timeout=3)).networks)
+    except grpc.aio.AioRpcError as error:
+        if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+            return []
+        raise
+
+
+async def ended_by_itself(call: Call, wanted: str, since: float) -> int | None:
+    """The exit status of a container, by id or name, that was removed automatically in the last `since` seconds."""
+    request = WatchContainersRequest()
+    request.since.FromNanoseconds(int(date_before(since) * 1e9))
+    watch = call.backend.containers.WatchContainers(request)
+    found = None
+    try:
+        async for told in watch:
+            if not told.action:
+                break
+            task = told.container.task
+            if (
+                told.action == "die"
+                and told.container.auto_remove
+                and wanted.removeprefix("/") in (container.container_id(task), task_name(task))
+            ):
+                found = task.status.container.exit_code
+    finally:
+        watch.cancel()
+    return found
+
+
+async def ended(call: Call, task_id: str, limit: float | None = None) -> bool:
+    """Wait until the task has ended or is unknown; false when that takes more than `limit` seconds."""
+    waiting = call.backend.containers.WaitContainer(WaitContainerRequest(id=task_id))
+    try:
+        async with asyncio.timeout(limit):
+            async for told in waiting:
+                if told.ended:
+                    return True
+    except TimeoutError:
+        return False
+    except grpc.aio.AioRpcError as error:
+        if error.code() != grpc.StatusCode.NOT_FOUND:
+            raise
+    finally:
+        waiting.cancel()
+    return True

@@ -1,0 +1,164 @@
+"""The gateway's process: serves on inherited sockets until its standard input ends or no requests come for a while."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import sys
+from collections.abc import Coroutine, Sequence
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import grpc.aio
+import structlog
+from aiohttp import web
+
+from flota.base import child
+from flota.base.background import lasting
+from flota.base.unused_memory import give_back_memory
+from flota.docker_api.backend import Backend
+from flota.docker_api.certificates import SwarmCertificates, tls_context
+from flota.docker_api.endpoints.routes import ROUTES
+from flota.docker_api.remote_users import ManagerHere, Visitors
+from flota.docker_api.server import application
+from flota.docker_api.tls_connections import TlsConnections
+from flota.rpc.errors import FlotaError
+
+_log = structlog.get_logger("gateway")
+# Seconds for open requests to finish at shutdown.
+_GRACE = 1.0
+_LINE = 1 << 16
+
+
+class Activity:
+    """Counts open requests; `idle` is set after `limit` seconds without any."""
+
+    def __init__(self, limit: float) -> None:
+        self.idle = asyncio.Event()
+        self.limit = limit
+        self._open = 0
+        self._timer = asyncio.get_running_loop().call_later(limit, self.idle.set)
+
+    def count(self, change: int) -> None:
+        """A request has begun (+1) or ended (-1)."""
+        self._open += change
+        self._timer.cancel()
+        if not self._open:
+            self._timer = asyncio.get_running_loop().call_later(self.limit, self.idle.set)
+
+
+class RemoteAccess(NamedTuple):
+    """Settings for serving clients on other machines."""
+
+    # Directory of PEM files; None: certificates of the swarm.
+    tls: Path | None = None
+    # The machine's identity; it exists while the machine is in a swarm.
+    identity: Path = Path("/run/flota/identity")
+    # Names of the machine, for its certificate.
+    names: Sequence[str] = ()
+
+
+async def serve(
+    plain: socket.socket | None, secure: socket.socket | None, others: RemoteAccess, daemon: str, idle: float
+) -> int:
+    """Serve on a unix socket, and on a TLS socket for other machines. Returns the exit status."""
+    activity = Activity(idle)
+    child.watch(activity.idle)
+    try:
+        async with AsyncExitStack() as stack:
+            backend = Backend(daemon)
+            stack.push_async_callback(backend.close)
+            if plain is not None:
+                runner = await _runner(stack, application(backend, ROUTES, activity.count), idle)
+                await web.SockSite(runner, plain).start()
+            if secure is not None:
+                await _serve_others(stack, secure, others, backend, activity)
+            child.ready()
+            giving_back = asyncio.create_task(lasting(give_back_memory, "unused memory"))
+            stack.callback(giving_back.cancel)
+            await _until_end(activity)
+    except (OSError, ssl.SSLError) as error:
+        return child.failed(str(error))
+    return 0
+
+
+async def _runner(stack: AsyncExitStack, app: web.Application, idle: float) -> web.AppRunner:
+    runner = web.AppRunner(
+        app,
+        access_log=None,
+        handle_signals=False,
+        handler_cancellation=True,
+        shutdown_timeout=_GRACE,
+        keepalive_timeout=idle,
+    )
+    await runner.setup()
+
+    async def end() -> None:
+        for site in [*runner.sites]:
+            await site.stop()
+        # Requests accepted just before are still answered.
+        await asyncio.sleep(_GRACE / 10)
+        await runner.cleanup()
+
+    stack.push_async_callback(end)
+    return runner
+
+
+async def _serve_others(
+    stack: AsyncExitStack, secure: socket.socket, others: RemoteAccess, backend: Backend, activity: Activity
+) -> None:
+    manager = ManagerHere(backend.host, others.identity)
+    stack.push_async_callback(manager.close)
+    if others.tls is None:
+        certificates = SwarmCertificates()
+        # Before connections are accepted: the client that started this process is already waiting.
+        with suppress(FlotaError, grpc.aio.AioRpcError):
+            await certificates.renew(manager, others.names)
+        _begin(stack, certificates.run(manager, others.names))
+        context = certificates.current
+    else:
+        fixed = tls_context(others.tls)
+
+        def context() -> ssl.SSLContext | None:
+            return fixed
+
+    def serve_one() -> asyncio.Protocol:
+        assert runner.server is not None
+        return runner.server()
+
+    far = TlsConnections(context, serve_one)
+    stack.push_async_callback(far.close)
+    visitors = Visitors(backend, manager, lambda request: far.shown_to(request.protocol), others.tls is None)
+    runner = await _runner(stack, application(backend, ROUTES, activity.count, visitors.of), activity.limit)
+    _begin(stack, far.run(secure))
+
+
+def _begin(stack: AsyncExitStack, work: Coroutine[Any, Any, None]) -> None:
+    """Run it in the background until the stack closes."""
+    task = asyncio.create_task(work)
+
+    async def end() -> None:
+        task.cancel()
+        await asyncio.wait([task])
+
+    stack.push_async_callback(end)
+
+
+async def _until_end(activity: Activity) -> None:
+    """Wait until the daemon ends or the gateway is idle."""
+    lines = asyncio.StreamReader(limit=_LINE)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    waiting = {asyncio.create_task(_drained(lines)), asyncio.create_task(activity.idle.wait())}
+    try:
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in waiting:
+            task.cancel()
+        await asyncio.gather(*waiting, return_exceptions=True)
+
+
+async def _drained(lines: asyncio.StreamReader) -> None:
+    while await lines.read(_LINE):
+        pass

@@ -1,0 +1,270 @@
+"""Users of Docker's API on other machines, authenticated by their certificate from `flota user create`.
+
+Calls about the swarm go to this machine's manager in the user's name. Calls that this machine answers itself, such as
+`docker run`, are made once the managers have authorized the user, and a stream ends when the user loses the right. So
+only the managers decide, and they decide by gRPC call, not by HTTP request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from weakref import WeakSet
+
+import grpc.aio
+from aiohttp import web
+
+from flota.docker_api.backend import Backend
+from flota.rpc.auth.callers import Caller
+from flota.rpc.auth.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU, Identity, Shown
+from flota.rpc.auth.rights import RECORDED
+from flota.rpc.channels import local_channel, node_channel
+from flota.rpc.errors import PermissionDenied, Unavailable
+from flota.rpc.forward import on_behalf_of
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
+from flota.v1.ca_pb2_grpc import NodeCaStub
+from flota.v1.containers_pb2 import CreateContainerRequest
+from flota.v1.ids import new_id
+from flota.v1.local_pb2 import InfoRequest
+from flota.v1.users_pb2 import HoldRightRequest
+from flota.v1.users_pb2_grpc import UsersStub
+
+# Seconds for which a stream continues while no manager answers: an election takes about one.
+_TIMEOUT = 30.0
+_PAUSE = 0.5
+# Streams of requests whose first message names the container.
+_NAMED_BY_START = frozenset(f"/flota.v1.Containers/{name}" for name in ("ExecIn", "AttachTo", "WriteArchive"))
+_NO_MANAGER = "this machine is no manager: users' certificates are for managers"
+
+
+class ManagerHere:
+    """This machine's manager process, reached over its network port: there calls can be made in a user's name."""
+
+    def __init__(self, host: str, identity: Path) -> None:
+        """`host` is the daemon's socket, `identity` the directory of the machine's identity, if it has one."""
+        self._host = host
+        self._directory = identity
+        self._identity: Identity | None = None
+        self._channel: grpc.aio.Channel | None = None
+        self._channel_version: tuple[int, ...] = ()
+        # Channels with earlier certificates, kept for their open calls: gRPC closes a channel without references.
+        self._former: WeakSet[grpc.aio.Channel] = WeakSet()
+
+    async def channel(self) -> grpc.aio.Channel:
+        """A channel to the manager's network port, with a manager's certificate.
+
+        Raises PermissionDenied, Unavailable.
+        """
+        try:
+            if self._identity is None:
+                self._identity = Identity(self._directory)
+            self._identity.reload()
+            if self._channel is not None and self._channel_version != self._identity.version:
+                self._former.add(self._channel)
+                self._channel = None
+        except (FileNotFoundError, ValueError):
+            self._identity = None
+        if self._identity is None or not self._identity.is_manager:
+            raise PermissionDenied(_NO_MANAGER)
+        if self._channel is None:
+            own = Backend(self._host)
+            try:
+                managers = (await own.local.Info(InfoRequest())).managers
+            finally:
+                await own.close()
+            address = next((one.address for one in managers if one.node_id == self._identity.node_id), "")
+            if not address:
+                raise Unavailable("this manager does not know yet where it can be reached: try again in a moment")
+            if self._channel is None:
+                self._channel = node_channel(self._identity, address)
+                self._channel_version = self._identity.version
+        return self._channel
+
+    async def certificate(self, request: bytes, names: Sequence[str]) -> IssueServerCertificateResponse:
+        """A server certificate for these names. Raises PermissionDenied, Unavailable, AioRpcError."""
+        stub = NodeCaStub(await self.channel())
+        return await stub.IssueServerCertificate(IssueServerCertificateRequest(csr=request, names=names))
+
+    async def close(self) -> None:
+        """Close what is open."""
+        for channel in [*self._former, *([self._channel] if self._channel is not None else [])]:
+            await channel.close()
+
+
+class PersonBackend(Backend):
+    """The backend `own`, which has root's rights, limited to those of one user."""
+
+    def __init__(self, own: Backend, manager: grpc.aio.Channel, user: str, serial: str, address: str = "") -> None:
+        here = local_channel(own.host, [_UnaryUnary(self), _UnaryStream(self), _StreamUnary(self), _StreamStream(self)])
+        caller = Caller(Kind.CALLER_USER, address=address, user=user, serial=serial)
+        super().__init__(own.host, here, on_behalf_of(caller, manager))
+        self._own = own
+        self._users = UsersStub(self.cluster)
+        # References: the request, and its background work.
+        self._users_of_it = 1
+
+    async def permit(self, path: str, name: str = "") -> None:
+        """Raises AioRpcError when the user may not call that method of this machine."""
+        (await self._held(path, name)).cancel()
+
+    async def _held(self, path: str, name: str, id: str = "", error: str = "") -> Any:
+        """A stream that stays open while the user has the right. Raises AioRpcError."""
+        stream = self._users.HoldRight(HoldRightRequest(method=path, name=name, id=id, error=error))
+        if await stream.read() is grpc.aio.EOF:
+            raise Unavailable("no manager answers whether that is allowed: try again in a moment")
+        return stream
+
+    async def call(self, begin: Callable[[Any, Any], Any], details: Any, request: Any) -> Any:
+        """Make a call to this machine, for the interceptors below."""
+        path = details.method.decode() if isinstance(details.method, bytes) else details.method
+        first = request
+        if path in _NAMED_BY_START:
+            first = await anext(request)
+            request = _chain(first, request)
+        name, id = _subject(getattr(first, "start", first)), new_id()
+        right = await self._held(path, name, id)
+        call = await begin(details, request)
+        if not hasattr(call, "add_done_callback"):
+            right.cancel()
+            return call
+
+        async def follow() -> None:
+            watching = asyncio.create_task(self._watch(right, path, call), name="a user's right")
+            try:
+                if await call.code() not in (grpc.StatusCode.OK, grpc.StatusCode.CANCELLED) and path in RECORDED:
+                    with suppress(grpc.aio.AioRpcError, Unavailable, TimeoutError):
+                        async with asyncio.timeout(_TIMEOUT):
+                            (await self._held(path, name, id, await call.details() or "failed")).cancel()
+            finally:
+                watching.cancel()
+                right.cancel()
+
+        self._own.keep(follow(), "the result of a user's call")
+        return call
+
+    async def _watch(self, right: Any, path: str, call: Any) -> None:
+        """Cancel the call when the user loses the right to it."""
+        try:
+            while right is not None and not await _taken_back(right):
+                # The stream ended for another reason, such as a new leader: open it again.
+                right = await self._reopened(path)
+            call.cancel()
+        finally:
+            if right is not None:
+                right.cancel()
+
+    async def _reopened(self, path: str) -> Any:
+        """Reopen the stream; None when the managers refuse, or do not answer for too long."""
+        limit = asyncio.get_running_loop().time() + _TIMEOUT
+        while asyncio.get_running_loop().time() < limit:
+            try:
+                return await self._held(path, "")
+            except grpc.aio.AioRpcError as error:
+                if error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                    return None
+            except Unavailable:
+                pass
+            await asyncio.sleep(_PAUSE)
+        return None
+
+    def keep(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """See Backend."""
+        self._users_of_it += 1
+
+        async def kept() -> None:
+            try:
+                await work
+            finally:
+                await self.release()
+
+        self._own.keep(kept(), name)
+
+    async def release(self) -> None:
+        """Drop the request's reference; background work keeps the channel open."""
+        self._users_of_it -= 1
+        if not self._users_of_it:
+            await self.channel.close()
+
+
+async def _taken_back(right: Any) -> bool:
+    """Wait for the end of the stream. True: the right was revoked; false: only the connection to the manager ended."""
+    try:
+        while await right.read() is not grpc.aio.EOF:
+            pass
+    except grpc.aio.AioRpcError as error:
+        return bool(error.code() == grpc.StatusCode.PERMISSION_DENIED)
+    return False
+
+
+class Visitors:
+    """Finds the user of each request from another machine."""
+
+    def __init__(
+        self, own: Backend, manager: ManagerHere, shown: Callable[[web.Request], Shown], only_users: bool
+    ) -> None:
+        """`shown` returns the client's certificate.
+
+        `only_users`: the swarm is the CA, so no client has root's rights.
+        """
+        self._own = own
+        self._manager = manager
+        self._shown = shown
+        self._only_users = only_users
+
+    async def of(self, request: web.Request) -> PersonBackend | None:
+        """The user's backend; None: the client has root's rights. Raises PermissionDenied, Unavailable."""
+        shown = self._shown(request)
+        if shown.unit == USER_OU:
+            return PersonBackend(self._own, await self._manager.channel(), shown.name, shown.serial, shown.address)
+        # If the swarm's root CA was configured here, against all advice, workers' certificates verify, too.
+        if self._only_users or shown.unit in (MANAGER_OU, WORKER_OU, SERVER_OU):
+            name = shown.name or "this client"
+            raise PermissionDenied(f"the certificate of {name} is no user's: an admin makes one with flota user create")
+        return None
+
+
+async def _chain(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    yield first
+    async for request in rest:
+        yield request
+
+
+def _subject(request: Any) -> str:
+    """The object that a request names, for the audit log."""
+    if isinstance(request, CreateContainerRequest):
+        task = request.container.task
+        return task.service_annotations.name or task.spec.container.image
+    for name in ("id", "task", "name", "reference", "image"):
+        if isinstance(found := getattr(request, name, ""), str) and found:
+            return found
+    return ""
+
+
+# gRPC distinguishes interceptors by class.
+class _Interceptor:
+    def __init__(self, backend: PersonBackend) -> None:
+        self._backend = backend
+
+
+class _UnaryUnary(_Interceptor, grpc.aio.UnaryUnaryClientInterceptor):
+    async def intercept_unary_unary(self, continuation: Any, client_call_details: Any, request: Any) -> Any:
+        return await self._backend.call(continuation, client_call_details, request)
+
+
+class _UnaryStream(_Interceptor, grpc.aio.UnaryStreamClientInterceptor):
+    async def intercept_unary_stream(self, continuation: Any, client_call_details: Any, request: Any) -> Any:
+        return await self._backend.call(continuation, client_call_details, request)
+
+
+class _StreamUnary(_Interceptor, grpc.aio.StreamUnaryClientInterceptor):
+    async def intercept_stream_unary(self, continuation: Any, client_call_details: Any, request_iterator: Any) -> Any:
+        return await self._backend.call(continuation, client_call_details, request_iterator)
+
+
+class _StreamStream(_Interceptor, grpc.aio.StreamStreamClientInterceptor):
+    async def intercept_stream_stream(self, continuation: Any, client_call_details: Any, request_iterator: Any) -> Any:
+        return await self._backend.call(continuation, client_call_details, request_iterator)

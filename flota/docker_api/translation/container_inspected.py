@@ -1,0 +1,187 @@
+"""A container of this machine in the format of `docker inspect`: its spec, its image's settings, its state. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from flota.docker_api.translation.container import (
+    Local,
+    container_id,
+    endpoints,
+    health,
+    mounts,
+    network_mode,
+    only_exposed,
+    program,
+    status,
+)
+from flota.docker_api.translation.host_config import config_as_asked, host_config, port_map, with_image
+from flota.specs.docker_api.values import NEVER, time_of
+from flota.specs.docker_json import to_json
+from flota.v1.container_labels import container_labels
+from flota.v1.network_options import BRIDGE
+from flota.v1.objects_pb2 import Network, Task
+from flota.v1.task_states import task_name
+
+Json = dict[str, Any]
+
+
+def inspected(local: Local, networks: Mapping[str, Network], image: Json, places: Mapping[str, str]) -> Json:
+    """GET /containers/{id}/json.
+
+    `image` has the process settings of its image's configuration, `places` the directories of volumes on this machine.
+    """
+    task, plain = local.task, local.plain
+    state = status(local)
+    config = _as_asked(local, image)
+    words = [*(config["Entrypoint"] or ()), *(config["Cmd"] or ())]
+    on = endpoints(task, networks)
+    return {
+        "Id": container_id(task),
+        "Created": time_of(task.meta, "created_at"),
+        "Path": words[0] if words else "",
+        "Args": words[1:],
+        "State": _state(local, state),
+        "Image": local.image_id,
+        "Name": f"/{task_name(task)}",
+        "RestartCount": plain.restarts if plain is not None else 0,
+        "Driver": "overlay2",
+        "Platform": "linux",
+        "MountLabel": "",
+        "ProcessLabel": "",
+        "AppArmorProfile": task.spec.container.apparmor,
+        "ExecIDs": None,
+        "LogPath": local.log_path,
+        "ResolvConfPath": "",
+        "HostnamePath": "",
+        "HostsPath": "",
+        "HostConfig": host_config(task, plain),
+        "GraphDriver": {"Name": "overlay2", "Data": None},
+        "Mounts": mounts(task, places),
+        "Config": config,
+        "NetworkSettings": {
+            "Bridge": "",
+            "SandboxID": "",
+            "SandboxKey": "",
+            "Ports": port_map(task.status.ports.ports, "0.0.0.0")
+            | dict.fromkeys(only_exposed(with_image(local, image))),
+            "Networks": on,
+            **_on_bridge(on.get(BRIDGE)),
+        },
+    }
+
+
+def with_links(shown: Json, local: Local, names: Mapping[str, str]) -> Json:
+    """`shown` with the legacy links that it has now; `names` are those of the node's containers, by id."""
+    plain, own = local.plain, task_name(local.task)
+    # Earlier releases made them lines of /etc/hosts, and kept only the request.
+    if plain is not None and (
+        plain.links or (network_mode(local.task) == BRIDGE and not plain.task.spec.container.hosts)
+    ):
+        there = [link for link in plain.links if link.container_id in names]
+        shown["HostConfig"]["Links"] = [f"/{names[link.container_id]}:/{own}/{link.alias}" for link in there] or None
+    return shown
+
+
+def without_own_alias(shown: Json) -> Json:
+    """Since API 1.45 the container's short id is among its DNSNames only."""
+    for endpoint in shown["NetworkSettings"]["Networks"].values():
+        endpoint["Aliases"] = [alias for alias in endpoint["Aliases"] if alias != shown["Id"][:12]] or None
+    return shown
+
+
+def _on_bridge(endpoint: Json | None) -> Json:
+    """Its endpoint on the network `bridge` in the fields from before user-defined networks; scripts still read them."""
+    empty = {"IPAddress": "", "IPPrefixLen": 0, "Gateway": "", "MacAddress": "", "EndpointID": ""}
+    empty |= {"IPv6Gateway": "", "GlobalIPv6Address": "", "GlobalIPv6PrefixLen": 0}
+    return {name: endpoint[name] if endpoint is not None else value for name, value in empty.items()}
+
+
+def _state(local: Local, state: str) -> Json:
+    task, plain = local.task, local.plain
+    seen = task.status
+    described: Json = {
+        "Status": state,
+        "Running": state in ("running", "paused"),
+        "Paused": state == "paused",
+        "Restarting": state == "restarting",
+        "OOMKilled": seen.container.oom_killed,
+        "Dead": False,
+        "Pid": seen.container.pid if state in ("running", "paused") else 0,
+        "ExitCode": seen.container.exit_code,
+        # Why it could not run; how it ended says the exit status.
+        "Error": "" if seen.HasField("container") else seen.error,
+        "StartedAt": time_of(seen.container, "started_at"),
+        "FinishedAt": time_of(seen, "timestamp") if state == "exited" else NEVER,
+    }
+    if plain is not None:
+        described |= {"StartedAt": time_of(plain, "started_at"), "FinishedAt": time_of(plain, "finished_at")}
+    if local.health is not None:
+        described["Health"] = {
+            "Status": health(local),
+            "FailingStreak": local.health.failing_streak,
+            "Log": [
+                {
+                    "Start": time_of(probe, "started_at"),
+                    "End": time_of(probe, "ended_at"),
+                    "ExitCode": probe.exit_code,
+                    "Output": probe.output,
+                }
+                for probe in local.health.log
+            ],
+        }
+    return described
+
+
+def _as_asked(local: Local, image: Json) -> Json:
+    """Config; the ports and volumes of the request are added to the image's."""
+    config, asked = _config(local.task, image), config_as_asked(local.plain)
+    both = {name: (config[name] or {}) | asked[name] for name in ("ExposedPorts", "Volumes") if name in asked}
+    return config | asked | both
+
+
+def _config(task: Task, image: Json) -> Json:
+    """The process: the spec's settings, else the image's."""
+    spec = task.spec.container
+    entrypoint, command = program(task, image)
+    check = (image.get("Healthcheck") or {}) | to_json(spec.healthcheck)
+    if spec.healthcheck.http or spec.healthcheck.tcp:
+        check.pop("Test", None)
+    return {
+        **({"Healthcheck": check} if check else {}),
+        "Hostname": spec.hostname or container_id(task)[:12],
+        "Domainname": "",
+        "User": spec.user or image.get("User", ""),
+        "AttachStdin": False,
+        "AttachStdout": False,
+        "AttachStderr": False,
+        "ExposedPorts": image.get("ExposedPorts") or {},
+        "Tty": spec.tty,
+        "OpenStdin": spec.open_stdin,
+        "StdinOnce": False,
+        "Env": environment(image.get("Env") or (), spec.env),
+        "Cmd": command,
+        "Entrypoint": entrypoint,
+        "Image": spec.image,
+        "Volumes": image.get("Volumes"),
+        "WorkingDir": spec.dir or image.get("WorkingDir", ""),
+        "Labels": (image.get("Labels") or {}) | container_labels(task),
+        "StopSignal": spec.stop_signal or image.get("StopSignal") or "SIGTERM",
+    }
+
+
+def image_config(local: Local, image: Json) -> Json:
+    """The configuration for an image committed from the container."""
+    config = _as_asked(local, image)
+    named = ("User", "ExposedPorts", "Env", "Cmd", "Entrypoint", "Volumes", "WorkingDir", "Labels", "StopSignal")
+    return {name: config[name] for name in named if config[name]} | (
+        {"Healthcheck": image["Healthcheck"]} if image.get("Healthcheck") else {}
+    )
+
+
+def environment(image: Iterable[str], spec: Iterable[str]) -> list[str]:
+    """The spec's variables, then the image's others: Docker's order."""
+    own = list(spec)
+    names = {entry.partition("=")[0] for entry in own}
+    return own + [entry for entry in image if entry.partition("=")[0] not in names]

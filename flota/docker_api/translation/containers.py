@@ -1,0 +1,52 @@
+"""ContainerSpec as Docker's clients send it → flota's."""
+
+from __future__ import annotations
+
+from flota.docker_api.translation.fields import Fields
+from flota.rpc.errors import Unsupported
+from flota.specs.docker_json import from_json
+from flota.v1 import types_pb2 as types
+
+_PRIVILEGES = {
+    "CredentialSpec": ("Config", "File", "Registry"),
+    "SELinuxContext": ("Disable", "User", "Role", "Type", "Level"),
+    "Seccomp": ("Mode", "Profile"),
+    "AppArmor": ("Mode",),
+}
+# Supported, or without effect: SELinux confines no container here.
+_SAID = (("Seccomp", "unconfined"), ("AppArmor", "disabled"), ("SELinuxContext", True))
+
+
+def refuse_unsupported(given: Fields) -> None:
+    """Refuse the fields of a container's spec that flota does not support. Raises Unsupported."""
+    isolation = given.text("Isolation")
+    if isolation not in ("", "default"):
+        raise Unsupported(f"invalid {given.at('Isolation')} {isolation!r}: that is for Windows only")
+    privileges = given.part("Privileges")
+    for name, fields in _PRIVILEGES.items():
+        # Clients also send empty fields and default values.
+        for field in fields:
+            if (name, privileges.part(name).raw(field)) in _SAID:
+                continue
+            if privileges.part(name).raw(field) not in (None, "", False, "default"):
+                raise Unsupported(f"{privileges.at(name)}.{field} is not supported")
+    for each in given.parts("Mounts"):
+        if (options := each.part("TmpfsOptions")).raw("Options"):
+            raise Unsupported(f"{options.at('Options')} is not supported: a tmpfs of a service has a size and a mode")
+    for each in [*given.parts("Secrets"), *given.parts("Configs")]:
+        if each.has("Runtime") and not each.has("File"):
+            raise Unsupported(f"{each.at('Runtime')} is not supported: a File is needed")
+
+
+def health_config(given: Fields) -> types.HealthConfig:
+    """A health check; zeros stand for the defaults."""
+    config = types.HealthConfig()
+    from_json(given, config)
+    return config
+
+
+def mount(given: Fields) -> types.Mount:
+    """One entry of Mounts."""
+    made = types.Mount()
+    from_json(given, made)
+    return made

@@ -1,0 +1,172 @@
+"""Reads a JSON object by the rules of Go's encoding/json: null counts as absent, names ignore case, unknown fields are
+ignored. A wrong type is refused with the field's path, its value and what is needed.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from google.protobuf.duration_pb2 import Duration
+
+from flota.rpc.errors import InvalidArgument
+from flota.specs.enum_names import words
+from flota.specs.syntax.units import duration_message
+
+E = TypeVar("E")
+_INT64 = range(-(1 << 63), 1 << 63)
+UINT64 = range(1 << 64)
+UINT32 = range(1 << 32)
+INT32 = range(-(1 << 31), 1 << 31)
+PORTS = range(1 << 16)
+
+
+def parse_json(text: str | bytes) -> Any:
+    """A client's JSON. Raises ValueError, for too many nested levels too."""
+    try:
+        return json.loads(text)
+    except RecursionError:
+        raise ValueError("too many nested levels") from None
+
+
+class Fields:
+    """One JSON object. Every reader raises InvalidArgument."""
+
+    def __init__(self, value: Any, path: str = "") -> None:
+        if value is None:
+            value = {}
+        if not isinstance(value, dict):
+            raise InvalidArgument.of(path or "request", _short(value), "a JSON object is needed")
+        self.path = path
+        self._values: dict[str, Any] = value
+        self._folded: dict[str, Any] | None = None
+
+    def __bool__(self) -> bool:
+        return any(value is not None for value in self._values.values())
+
+    def names(self) -> list[str]:
+        """The names of all fields."""
+        return list(self._values)
+
+    def at(self, name: str) -> str:
+        """The path of a field."""
+        return _below(self.path, name)
+
+    def raw(self, name: str) -> Any:
+        """The value as received; None when absent."""
+        if name in self._values:
+            return self._values[name]
+        if self._folded is None:
+            self._folded = {key.lower(): value for key, value in self._values.items()}
+        return self._folded.get(name.lower())
+
+    def has(self, name: str) -> bool:
+        """Whether the field is there and not null."""
+        return self.raw(name) is not None
+
+    def _typed(self, name: str, kind: type[E], needed: str, default: E) -> E:
+        value = self.raw(name)
+        if value is None:
+            return default
+        if not isinstance(value, kind) or (kind is not bool and isinstance(value, bool)):
+            raise InvalidArgument.of(self.at(name), _short(value), f"{needed} is needed")
+        return value
+
+    def text(self, name: str) -> str:
+        """A string; empty when absent."""
+        return self._typed(name, str, "a string", "")
+
+    def data(self, name: str) -> bytes:
+        """Bytes in base64; empty when absent."""
+        # Go's clients use the standard alphabet; Docker's documentation specifies the URL-safe one.
+        text = self.text(name).translate(str.maketrans("-_", "+/"))
+        try:
+            return base64.b64decode(text, validate=True)
+        except ValueError:
+            # The message must not quote the data, which may be secret. Swarmpit retries with base64 when an error
+            # begins like this.
+            raise InvalidArgument(f"illegal base64 data in {self.at(name)}") from None
+
+    def flag(self, name: str) -> bool:
+        """A boolean; false when absent."""
+        return self._typed(name, bool, "true or false", False)
+
+    def number(self, name: str, allowed: range = _INT64) -> int:
+        """A whole number; 0 when absent."""
+        value: Any = self.raw(name)
+        if isinstance(value, float) and value.is_integer():
+            value = int(value)
+        if value is None:
+            return 0
+        if not isinstance(value, int) or isinstance(value, bool):
+            raise InvalidArgument.of(self.at(name), _short(value), "a whole number is needed")
+        if value not in allowed:
+            raise InvalidArgument.of(self.at(name), value, f"{allowed.start} to {allowed.stop - 1} is allowed")
+        return value
+
+    def ratio(self, name: str) -> float:
+        """A number; 0 when absent."""
+        value: Any = self.raw(name)
+        if value is None:
+            return 0.0
+        if not isinstance(value, int | float) or isinstance(value, bool):
+            raise InvalidArgument.of(self.at(name), _short(value), "a number is needed")
+        return float(value)
+
+    def duration(self, name: str) -> Duration | None:
+        """Nanoseconds as a message; None when absent."""
+        return duration_message(self.number(name)) if self.has(name) else None
+
+    def items(self, name: str) -> list[Any]:
+        """A list; empty when absent."""
+        value: list[Any] = self._typed(name, list, "a list", [])
+        return value
+
+    def texts(self, name: str) -> list[str]:
+        """A list of strings; empty when absent."""
+        values = self.items(name)
+        for position, value in enumerate(values):
+            if not isinstance(value, str):
+                raise InvalidArgument.of(f"{self.at(name)}[{position}]", _short(value), "a string is needed")
+        return values
+
+    def labels(self, name: str) -> dict[str, str]:
+        """An object of strings; empty when absent."""
+        values = self._typed(name, dict, "an object of strings", {})
+        for key, value in values.items():
+            if not isinstance(value, str):
+                raise InvalidArgument.of(_below(self.at(name), key), _short(value), "a string is needed")
+        return values
+
+    def part(self, name: str) -> Fields:
+        """An object within; empty when absent."""
+        return Fields(self.raw(name), self.at(name))
+
+    def parts(self, name: str) -> list[Fields]:
+        """A list of objects; empty when absent."""
+        return [Fields(value, f"{self.at(name)}[{index}]") for index, value in enumerate(self.items(name))]
+
+    def choice(self, name: str, enum: Any) -> Any:
+        """The number of an enum's value by Docker's word for it; 0 when absent or empty."""
+        return self.one_of(name, words(enum))
+
+    def one_of(self, name: str, choices: Mapping[str, int]) -> int:
+        """The value of a word; 0 when absent or empty."""
+        text = self.text(name)
+        if not text:
+            return 0
+        if text.lower() not in choices:
+            raise InvalidArgument.of(self.at(name), text, f"one of {', '.join(choices)} is needed")
+        return choices[text.lower()]
+
+
+def _below(path: str, name: str) -> str:
+    shown = name if name.isprintable() else repr(name)
+    return f"{path}.{shown}" if path else shown
+
+
+def _short(value: Any) -> Any:
+    text = repr(value)
+    return value if len(text) <= 60 else f"{text[:57]}..."

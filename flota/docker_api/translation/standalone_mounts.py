@@ -1,0 +1,157 @@
+"""Mounts of a standalone container: -v, --tmpfs, --mount, --volumes-from, its image's volumes. Pure."""
+
+from __future__ import annotations
+
+import copy
+import posixpath
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from flota.docker_api.translation.containers import mount
+from flota.docker_api.translation.fields import Fields
+from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.v1.types_pb2 import Mount
+from flota.v1.volume_labels import ANONYMOUS
+
+_SHM = "/dev/shm"
+_UNITS = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
+_SIZE = re.compile(r"(\d+)([bkmg]?)", re.IGNORECASE | re.ASCII)
+# Options of mount(8) and tmpfs(5) that Docker accepts; those that are the default are left out.
+_USUAL_TMPFS = ("rw", "noexec", "nosuid", "nodev", "defaults")
+_TMPFS_WORDS = (
+    *("exec", "suid", "dev", "sync", "async", "dirsync", "atime", "noatime", "diratime", "nodiratime"),
+    *("relatime", "norelatime", "strictatime", "nostrictatime"),
+)
+_NUMBER = re.compile(r"(?:uid|gid|nr_blocks)=\d+|nr_inodes=\d+[kmg]?|size=\d+%", re.IGNORECASE | re.ASCII)
+# How Docker Desktop shares files with its virtual machine; nothing on Linux.
+_CONSISTENCY = ("consistent", "cached", "delegated")
+# Mounts of other containers, by the names that the request gives them.
+Lent = Mapping[str, Iterable[Mount]]
+
+
+def mounts(given: Fields, host: Fields, image: Mapping[str, Any], lent: Lent) -> Iterable[Mount]:
+    """Includes the image's volumes: they are anonymous, as those of `-v /PATH`.
+
+    Raises InvalidArgument, Unsupported.
+    """
+    taken: set[str] = set()
+    for each in _asked(host):
+        target = posixpath.normpath(each.target)
+        if target in taken:
+            raise InvalidArgument(f"Duplicate mount point: {target}")
+        taken.add(target)
+        yield each
+    for each in _from_others(host, lent):
+        if posixpath.normpath(each.target) not in taken:
+            taken.add(posixpath.normpath(each.target))
+            yield each
+    for target in (*given.part("Volumes").names(), *(image.get("Volumes") or ())):
+        if posixpath.normpath(target) not in taken:
+            taken.add(posixpath.normpath(target))
+            yield Mount(type=Mount.TYPE_VOLUME, target=target)
+    if (shared := host.number("ShmSize")) and _SHM not in taken and host.text("IpcMode") != "none":
+        yield Mount(type=Mount.TYPE_TMPFS, target=_SHM, tmpfs_size_bytes=shared, tmpfs_mode=0o1777)
+
+
+def _asked(host: Fields) -> Iterable[Mount]:
+    for text in host.texts("Binds"):
+        yield bind(text)
+    for raw in host.parts("Mounts"):
+        yield (each := mount(raw))
+        each.tmpfs_options.extend(_options(each, _said(raw.part("TmpfsOptions"))))
+    for target, options in host.labels("Tmpfs").items():
+        yield tmpfs(target, options)
+
+
+def lenders(host: Fields) -> Iterable[tuple[str, str]]:
+    """The containers of `--volumes-from`, NAME[:ro], each with its mode. Raises InvalidArgument."""
+    for text in host.texts("VolumesFrom"):
+        name, _, mode = text.partition(":")
+        if not name or not set(mode.split(",")) <= {"", "ro", "rw", "z", "Z"}:
+            raise InvalidArgument.of(
+                "HostConfig.VolumesFrom", text, "CONTAINER, CONTAINER:ro or CONTAINER:rw is needed"
+            )
+        yield name, mode
+
+
+def _from_others(host: Fields, lent: Lent) -> Iterable[Mount]:
+    for name, mode in lenders(host):
+        for theirs in lent[name]:
+            if theirs.type == Mount.TYPE_TMPFS:
+                # In memory, and the other container's own.
+                continue
+            if theirs.type == Mount.TYPE_VOLUME and not theirs.source:
+                raise Unsupported(
+                    f"the volume at {theirs.target} of container {name} has no name, so only it can use it"
+                )
+            mount = copy.deepcopy(theirs)
+            mount.read_only = theirs.read_only or "ro" in mode.split(",")
+            # It belongs to the other container, and is not removed with this one.
+            mount.volume_labels.pop(ANONYMOUS, None)
+            yield mount
+
+
+def bind(text: str) -> Mount:
+    """[SOURCE:]TARGET[:OPTIONS], the source a path or a volume's name."""
+    parts = text.split(":")
+    if len(parts) == 1:
+        parts = ["", text]
+    elif len(parts) > 3 or not all(parts[:2]):
+        raise InvalidArgument.of("HostConfig.Binds", text, "[SOURCE:]TARGET[:OPTIONS] is needed")
+    if not parts[1].startswith("/"):
+        raise InvalidArgument.of("HostConfig.Binds", text, "an absolute path in the container is needed")
+    made = Mount(source=parts[0], target=parts[1], type=Mount.TYPE_VOLUME)
+    if parts[0].startswith("/"):
+        made.type, made.bind_create_source = Mount.TYPE_BIND, True
+    for option in parts[2].split(",") if len(parts) == 3 else ():
+        match option:
+            case "ro":
+                made.read_only = True
+            case "nocopy":
+                made.volume_nocopy = True
+            case "rw" | "z" | "Z" | "":
+                pass
+            case _ if option in _CONSISTENCY:
+                pass
+            case _ if f"PROPAGATION_{option.upper()}" in Mount.Propagation.keys():  # noqa: SIM118 - no mapping
+                made.bind_propagation = Mount.Propagation.Value(f"PROPAGATION_{option.upper()}")
+            case _:
+                raise InvalidArgument.of("HostConfig.Binds", text, f"there is no option {option!r}")
+    return made
+
+
+def tmpfs(target: str, options: str) -> Mount:
+    """One of `--tmpfs`. Raises InvalidArgument, Unsupported."""
+    made = Mount(type=Mount.TYPE_TMPFS, target=target)
+    made.tmpfs_options.extend(_options(made, filter(None, options.split(","))))
+    return made
+
+
+def _said(given: Fields) -> list[str]:
+    """[["exec"], ["uid", "1000"]] in the syntax of mount(8)."""
+    said = []
+    for one in given.items("Options"):
+        if not isinstance(one, list) or not all(isinstance(word, str) for word in one) or len(one) not in (1, 2):
+            raise InvalidArgument.of(given.at("Options"), one, "[KEY] or [KEY, VALUE] is needed")
+        said.append("=".join(one))
+    return said
+
+
+def _options(made: Mount, options: Iterable[str]) -> list[str]:
+    """Put size, mode and ro into `made`; return the other options, without defaults."""
+    own = []
+    for option in options:
+        key, _, value = option.partition("=")
+        size = _SIZE.fullmatch(value)
+        if key == "size" and size is not None:
+            made.tmpfs_size_bytes = int(size[1]) * _UNITS[size[2].lower()]
+        elif key == "mode" and re.fullmatch("[0-7]{1,5}", value):
+            made.tmpfs_mode = int(value, 8)
+        elif option == "ro":
+            made.read_only = True
+        elif option in _TMPFS_WORDS or _NUMBER.fullmatch(option):
+            own.append(option)
+        elif option not in _USUAL_TMPFS:
+            raise Unsupported(f"invalid option {option!r} of the tmpfs {made.target}: that is not supported")
+    return own

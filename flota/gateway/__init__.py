@@ -1,1 +1,0 @@
-"""flota.gateway: the Docker Engine API over HTTP, translated to the control API."""

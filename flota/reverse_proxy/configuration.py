@@ -1,0 +1,292 @@
+"""The front door's desired state → HAProxy's configuration. Pure.
+
+A frontend (frontends.py) finds a request's route (route_lookup.py) and hands it to the route's own backend, which has
+the
+route's guards and changes (backend_rules.py). Tasks (servers.py), new certificates and new routes without options
+(runtime_updates.py, spare_backends.py) are given to the running process. For all other changes another process takes
+over the
+sockets (haproxy.py).
+
+The configuration's language: HAProxy's configuration.txt, version 2.6 (Debian 12's); 3.0 (Debian 13's) reads it alike.
+"""
+
+import hashlib
+import json
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from functools import cache, cached_property, lru_cache
+from pathlib import Path
+
+from flota.reverse_proxy import access_log
+from flota.reverse_proxy.backend_rules import SECURE, Steps, auth_backend, clients
+from flota.reverse_proxy.certificates import crt_list, is_covered, names_of, usable
+from flota.reverse_proxy.dashboard_relay import MAX_CONNECTIONS, RELAY
+from flota.reverse_proxy.files import Files, digest
+from flota.reverse_proxy.frontends import ASKING, asking, frontends, inner_socket, section
+from flota.reverse_proxy.model import State, Target
+from flota.reverse_proxy.servers import INNER
+from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD, USUAL_PORT
+from flota.v1.route_order import resolution_of
+from flota.v1.routes_pb2 import HttpRoute
+
+# Bytes of HAProxy's buffer: for the headers that clients and programs send, and the least for those that rules add.
+_RECEIVED, _ADDED = 15360, 1024
+# What the frontend and a sticky cookie leave of that; and the headers of an error page.
+_SPARE, _PAGE_HEADERS = 256, 512
+_SERVER_OPTIONS = {HttpRoute.PROTOCOL_H2C: " proto h2", HttpRoute.PROTOCOL_HTTPS: " ssl verify none"}
+# The largest weight of a server.
+_HEAVIEST = 256
+# Traefik removes them from requests, so programs behind it believe them.
+_FORGED = "x-forwarded-(prefix|uri|method|server|scheme|tls-.*)|x-scheme"
+# Other spellings of these and of the frontend's own, such as X_Forwarded_For.
+_MISSPELLED = "(?=.*[^a-z0-9-])x[^a-z0-9](forwarded[^a-z0-9].*|real[^a-z0-9]ip|scheme)"
+# A connection for each request: an idle one could lead to a manager that has died since.
+_DASHBOARD_BACKEND = (
+    f"http-request redirect scheme https code 308 unless {SECURE}",
+    "http-request disable-l7-retry unless { method GET HEAD }",
+    "option http-server-close",
+    f"server {INNER} abns@{RELAY} maxconn {MAX_CONNECTIONS}",
+)
+# Requests that may have had an effect are not repeated; failed connections are retried with another server.
+_NO_RETRY = "http-request disable-l7-retry unless { method GET HEAD OPTIONS }"
+# The file that lists the certificates.
+CERTIFICATES = "certificates"
+_HEAD = """\
+# Written by flota; changes are lost.
+global
+    stats socket {admin}"${{FLOTA_PROCESS}}" mode 600 level admin expose-fd listeners
+    {owner}
+    hard-stop-after 1h
+    ssl-default-bind-options ssl-min-ver TLSv1.2
+    tune.ssl.default-dh-param 2048
+    tune.bufsize {buffer}
+    tune.maxrewrite {added}
+    expose-experimental-directives
+{lua}
+
+defaults raw
+    mode tcp
+    timeout connect 2s
+    timeout client 1h
+    timeout server 1h
+    timeout client-fin 30s
+    retries 3
+    option redispatch 1
+
+defaults
+    mode http
+    timeout connect 2s
+    timeout http-request 15s
+    timeout http-keep-alive 60s
+    timeout client 5m
+    timeout server 5m
+    timeout tunnel 1h
+    timeout queue 10s
+    retries 3
+    retry-on conn-failure empty-response
+    option redispatch 1
+    option idle-close-on-response
+
+backend admitted
+    stick-table type string len 64 size 100k expire 10m store gpt0
+
+backend nobody
+    http-request return status 404 content-type text/plain string "no service answers here\\n"
+"""
+
+
+@dataclass(frozen=True)
+class Configuration:
+    """What a process is started with: its configuration, the files beside it, and each backend's servers.
+
+    `servers`: backend → server → address and options.
+    """
+
+    head: str
+    backends: Mapping[str, str]
+    files: Mapping[str, bytes]
+    servers: Mapping[str, Mapping[str, str]]
+    checks_passwords: bool = False
+
+    @cached_property
+    def digest(self) -> str:
+        """Of everything but the servers."""
+        found = hashlib.sha256("".join([self.head, *sorted(self.backends.values())]).encode())
+        for name, content in sorted(self.files.items()):
+            found.update(f"\0{name} {len(content)}\0".encode() + content)
+        return found.hexdigest()
+
+    def text(self) -> str:
+        """The configuration file."""
+        parts = [self.head]
+        for name, text in self.backends.items():
+            parts += [text, *(f"    server {server} {words}\n" for server, words in self.servers[name].items())]
+        return "".join(parts)
+
+
+def configuration(state: State, directory: Path, owner: str, versions: Collection[int] = (4,)) -> Configuration:
+    """With files in `directory`. `owner`: HAProxy's lines for user and group; `versions`: IP versions to listen on."""
+    files = Files(directory)
+    certificates, names = _certificate_files(tuple(state.certificates.items()), state.time, directory)
+    targets = {target.backend: target for target in state.targets if not target.route.auth_only}
+    simple = _simple_backend((one for one in targets.values() if one.is_simple), names, files)
+    backends = {name: section(f"backend {name}", simple) for name in state.spares}
+    servers: dict[str, dict[str, str]] = {name: {} for name in state.spares}
+    added = 0
+    for name, target in targets.items():
+        route = target.route
+        servers[name] = _servers_of(target)
+        if target.is_simple:
+            backends[name] = section(f"backend {name}", simple)
+            continue
+        steps = Steps(target.service, f"{target.service} {route.router.name or name}", files)
+        if route.protocol in BY_SERVER_NAME:
+            backends[name] = section(f"backend {name} from raw", _tcp_backend(route, files))
+        elif target.service_id == DASHBOARD:
+            backends[name] = section(f"backend {name}", _DASHBOARD_BACKEND)
+        else:
+            lines = _backend(name, target, is_covered(route.host, names), steps, files)
+            backends[name] = section(f"backend {name}", lines)
+        added = max(added, *steps.added)
+        for auth in (step.auth for step in resolution_of(route).steps if step.HasField("auth")):
+            asked = auth_backend(auth)
+            backends[asked] = section(
+                f"backend {asked}", ["balance leastconn", "http-reuse always", "timeout server 30s"]
+            )
+            servers[asked] = _servers(state.asked.get(auth.service_id, {}), auth.port, auth.protocol)
+    added = _ADDED + _whole_kilobytes(added - _SPARE)
+    largest_page = max((len(target.page) + _PAGE_HEADERS for target in targets.values()), default=0)
+    head = _HEAD.format(
+        admin=directory / "admin",
+        owner=owner,
+        buffer=added + max(_RECEIVED, added, _whole_kilobytes(largest_page)),
+        added=added,
+        lua=f"    lua-load {directory}/scripts.lua" if files.scripts else "",
+    )
+    head += frontends(state, targets, files, versions) + (asking(files) if "auth" in files.scripts else "")
+    answers = "".join(f"{path} {answer}\n" for path, answer in sorted(state.challenges.items()))
+    others = {"scripts.lua": _scripts(files), "challenges": answers.encode()}
+    return Configuration(head, backends, files.finish() | others | certificates, servers, "passwords" in files.scripts)
+
+
+def with_other_tasks(made: Configuration, before: State, state: State) -> Configuration | None:
+    """The configuration of `state`, from that of `before`; None if more than the tasks behind routes has changed."""
+    if len(before.targets) != len(state.targets) or replace(before, targets=state.targets) != state:
+        return None
+    changed = [(old, new) for old, new in zip(before.targets, state.targets, strict=True) if old is not new]
+    if any(replace(old, tasks=new.tasks) != new for old, new in changed):
+        return None
+    # For a moment two services may have the same route.
+    names = {new.backend for _, new in changed if not new.route.auth_only}
+    servers = {one.backend: _servers_of(one) for one in state.targets if one.backend in names}
+    return replace(made, servers={**made.servers, **servers})
+
+
+@lru_cache(maxsize=1)
+def _certificate_files(
+    pems: tuple[tuple[str, bytes], ...], time: float | None, directory: Path
+) -> tuple[dict[str, bytes], set[str]]:
+    """The certificates and their list, by file name; and the names that they are for."""
+    files = {f"{id}.pem": pem for id, pem in usable(dict(pems)).items()}
+    listed = "".join(f"{directory}/{line}\n" for line in crt_list(files, time))
+    return files | {CERTIFICATES: listed.encode()}, {name for pem in files.values() for name in names_of(pem)}
+
+
+def _servers_of(target: Target) -> dict[str, str]:
+    return _weighted(_servers(target.tasks, target.route.port, target.route.protocol), target)
+
+
+def _servers(tasks: Mapping[str, str], port: int, protocol: HttpRoute.Protocol.ValueType) -> dict[str, str]:
+    """A server per task, named by its id."""
+    return {id: f"{address}:{port or USUAL_PORT}{_SERVER_OPTIONS.get(protocol, '')}" for id, address in tasks.items()}
+
+
+def _weighted(servers: dict[str, str], target: Target) -> dict[str, str]:
+    """With weights by which the canaries get their share together."""
+    canaries = len(target.canaries & servers.keys())
+    if canaries in (0, len(servers)):
+        return servers
+    new, old = target.canary_percent / canaries, (100 - target.canary_percent) / (len(servers) - canaries)
+    new_weight, old_weight = (max(1, round(_HEAVIEST * one / max(new, old))) for one in (new, old))
+    return {
+        id: f"{words} weight {new_weight if id in target.canaries else old_weight}" for id, words in servers.items()
+    }
+
+
+def _simple_backend(targets: Iterable[Target], names: Collection[str], files: Files) -> list[str]:
+    """The lines of spare backends and of all routes without options. `names` are those that have a certificate."""
+    secure = {one.backend: 1 for one in targets if not one.route.plain and is_covered(one.route.host, names)}
+    has_certificate = f"{{ be_name,map_str({files.growing_map('secure', secure)}) -m found }}"
+    return [
+        "balance leastconn",
+        f"http-request redirect scheme https code 308 if !{SECURE} {has_certificate}",
+        _NO_RETRY,
+    ]
+
+
+def _backend(name: str, target: Target, covered: bool, steps: Steps, files: Files) -> list[str]:
+    route, resolution = target.route, resolution_of(target.route)
+    # Among idle servers leastconn takes turns whatever their weights are.
+    lines = ["balance roundrobin" if target.canaries else "balance leastconn"]
+    if route.HasField("timeout"):
+        lines.append(f"timeout server {route.timeout.ToMilliseconds()}ms")
+    if route.access_log:
+        lines += ["http-request set-log-level info", f"http-request set-var(txn.host) {access_log.HOST}"]
+    if resolution.closed:
+        return [*lines, 'http-request return status 403 content-type text/plain string "this route is closed\\n"']
+    page = f'content-type "text/html; charset=utf-8" file {files.put(target.page, ".html")}' if target.page else ""
+    if page:
+        lines += [f"http-error status {status} {page}" for status in (502, 503, 504)]
+    if not resolution.http if route.HasField("router") else covered and not route.plain:
+        lines.append(f"http-request redirect scheme https code 308 unless {SECURE}")
+    if route.maintenance:
+        said = page or 'content-type text/plain string "down for maintenance\\n"'
+        lines.append(f"http-request return status 503 {said} hdr Retry-After 300")
+    if route.HasField("router"):
+        lines.append(f"http-request del-header '^({_FORGED}|{_MISSPELLED})$' -m reg")
+    if target.sleep_after:
+        lines.append("http-request set-var(txn.asked) pathq")
+    lines += steps.lines(resolution.steps)
+    if target.sleep_after:
+        files.scripts.add("waiting")
+        lines.append(f"http-request lua.wait {name} if {{ nbsrv({name}) lt 1 }}")
+        # Requests that wait in a replaced process are redirected, and so reach the new one.
+        lines.append("http-request redirect code 307 location %[var(txn.asked)] if { var(txn.replaced) -m found }")
+    if target.canaries:
+        files.scripts.add("latency")
+        lines += ["http-request lua.start_timer", "http-response lua.stop_timer"]
+    lines.append(_NO_RETRY)
+    if route.sticky_cookie:
+        lines.append(f"cookie {route.sticky_cookie} insert indirect nocache httponly dynamic")
+        # The same for all routes of a service, which may share the cookie.
+        lines.append(f"dynamic-cookie-key {digest(target.service.encode())}")
+    return lines
+
+
+def _tcp_backend(route: HttpRoute, files: Files) -> list[str]:
+    resolution = resolution_of(route)
+    if resolution.closed or route.maintenance:
+        return ["tcp-request content reject"]
+    allowed = (clients(step.allow.values, files) for step in resolution.steps if step.HasField("allow"))
+    lines = ["balance leastconn", *(f"tcp-request content reject unless {one}" for one in allowed)]
+    if any(step.modern_tls for step in resolution.steps):
+        lines.append("tcp-request content reject unless { ssl_fc_protocol TLSv1.3 }")
+    return lines
+
+
+def _scripts(files: Files) -> bytes:
+    """The Lua scripts that are used, as one file. Strings are written as in JSON, which is the same for paths."""
+    if not files.scripts:
+        return b""
+    settings, socket = json.dumps(f"{files.directory}/settings"), json.dumps(inner_socket(files, ASKING))
+    parts = (f"do\n{_script(name)}end\n" for name in ("settings", *sorted(files.scripts)))
+    return f"local SETTINGS_FILE, ASK_SOCKET = {settings}, {socket}\n{''.join(parts)}".encode()
+
+
+@cache
+def _script(name: str) -> str:
+    return Path(__file__).with_name(f"{name}.lua").read_text()
+
+
+def _whole_kilobytes(size: int) -> int:
+    return max(0, -(-size // 1024) * 1024)

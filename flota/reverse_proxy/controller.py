@@ -1,0 +1,319 @@
+"""Door: the node's front door, as the worker drives it.
+
+    apply ──► model (pure) ──► reconcile: configuration (pure) ──► proxy: HAProxy
+
+HAProxy runs while any service has a route. Which tasks are ready is decided by managers.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+import structlog
+
+from flota.base.port_holders import holder
+from flota.base.wall_time import wall_time
+from flota.reverse_proxy.access_log import AccessLog
+from flota.reverse_proxy.admin import HAProxyError
+from flota.reverse_proxy.certificates import last_change
+from flota.reverse_proxy.configuration import Configuration, configuration, with_other_tasks
+from flota.reverse_proxy.dashboard_relay import Relay
+from flota.reverse_proxy.haproxy import MISSING, Proxy, installed, owner, refusal
+from flota.reverse_proxy.metrics import ProxyMetrics, statistics
+from flota.reverse_proxy.model import Model, State, Target
+from flota.reverse_proxy.rejected_config import Faults
+from flota.reverse_proxy.self_check import check_proxy
+from flota.reverse_proxy.sleeping import Sleepers
+from flota.reverse_proxy.spare_backends import Spares
+from flota.reverse_proxy.traffic import Traffic
+from flota.reverse_proxy.wake_probe import Probes
+from flota.v1.dispatcher_pb2 import AssignmentChange
+from flota.v1.reverse_proxy import DASHBOARD, PORTS
+
+T = TypeVar("T")
+_log = structlog.get_logger("door")
+# Seconds between checks of the process, and before a retry.
+_CHECK_SECONDS = 1.0
+# The same while there is no route: only whether HAProxy has been installed.
+_INSTALL_CHECK_SECONDS = 10.0
+
+
+class IngressNamespace(Protocol):
+    """The ingress network's namespace, where HAProxy runs: its inode, and the IP versions by which it is reached."""
+
+    @property
+    def inode(self) -> int: ...
+    @property
+    def versions(self) -> tuple[int, ...]: ...
+
+
+class NodeNetwork(Protocol):
+    """The node's networks (overlay), as far as the front door needs them."""
+
+    def is_free(self, port: int) -> bool:
+        """Whether no program of the node itself listens there."""
+        ...
+
+    def keep_forwarding(self, ports: Iterable[int]) -> None:
+        """Keep forwarding the ports of an earlier worker, until `forward_ports` is called."""
+        ...
+
+    async def forward_ports(self, ports: Iterable[int]) -> IngressNamespace | None:
+        """Forward these ports of the node to the ingress network's namespace; None while there is no such namespace."""
+        ...
+
+    async def inside(self, function: Callable[[], T]) -> T:
+        """Run `function` on a thread in that namespace."""
+        ...
+
+
+class ReverseProxy:
+    """One instance per membership; `run` it."""
+
+    def __init__(
+        self,
+        directory: Path,
+        network: NodeNetwork,
+        on_change: Callable[[], None] = lambda: None,
+        logs: Path | None = None,
+        identity: Path = Path(),
+        managers: Callable[[], Sequence[str]] = list,
+    ) -> None:
+        """`on_change` is called when `trouble` has changed; `logs` is where access logs are kept.
+
+        `identity` and `managers` are for the dashboard's route (dashboard_relay.py).
+        """
+        self._network = network
+        self._on_change = on_change
+        self._model = Model()
+        self.access_log = AccessLog(logs or directory)
+        # Services with an access log → the backends of their routes.
+        self.logged: dict[str, set[str]] = {}
+        self._log_is_clear = False
+        self.on_logs_change: Callable[[], None] = lambda: None
+        self._proxy = Proxy(directory, network.inside, self.access_log)
+        self._wake = asyncio.Event()
+        # Those of the services that sleep.
+        self.sleepers = Sleepers(directory / "admin", network.inside, lambda: self._proxy.pid)
+        self.traffic = Traffic(directory / "admin", lambda: self._proxy.pid)
+        self._relay = Relay(network.inside, identity, managers)
+        self._probes = Probes(network.inside, self._wake.set)
+        self._faults = Faults()
+        self._spares = Spares(directory / "spares")
+        # What is left out because HAProxy refuses it (NodeDescription.door_faults).
+        self.faults: dict[str, str] = {}
+        # The model's state until it changes, and the last configuration with what it was made of: most rounds only
+        # check that the process runs.
+        self._state: State | None = None
+        self._made: tuple[tuple[State, tuple[int, ...]], Configuration] | None = None
+        self._has_complete_set = False
+        self._is_open = False
+        # Forwarded ports. One that a program of the node listens on is left to it.
+        self._ports: set[int] = set()
+        # HAProxy's backend → its route's host and path.
+        self._routes: dict[str, str] = {}
+        self._rounds = 0
+        self._reconciling = False
+        self._round_ended = asyncio.Condition()
+        # Why requests are not answered here, for users; without a route, why they would not be.
+        self.trouble = "" if installed() else MISSING
+        self._logged = ""
+        self._has_routes = False
+
+    def restore(self) -> None:
+        """Keep an earlier worker's HAProxy reachable until `run` adopts or replaces it."""
+        with suppress(OSError, ValueError):
+            self._ports = set(map(int, self._ports_file.read_text().split()))
+            self._is_open = True
+            self._network.keep_forwarding(self._ports)
+
+    @property
+    def _ports_file(self) -> Path:
+        return self._proxy.directory / "ports"
+
+    def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
+        """Take over routes, peers and certificates (other kinds are skipped). `complete` replaces all known ones."""
+        self._has_complete_set |= complete
+        if self._model.apply(changes, complete):
+            self._state = None
+            self._wake.set()
+
+    async def applied(self) -> None:
+        """Wait until no new request reaches what `apply` has withdrawn, or until that has failed."""
+        if not self._wake.is_set() and not self._reconciling:
+            return
+        wanted = self._rounds + self._reconciling + self._wake.is_set()
+        async with self._round_ended:
+            await self._round_ended.wait_for(lambda: self._rounds >= wanted)
+
+    async def run(self) -> None:
+        """Runs until cancelled; HAProxy outlives it."""
+        try:
+            await self._reconcile_always()
+        finally:
+            self.sleepers.close()
+            self._probes.close()
+            self._relay.close()
+
+    async def check_proxy(self) -> None:
+        """Report an HAProxy that runs but does not answer. Runs until cancelled."""
+        await check_proxy(self._network.inside, self._serving_process)
+
+    def _serving_process(self) -> int:
+        return self._proxy.pid if self._has_routes and self._proxy.pid and not self.trouble else 0
+
+    async def _reconcile_always(self) -> None:
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(
+                    _CHECK_SECONDS if self._is_open else _INSTALL_CHECK_SECONDS if self.trouble else None
+                ):
+                    await self._wake.wait()
+            self._reconciling = True
+            self._wake.clear()
+            problem = "" if self._has_complete_set else self.trouble
+            try:
+                await self._reconcile()
+            except (HAProxyError, OSError) as error:
+                problem = str(error)
+            finally:
+                self._reconciling = False
+                self._rounds += 1
+                async with self._round_ended:
+                    self._round_ended.notify_all()
+            self._report(problem)
+
+    @property
+    def metrics(self) -> ProxyMetrics:
+        """For Prometheus."""
+        return ProxyMetrics(lambda: statistics(self._proxy.directory / "admin"), lambda: self._routes)
+
+    async def _reconcile(self) -> None:
+        # Until the managers' complete set arrives, the earlier worker's HAProxy keeps its configuration.
+        if not self._has_complete_set:
+            return
+        state = self._state = self._state or self._spares.assign(self._model.state())
+        self._has_routes = bool(state.targets)
+        self.traffic.take(state.targets)
+        await self._maintain_log(state)
+        if not state.targets:
+            await self.sleepers.take((), 0)
+            self._relay.close()
+            self._probes.watch(())
+            self._set_faults({})
+            if self._is_open:
+                await self._network.forward_ports(())
+                await self._proxy.end()
+                self._is_open = False
+                self._ports.clear()
+            if installed() is None:
+                raise HAProxyError(MISSING)
+            return
+        if installed() is None:
+            raise HAProxyError(MISSING)
+        self._is_open = True
+        self._routes = {one.backend: one.place for one in state.targets}
+        self._ports |= {port for port in PORTS if port not in self._ports and self._network.is_free(port)}
+        place = await self._network.forward_ports(self._ports)
+        if place is None:
+            raise HAProxyError("the ingress network has not arrived on this node yet")
+        await self.sleepers.take(state.targets, place.inode)
+        dashboard = next((one.route.port for one in state.targets if one.service_id == DASHBOARD), 0)
+        await self._relay.take(dashboard, place.inode)
+        self._probes.watch(place for target in state.targets if target.sleep_after for place in target.endpoints)
+        state = replace(state, targets=tuple(map(self._only_listening, state.targets)))
+        state = replace(state, time=last_change(state.certificates, wall_time()))
+        try:
+            await self._serve(state, place)
+        except HAProxyError:
+            if not await self._faults.search(self._faults.without(state), self._refusal):
+                raise
+            await self._serve(state, place)
+        self._ports_file.write_text(" ".join(map(str, sorted(self._ports))))
+        await self._proxy.remove_idle()
+        for port in PORTS:
+            if port not in self._ports:
+                program = holder(port) or "another program"
+                raise HAProxyError(
+                    f"port {port} of the node belongs to {program}: stop it, or publish the service otherwise"
+                )
+
+    async def _serve(self, state: State, place: IngressNamespace) -> None:
+        """Run HAProxy for the state, without the known faults. Raises HAProxyError, OSError."""
+        source = self._faults.without(state), place.versions
+        self._set_faults(self._faults.found | ({DASHBOARD: "no manager serves it"} if self._relay.is_cut_off else {}))
+        if self._made is None or self._made[0] != source:
+            self._made = source, self._configure(*source)
+        wanted = self._made[1]
+        await self._proxy.restore(wanted)
+        if self._proxy.alive and not self._proxy.is_in(place.inode):
+            await self._proxy.end()
+            self._spares.save()
+        await self._proxy.apply(wanted)
+
+    def _configure(self, state: State, versions: tuple[int, ...]) -> Configuration:
+        """Raises HAProxyError."""
+        if self._made is not None:
+            (before, former_versions), made = self._made
+            if former_versions == versions and (updated := with_other_tasks(made, before, state)):
+                return updated
+        self._spares.save()
+        return _configuration(state, self._proxy.directory, versions)
+
+    async def _refusal(self, state: State) -> str:
+        directory = self._proxy.directory / "check"
+        try:
+            return await refusal(_configuration(state, directory, (4,)), directory)
+        except HAProxyError as error:
+            return str(error)
+
+    def _set_faults(self, faults: dict[str, str]) -> None:
+        if faults != self.faults:
+            for what in faults.keys() - self.faults.keys():
+                _log.warning("the front door leaves something out", what=what, reason=faults[what])
+            self.faults = faults
+            self._on_change()
+
+    def _only_listening(self, target: Target) -> Target:
+        """A sleeping service's target with only the tasks that listen: requests may wait for the others."""
+        if not target.sleep_after:
+            return target
+        there = {place.task_id for place in target.endpoints & self._probes.listening}
+        return replace(target, tasks={task_id: at for task_id, at in target.tasks.items() if task_id in there})
+
+    async def _maintain_log(self, state: State) -> None:
+        logged: dict[str, set[str]] = {}
+        for one in state.targets:
+            if not one.is_simple and one.route.access_log:
+                logged.setdefault(one.service_id, set()).add(one.backend)
+        if logged != self.logged:
+            self.logged = logged
+            self.on_logs_change()
+        # Requests are answered even if the log fails.
+        with suppress(OSError):
+            if not logged and not self._log_is_clear:
+                await asyncio.to_thread(self.access_log.clear)
+            elif self.access_log.is_full:
+                await asyncio.to_thread(self.access_log.rotate)
+        self._log_is_clear = not logged
+
+    def _report(self, problem: str) -> None:
+        if problem != self.trouble:
+            self.trouble = problem
+            self._on_change()
+        # Without a route it is no problem yet: managers report it when a route is created.
+        logged = problem if self._has_routes else ""
+        if logged != self._logged:
+            self._logged = logged
+            (_log.warning if logged else _log.info)("front door", trouble=logged)
+
+
+def _configuration(state: State, directory: Path, versions: tuple[int, ...]) -> Configuration:
+    """Raises HAProxyError, also for a value that managers of another release let pass."""
+    try:
+        return configuration(state, directory, owner(), versions)
+    except ValueError as error:
+        raise HAProxyError(f"no configuration for haproxy: {error}") from None

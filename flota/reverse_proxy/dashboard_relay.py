@@ -1,0 +1,180 @@
+"""Passes the dashboard's requests from HAProxy on to a manager that answers, over mutual TLS.
+
+HAProxy's namespace has no way to the managers, and its user must not read the node's key. So it connects to a socket
+of the worker. The node's certificate makes the dashboard believe the client's address in the request.
+"""
+
+import asyncio
+import socket
+import ssl
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+
+from flota.base import conditions
+from flota.base.conditions import RETRY_TTL, Code
+from flota.reverse_proxy.wake_probe import MakeSocket
+from flota.rpc.channels import MANAGER_NAME
+from flota.v1.reverse_proxy import IS_CURRENT
+
+_log = structlog.get_logger("door")
+# An abstract name in HAProxy's namespace.
+RELAY = "flota-dashboard"
+MAX_CONNECTIONS = 256
+# Seconds for connecting to one manager, TLS included.
+_TIMEOUT = 3.0
+# Seconds between searches for a better manager, while the one that answers is cut off from the quorum.
+_SEARCH_PAUSE = 3.0
+# A manager that lost power is noticed after about ten seconds, also on an idle stream.
+_KEEPALIVE = ((socket.TCP_KEEPIDLE, 4), (socket.TCP_KEEPINTVL, 2), (socket.TCP_USER_TIMEOUT, 10_000))
+_NOBODY = b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\nno manager serves the dashboard\n"
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class Relay:
+    """`take` the dashboard's port as it changes; `close` at the end."""
+
+    def __init__(self, inside: MakeSocket, identity: Path, managers: Callable[[], Sequence[str]]) -> None:
+        """`identity` has the node's PEM files; `managers` gives HOST:PORT of each, in the same order on all nodes."""
+        self._inside, self._identity, self._managers = inside, identity, managers
+        self._port = 0
+        self._listening: tuple[int, asyncio.Server] | None = None
+        self._connections: set[asyncio.Task[None]] = set()
+        self._context: tuple[int, ssl.SSLContext] | None = None
+        # The host that answered last: a page's updates and messages come from one manager as long as it lives.
+        self._good = ""
+        self._next_search = 0.0
+        # Whether the last attempt reached no manager.
+        self.is_cut_off = False
+        self._retry: asyncio.Task[None] | None = None
+
+    async def take(self, port: int, namespace: int) -> None:
+        """`port` is the managers', 0 for none; `namespace` is HAProxy's."""
+        self._port = port
+        if self._listening is not None and (not port or self._listening[0] != namespace):
+            self.close()
+        if port and self._listening is None:
+            try:
+                server = await asyncio.start_unix_server(self._accept, sock=await self._inside(_listener))
+            except OSError as error:
+                # The other routes do not need it; the next round retries.
+                _log.warning("requests do not reach the dashboard yet", reason=str(error))
+                conditions.report(Code.COMPONENT_FAILING, "the dashboard's route", str(error), ttl=RETRY_TTL)
+                return
+            self._listening = namespace, server
+        if self.is_cut_off and (self._retry is None or self._retry.done()):
+            self._retry = self._start(self._try_again())
+
+    def close(self) -> None:
+        """End the socket and its connections."""
+        if self._listening is not None:
+            self._listening[1].close()
+            self._listening = None
+        self.is_cut_off = False
+        for connection in self._connections:
+            connection.cancel()
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._start(self._relay((reader, writer))).add_done_callback(lambda _: writer.close())
+
+    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name="dashboard relay")
+        self._connections.add(task)
+        task.add_done_callback(self._connections.discard)
+        return task
+
+    async def _relay(self, near: Streams) -> None:
+        far = await self._connect()
+        if far is None:
+            near[1].write(_NOBODY)
+            return
+        copies = [asyncio.create_task(_copy(near[0], far[1])), asyncio.create_task(_copy(far[0], near[1]))]
+        try:
+            await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for copy in copies:
+                copy.cancel()
+            far[1].transport.abort()
+
+    async def _connect(self) -> Streams | None:
+        good = self._good
+        for host in sorted(self._hosts(), key=lambda one: one != good):
+            if (far := await self._open(host)) is None:
+                continue
+            self.is_cut_off = False
+            if host != good:
+                self._good = host
+            if not _is_current(far) and time.monotonic() >= self._next_search:
+                self._next_search = time.monotonic() + _SEARCH_PAUSE
+                self._start(self._search(host))
+            return far
+        self.is_cut_off = True
+        return None
+
+    async def _try_again(self) -> None:
+        """So that the report ends without another visitor."""
+        if (far := await self._connect()) is not None:
+            far[1].transport.abort()
+
+    async def _search(self, outdated: str) -> None:
+        """Prefer a manager that has the quorum. Beside the requests: if none has it, they must not wait for that."""
+        for host in self._hosts():
+            if host != outdated and (far := await self._open(host)) is not None:
+                is_current = _is_current(far)
+                far[1].transport.abort()
+                if is_current:
+                    self._good = host
+                    return
+
+    def _hosts(self) -> list[str]:
+        return list(dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in self._managers()))
+
+    async def _open(self, host: str) -> Streams | None:
+        try:
+            async with asyncio.timeout(_TIMEOUT):
+                far = await asyncio.open_connection(host, self._port, ssl=self._tls(), server_hostname=MANAGER_NAME)
+            raw = far[1].get_extra_info("socket")
+            raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in _KEEPALIVE:
+                raw.setsockopt(socket.IPPROTO_TCP, option, value)
+        except OSError as error:
+            _log.debug("a manager does not serve the dashboard", host=host, reason=str(error))
+            return None
+        return far
+
+    def _tls(self) -> ssl.SSLContext:
+        """For the node's current certificate. Raises OSError."""
+        stamp = (self._identity / "cert.pem").stat().st_mtime_ns
+        if self._context is None or self._context[0] != stamp:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.load_verify_locations(self._identity / "root.pem")
+            context.load_cert_chain(self._identity / "cert.pem", self._identity / "key.pem")
+            context.set_alpn_protocols([IS_CURRENT])
+            self._context = stamp, context
+        return self._context[1]
+
+
+def _is_current(far: Streams) -> bool:
+    return bool(far[1].get_extra_info("ssl_object").selected_alpn_protocol() == IS_CURRENT)
+
+
+def _listener() -> socket.socket:
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        # HAProxy pads abstract names to the maximum length.
+        listener.bind(f"\0{RELAY}".encode().ljust(108, b"\0"))
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with suppress(OSError):
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+            await writer.drain()

@@ -1,0 +1,78 @@
+"""A process of HAProxy that another one has replaced, while visitors still have connections to it.
+
+It takes no new ones, and closes each after one more answer. That answer must come from a running task, so the process
+still gets changes of tasks. In a soft stop HAProxy would refuse that ("Proxy is disabled"), so only its frontend
+is shut down (management.txt, 9.3, version 2.6), and the process ends when the last visitor has gone.
+"""
+
+import asyncio
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from flota.reverse_proxy.admin import AdminConnection, HAProxyError, parse_process_id
+from flota.reverse_proxy.frontends import ASKING
+from flota.reverse_proxy.servers import Server, Servers
+
+# Seconds until the remaining connections are closed; `hard-stop-after` in configuration.py is the same.
+_LONGEST = 3600.0
+_ALREADY = "Frontend was already shut down."
+
+
+class ReplacedProcess:
+    """The process behind `socket`, which no other process has. It runs until it is signalled."""
+
+    def __init__(
+        self, pid: int, socket: Path, line: AdminConnection, servers: Servers, backends: Iterable[str]
+    ) -> None:
+        self.pid = pid
+        self.socket = socket
+        self._line = line
+        self._servers = servers
+        self._backends = set(backends)
+        self._until = asyncio.get_running_loop().time() + _LONGEST
+
+    @classmethod
+    async def open(cls, socket: Path) -> "ReplacedProcess":
+        """Reads its servers from the process: an earlier worker may have changed them. Raises HAProxyError."""
+        line = await AdminConnection.open(socket)
+        try:
+            pid = parse_process_id(await line.ask("show info"))
+            _, *backends = (await line.ask("show backend")).splitlines()
+            return cls(pid, socket, line, await Servers.of(line.ask), backends)
+        except BaseException:
+            line.close()
+            raise
+
+    async def shut_frontend(self) -> None:
+        """Have it take no new connections. Raises HAProxyError."""
+        _, *rows = (await self._line.ask("show stat -1 1 -1")).splitlines()
+        # One that is shut down already is not listed.
+        for name in (name for row in rows if (name := row.partition(",")[0]) != ASKING):
+            if (said := await self._line.ask(f"shutdown frontend {name}")) not in ("", _ALREADY):
+                raise HAProxyError(f"haproxy did not shut its frontend down: {said}")
+
+    async def change(self, wanted: Mapping[Server, str]) -> None:
+        """Set the servers of the backends that it was started with. Raises HAProxyError.
+
+        A backend that has another name now, as after a change of its rule, keeps those of its tasks that still serve.
+        """
+        backends, tasks = {backend for backend, _ in wanted}, {task for _, task in wanted}
+        renamed = {
+            one: words for one, words in self._servers.known.items() if one[0] not in backends and one[1] in tasks
+        }
+        await self._servers.change(renamed | {one: words for one, words in wanted.items() if one[0] in self._backends})
+
+    async def has_connections(self) -> bool:
+        """Whether clients are connected to it, and it is not overdue. Raises HAProxyError."""
+        found = re.search(r"^CurrConns: (\d+)$", await self._line.ask("show info"), re.MULTILINE)
+        return found is not None and int(found[1]) > 0 and not self.is_overdue
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the remaining connections are to be closed."""
+        return asyncio.get_running_loop().time() >= self._until
+
+    def close(self) -> None:
+        """Close the connection to it."""
+        self._line.close()

@@ -1,0 +1,91 @@
+"""The files beside HAProxy's configuration. They hold users' text, so that none of it becomes HAProxy's syntax. Pure.
+
+Formats: configuration.txt, 7.1 (patterns) and 7.3.1 (`map`), version 2.6.
+"""
+
+import hashlib
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from urllib.parse import quote
+
+from flota.v1.route_patterns import translate
+
+# Files with these endings are named by their content, or by an object's id; those of former configurations are deleted.
+TRANSIENT = (".list", ".html", ".pem")
+# The ending of maps to which entries can be added at run time (runtime_updates.py).
+GROWING = ".map"
+# A regular expression gets this many steps for a request, so that it cannot stall others.
+_STEPS = 200_000
+_UNESCAPED = "!\"$&'()*,/:;<=>@[]^`{|}"
+
+
+class Files:
+    """Collects the files of one configuration."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.contents: dict[str, bytes] = {}
+        # Lua scripts that are used.
+        self.scripts: set[str] = set()
+        self._texts: dict[str, str] = {}
+        self._settings: dict[str, str] = {}
+
+    def put(self, content: bytes, ending: str) -> str:
+        """The path of a file with this content."""
+        name = digest(content) + ending
+        self.contents[name] = content
+        return f"{self.directory}/{name}"
+
+    def lines(self, lines: Iterable[str]) -> str:
+        """The path of a file of patterns."""
+        return self.put("".join(f"{line}\n" for line in lines).encode(), ".list")
+
+    def map(self, entries: Mapping[str, object]) -> str:
+        """The path of a map; keys are single words."""
+        return self.lines(f"{key} {value}" for key, value in entries.items())
+
+    def growing_map(self, name: str, entries: Mapping[str, object]) -> str:
+        """The path of a map that keeps its name when it gets more entries. Their order must not matter."""
+        self.contents[name + GROWING] = "".join(f"{key} {value}\n" for key, value in entries.items()).encode()
+        return f"{self.directory}/{name}{GROWING}"
+
+    def text(self, text: str) -> str:
+        """A log format that gives this text."""
+        key = digest(text.encode())
+        self._texts[key] = quote(text, safe=_UNESCAPED)
+        return f"%[str({key}),map_str({self.directory}/texts),url_dec]"
+
+    def settings(self, script: str, fields: Mapping[str, Iterable[str]]) -> str:
+        """The key under which a script finds these lists in SETTINGS (settings.lua)."""
+        rows = [f"{quote(name, safe='')} {quote(value, safe='')}" for name, all in fields.items() for value in all]
+        key = digest("\n".join(rows).encode())
+        self._settings[key] = "".join(f"{key} {row}\n" for row in rows)
+        self.scripts.add(script)
+        return key
+
+    def finish(self) -> dict[str, bytes]:
+        """Name → content."""
+        texts = "".join(f"{key} {text}\n" for key, text in self._texts.items())
+        return self.contents | {"texts": texts.encode(), "settings": "".join(self._settings.values()).encode()}
+
+
+def digest(content: bytes) -> str:
+    """A name for the content."""
+    return hashlib.sha256(content).hexdigest()[:24]
+
+
+def checker_socket(directory: Path) -> str:
+    """The abstract name of the password checker's socket, in HAProxy's network namespace."""
+    return f"flota-{digest(bytes(directory))[:8]}-passwords"
+
+
+def limited(pattern: str) -> str:
+    """A pattern that fails to match when it takes too long (pcre2pattern(3), "Setting match resource limits")."""
+    return f"(*LIMIT_MATCH={4 * _STEPS}){pattern}"
+
+
+def decidable(source: str) -> str:
+    """Matches every text for which a user's expression does not take too long. Other requests are refused: HAProxy
+    would take them for no match, and skip a guard.
+    """
+    return f"(*LIMIT_MATCH={_STEPS})^(?:(?=(?s:.*?){translate(source).text})|)"

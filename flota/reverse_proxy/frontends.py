@@ -1,0 +1,176 @@
+"""HAProxy's frontends: the way from ports 80 and 443 to a route's backend. Pure.
+
+Usually `door` listens on both ports. Two features put a TCP stage before it, which passes connections on through an
+abstract socket, with the client's address in the PROXY protocol:
+
+    edge-80, edge-443   with trusted proxies: their connections may begin with the PROXY protocol, or not
+    names               with routes by server name: those go to their tasks, or to `clear`, which ends TLS first
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from flota.reverse_proxy import access_log
+from flota.reverse_proxy.backend_rules import clients
+from flota.reverse_proxy.files import Files, digest
+from flota.reverse_proxy.model import State, Target
+from flota.reverse_proxy.route_lookup import Lookup
+from flota.v1.reverse_proxy import BY_SERVER_NAME, MAX_FORWARDED
+from flota.v1.route_order import resolution_of, router_order
+from flota.v1.routes_pb2 import HttpRoute, RouteStep
+
+# The frontend through which auth.lua reaches a backend. A replaced process keeps its own.
+ASKING = "ask"
+# The host and the client of the requests that check HAProxy itself (self_check.py).
+PROBE_HOST, PROBE_SOURCE = "probe.flota.invalid", "127.0.0.1"
+# How many trusted proxies may follow one another.
+_HOPS = 4
+_UNKNOWN = "0.0.0.0"
+# How both versions of the PROXY protocol begin.
+_PROXY_SIGNATURES = "50524f585920 0d0a0d0a000d"
+
+
+def section(title: str, lines: Collection[str]) -> str:
+    """A section of the configuration."""
+    return f"\n{title}\n" + "".join(f"    {line}\n" for line in lines)
+
+
+def inner_socket(files: Files, name: str) -> str:
+    """An address that only processes of HAProxy's network namespace reach."""
+    return f"abns@flota-{digest(bytes(files.directory))[:8]}-{name}"
+
+
+def frontends(state: State, targets: Mapping[str, Target], files: Files, versions: Collection[int]) -> str:
+    """`targets` by their backends' names; `versions`: IP versions to listen on."""
+    addresses = [("0.0.0.0", ""), *([("::", " v6only")] if 6 in versions else [])]
+    binds = {port: [f"bind {at}:{port}{only}" for at, only in addresses] for port in (80, 443)}
+    web = {name: one for name, one in targets.items() if one.route.protocol not in BY_SERVER_NAME}
+    tls = f"ssl crt-list {files.directory}/certificates strict-sni"
+    text = ""
+    if state.trusted_proxies:
+        for port in binds:
+            text += _edge(port, binds[port], clients(state.trusted_proxies, files), inner_socket(files, str(port)))
+            binds[port] = [f"bind {inner_socket(files, str(port))} accept-proxy"]
+    if len(web) < len(targets):
+        text += _names(binds[443], targets, files, tls)
+        binds[443] = [f"bind {inner_socket(files, 'https')} accept-proxy"]
+    lines = [*binds[80], *(f"{bind} {tls} alpn h2,http/1.1" for bind in binds[443])]
+    if any(target.route.access_log for target in web.values()):
+        lines += ["log stdout len 4096 format raw local0 info", f"log-format {access_log.LINE}"]
+        # Unless its route says otherwise.
+        lines += ["option dontlognull", "http-request set-log-level silent"]
+    lines.append(f"http-request return status 204 if {{ src {PROBE_SOURCE} }} {{ req.hdr(host) -m str {PROBE_HOST} }}")
+    if state.challenges:
+        answer = f"path,map({files.directory}/challenges)"
+        # The next request must not use this connection: a replaced process would answer it.
+        reply = f'return status 200 content-type text/plain hdr Connection close lf-string "%[{answer}]"'
+        lines.append(f"http-request {reply} if {{ {answer} -m found }}")
+    if state.trusted_proxies and any(one.HasField("forwarded") for one in _steps(web.values())):
+        lines += _entries(clients(state.trusted_proxies, files))
+    lines += _forwarded(state.trusted_proxies, files) + Lookup(web, files).lines()
+    return text + section("frontend door", [*lines, "use_backend %[var(txn.route)]", "default_backend nobody"])
+
+
+def asking(files: Files) -> str:
+    """See ASKING."""
+    return section(
+        f"frontend {ASKING}",
+        [
+            f'bind {inner_socket(files, ASKING)}"${{FLOTA_PROCESS}}"',
+            "http-request set-var(txn.route) req.fhdr(x-flota-backend)",
+            "http-request del-header x-flota-backend",
+            "use_backend %[var(txn.route)] if { var(txn.route) -m beg auth- }",
+        ],
+    )
+
+
+def _steps(targets: Iterable[Target]) -> Iterator[RouteStep]:
+    return (step for target in targets for step in target.route.resolution.steps)
+
+
+def _entries(trusted: str) -> list[str]:
+    """Keep what a trusted proxy says in X-Forwarded-For for allow lists with a strategy of their own
+    (backend_rules.py).
+    """
+    return [
+        f"http-request set-var(txn.entry{n}) req.hdr_ip(x-forwarded-for,-{n}) if {trusted}"
+        for n in range(1, MAX_FORWARDED + 1)
+    ]
+
+
+def _forwarded(trusted_proxies: Collection[str], files: Files) -> list[str]:
+    """Find the client, and tell the program. Behind proxies it is the last address that no trusted one has."""
+    lines = ['tcp-request session set-var-fmt(sess.client) "%[src]"']
+    client, scheme, port = "%[var(sess.client)]", "%[ssl_fc,iif(https,http)]", "%[dst_port]"
+    if trusted_proxies:
+        trusted = clients(trusted_proxies, files)
+        lines = [
+            "http-request set-var(txn.secure) ssl_fc",
+            "http-request set-var(txn.port) dst_port",
+            f"http-request set-var(txn.proxied) bool(1) if {trusted}",
+        ]
+        chain = "{ var(txn.proxied) -m found }"
+        for action in ("set-var(txn.secure) bool(1)", "set-var(txn.port) int(443)"):
+            lines.append(f"http-request {action} if {chain} {{ req.hdr(x-forwarded-proto,-1) -i https }}")
+        for hop in range(1, _HOPS + 1):
+            entry = f"req.hdr_ip(x-forwarded-for,-{hop})"
+            # A client whose address cannot be read must not pass for the proxy, which allow lists may have.
+            lines.append(
+                f"http-request set-src ipv4({_UNKNOWN}) if {chain} {{ req.hdr_cnt(x-forwarded-for) ge {hop} }}"
+            )
+            lines.append(f"http-request set-src {entry} if {chain}")
+            chain += f" {trusted.replace('src', entry, 1)}"
+        client, scheme, port = "%[src]", "%[var(txn.secure),iif(https,http)]", "%[var(txn.port)]"
+    return [
+        *lines,
+        f"http-request set-header X-Forwarded-For {client}",
+        f"http-request set-header X-Real-IP {client}",
+        "http-request set-header X-Forwarded-Host %[req.fhdr(host)]",
+        f"http-request set-header X-Forwarded-Port {port}",
+        f"http-request set-header X-Forwarded-Proto {scheme}",
+    ]
+
+
+def _edge(port: int, binds: list[str], trusted: str, inner: str) -> str:
+    lines = [
+        *binds,
+        "tcp-request inspect-delay 15s",
+        f"tcp-request content accept if !{trusted} || {{ req.len ge 6 }}",
+        "tcp-request content reject",
+        f"use_backend announced-{port} if {trusted} {{ req.payload(0,6) -m bin {_PROXY_SIGNATURES} }}",
+        f"default_backend direct-{port}",
+    ]
+    return (
+        section(f"frontend edge-{port} from raw", lines)
+        + section(f"backend announced-{port} from raw", [f"server inner {inner}"])
+        + section(f"backend direct-{port} from raw", [f"server inner {inner} send-proxy-v2"])
+    )
+
+
+def _names(binds: list[str], targets: Mapping[str, Target], files: Files, tls: str) -> str:
+    """As in Traefik, a host that has an HTTPS route keeps it."""
+    secure = {name: one.route for name, one in targets.items() if resolution_of(one.route).https}
+    by_name = {name: route for name, route in secure.items() if route.protocol in BY_SERVER_NAME}
+    best = {route.host: name for name, route in sorted(by_name.items(), key=lambda one: router_order(one[1]))[::-1]}
+    ended = {host: name for host, name in best.items() if by_name[name].protocol == HttpRoute.PROTOCOL_TCP}
+    web = {route.host for name, route in secure.items() if name not in by_name and route.host}
+    first = best | dict.fromkeys(ended, "to-clear") | dict.fromkeys(sorted(web), "to-https")
+
+    def choose(sample: str, backends: Mapping[str, str]) -> list[str]:
+        found = (f"{sample},lower,rtrim(.),{how}map_str({files.map(backends)})" for how in ("", "regsub(^[^.]*,*),"))
+        rules = [f"tcp-request content set-var(sess.route,ifnotexists) {one}" for one in found]
+        return [*rules, "use_backend %[var(sess.route)] if { var(sess.route) -m found }"]
+
+    # The first rule waits for the client's whole greeting.
+    wait = [
+        "tcp-request inspect-delay 15s",
+        "tcp-request content set-var(sess.tls) bool(1) if { req.ssl_hello_type 1 }",
+    ]
+    clear = f"bind {inner_socket(files, 'clear')} accept-proxy {tls}"
+    return (
+        section("frontend names from raw", [*binds, *wait, *choose("req.ssl_sni", first), "default_backend to-https"])
+        + section("frontend clear from raw", [clear, *choose("ssl_fc_sni", ended)])
+        + "".join(
+            section(f"backend to-{name} from raw", [f"server inner {inner_socket(files, name)} send-proxy-v2"])
+            for name in ("https", "clear")
+        )
+    )

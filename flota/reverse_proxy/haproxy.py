@@ -1,0 +1,427 @@
+"""HAProxy as a process of this node: started in the ingress network's namespace, replaced without a lost connection.
+
+A new process takes the listening sockets over from the one before it (`-x`), which ends when its connections have. It
+gets changes of tasks until then (draining_process.py). Processes outlive the worker, as containers do: the next worker
+adopts
+the newest if its configuration (in the file `running`) is the desired one, and replaces it otherwise.
+"""
+
+import asyncio
+import grp
+import json
+import os
+import pwd
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+import structlog
+
+from flota.base import blocking_programs, conditions
+from flota.base.conditions import RETRY_TTL, Code
+from flota.reverse_proxy.access_log import AccessLog
+from flota.reverse_proxy.admin import HAProxyError, ask, process_id, run_command
+from flota.reverse_proxy.configuration import Configuration
+from flota.reverse_proxy.draining_process import ReplacedProcess
+from flota.reverse_proxy.files import TRANSIENT, checker_socket
+from flota.reverse_proxy.runtime_updates import Command, additions, run_all
+from flota.reverse_proxy.servers import Servers
+
+_log = structlog.get_logger("door")
+PROGRAM = "haproxy"
+MISSING = "haproxy is not installed: apt-get install haproxy"
+# Timeout of a start, which takes some hundredths of a second.
+_LIMIT = 20.0
+_CHECK_SECONDS = 0.01
+# The password checker has this path in its command line, by which later workers find it.
+_CHECKER = "password-checker"
+
+# Runs a function on a thread that is in the namespace where the front door belongs.
+Inside = Callable[[Callable[[], "subprocess.Popen[bytes]"]], Awaitable["subprocess.Popen[bytes]"]]
+
+
+def installed() -> str | None:
+    """The program, if there is one."""
+    # Where Debian's package has it is not on everybody's PATH.
+    return shutil.which(PROGRAM, path=os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/sbin")))
+
+
+def owner() -> str:
+    """The user and group of HAProxy, as its configuration names them: Debian's for it, or nobody."""
+    for user, group in (("haproxy", "haproxy"), ("nobody", "nogroup")):
+        with suppress(KeyError):
+            pwd.getpwnam(user), grp.getgrnam(group)
+            return f"user {user}\n    group {group}"
+    return "uid 65534\n    gid 65534"
+
+
+class AdoptedProcess:
+    """A process that an earlier worker started, with the part of Popen's interface that is needed."""
+
+    def __init__(self, pid: int, configuration: Path) -> None:
+        self.pid = pid
+        self._configuration = configuration
+
+    def poll(self) -> int | None:
+        """None while it runs."""
+        return None if _runs_with(Path("/proc", str(self.pid)), self._configuration) else 0
+
+
+class Proxy:
+    """The newest process and its configuration. Files and sockets are in `directory`."""
+
+    def __init__(self, directory: Path, inside: Inside, access_log: AccessLog | None = None) -> None:
+        self.directory = directory
+        self._inside = inside
+        self._access_log = access_log or AccessLog(directory)
+        self._current: Configuration | None = None
+        # The newest is the last; the others end when their connections have.
+        self._processes: list[subprocess.Popen[bytes] | AdoptedProcess] = []
+        # The newest process's servers; and the replaced processes that still get changes.
+        self._servers = Servers(self._ask, {})
+        self._replaced: list[ReplacedProcess] = []
+        self._remembered, self._program = "", 0
+        self._checker: subprocess.Popen[bytes] | AdoptedProcess | None = None
+
+    @property
+    def alive(self) -> bool:
+        """Whether the newest process runs."""
+        self._processes = [one for one in self._processes if one.poll() is None or one is self._processes[-1]]
+        return self._current is not None and self._processes[-1].poll() is None
+
+    @property
+    def pid(self) -> int:
+        """Of the newest process; 0 = there was none."""
+        return self._processes[-1].pid if self._processes else 0
+
+    def is_in(self, namespace: int) -> bool:
+        """Whether it runs in the network namespace with this inode."""
+        try:
+            return os.stat(f"/proc/{self._processes[-1].pid}/ns/net").st_ino == namespace
+        except (OSError, IndexError):
+            return False
+
+    async def restore(self, wanted: Configuration) -> None:
+        """Adopt the process of an earlier worker if `wanted` needs no other one. Raises OSError."""
+        if self._processes:
+            return
+        await self._restore_replaced()
+        with suppress(ValueError, KeyError, FileNotFoundError, HAProxyError):
+            running = json.loads(self._state_file.read_text())
+            earlier = AdoptedProcess(running["pid"], self.directory / "haproxy.cfg")
+            if (running["digest"], running["program"]) != (wanted.digest, _version(installed())):
+                return
+            if await process_id(self._admin) != earlier.pid:
+                return
+            known = {(backend, one): words for backend, one, words in running["servers"]}
+            # The earlier worker may have changed its servers since.
+            for backend, server in known:
+                if server in wanted.servers.get(backend, ()):
+                    await run_command(self._ask, f"set server {backend}/{server} state ready")
+            self._servers = Servers(self._ask, known)
+            # End processes that cannot be updated.
+            told = {earlier.pid, *(replaced.pid for replaced in self._replaced)}
+            for pid in _processes_with(self.directory / "haproxy.cfg"):
+                if pid not in told:
+                    self._signal(pid, signal.SIGUSR1)
+            self._processes, self._current, self._program = [earlier], wanted, running["program"]
+
+    async def _restore_replaced(self) -> None:
+        """Adopt the replaced processes of an earlier worker that still have connections."""
+        known = {self._admin.resolve(), *(replaced.socket for replaced in self._replaced)}
+        for path in set(self.directory.glob("admin.*")) - known:
+            try:
+                await self._drain(await ReplacedProcess.open(path))
+            except HAProxyError:
+                # It has ended.
+                path.unlink()
+
+    async def apply(self, wanted: Configuration) -> None:
+        """Run HAProxy as `wanted`. Raises HAProxyError, OSError; the next call starts a new process then.
+
+        If a new process does not start, those that run still get the changes of tasks.
+        """
+        await self._reconcile_checker(wanted.checks_passwords)
+        if self.alive and wanted is self._current and not self._replaced:
+            return
+        current, self._current = self._current if self.alive else None, None
+        servers = {(backend, one): words for backend, all in wanted.servers.items() for one, words in all.items()}
+        try:
+            commands = additions(current, wanted, self.directory) if current is not None else None
+            if commands is None or any(self._servers.known.get(one, words) != words for one, words in servers.items()):
+                await self._start_or_update(wanted, servers)
+            else:
+                await self._servers.change(servers)
+                if commands and not await self._add(commands):
+                    await self._start_or_update(wanted, servers)
+        finally:
+            for replaced in list(self._replaced):
+                await self._update_replaced(replaced, servers)
+        self._current = wanted
+        self._save_state(wanted)
+
+    async def _add(self, commands: list[Command]) -> bool:
+        """Whether the newest process has taken them all. It refuses, for example, a certificate beyond its buffer."""
+        # The next worker must not adopt a process that has only some of them.
+        self._state_file.unlink(missing_ok=True)
+        self._remembered = ""
+        try:
+            await run_all(self._ask, commands)
+        except HAProxyError as error:
+            _log.info("starting a new haproxy", reason=str(error))
+            return False
+        return True
+
+    async def _reconcile_checker(self, is_needed: bool) -> None:
+        """Start, adopt or stop the password checker. Without it, routes with passwords refuse new logins."""
+        marker = self.directory / _CHECKER
+        if not is_needed:
+            if self._checker is not None and not self._replaced:
+                await self._stop_checker()
+        elif self._checker is None or self._checker.poll() is not None:
+            try:
+                found = [AdoptedProcess(pid, marker) for pid in _processes_with(marker)]
+                self._checker = found[0] if found else await self._inside(lambda: start_checker(self.directory))
+            except OSError as error:
+                # The other routes do not need it; the next round retries.
+                conditions.report(Code.COMPONENT_FAILING, "the password checker", str(error), ttl=RETRY_TTL)
+
+    async def _stop_checker(self) -> None:
+        checker, self._checker = self._checker, None
+        _kill_checkers(self.directory)
+        if isinstance(checker, subprocess.Popen):
+            checker.kill()
+            await asyncio.to_thread(checker.wait)
+
+    async def _start_or_update(self, wanted: Configuration, servers: dict[tuple[str, str], str]) -> None:
+        try:
+            await self._start(wanted)
+        except (HAProxyError, OSError):
+            with suppress(HAProxyError), closing(await ReplacedProcess.open(self._admin.resolve())) as running:
+                await running.change(servers)
+            raise
+        self._servers = Servers(self._ask, servers)
+
+    async def _update_replaced(self, replaced: ReplacedProcess, servers: dict[tuple[str, str], str]) -> None:
+        """Update its servers; end it when no client is connected, or it does not answer."""
+        with suppress(HAProxyError):
+            if await replaced.has_connections():
+                await replaced.change(servers)
+                return
+        self._end_replaced(replaced)
+
+    def _end_replaced(self, replaced: ReplacedProcess) -> None:
+        self._replaced.remove(replaced)
+        replaced.close()
+        replaced.socket.unlink(missing_ok=True)
+        self._signal(replaced.pid, signal.SIGTERM if replaced.is_overdue else signal.SIGUSR1)
+
+    def _signal(self, pid: int, number: int) -> None:
+        """Send a signal to a process, if it still is one of these."""
+        if _runs_with(Path("/proc", str(pid)), self.directory / "haproxy.cfg"):
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    async def remove_idle(self) -> None:
+        """Delete servers that get no requests and have no connections left. Raises HAProxyError."""
+        if self._servers.idle:
+            await self._servers.remove_idle()
+            if self._current is not None:
+                self._save_state(self._current)
+
+    async def end(self) -> None:
+        """Stop all processes: they take no new connections, and end with their last one."""
+        self._current = None
+        for replaced in self._replaced:
+            replaced.close()
+        self._replaced.clear()
+        await self._stop_checker()
+        await close(self.directory)
+
+    def _save_state(self, wanted: Configuration) -> None:
+        """Write down what the next worker needs to adopt the process."""
+        servers = [[*server, words] for server, words in sorted(self._servers.known.items())]
+        text = json.dumps({"pid": self.pid, "program": self._program, "digest": wanted.digest, "servers": servers})
+        if text != self._remembered:
+            self._state_file.write_text(text)
+            self._remembered = text
+
+    @property
+    def _state_file(self) -> Path:
+        return self.directory / "running"
+
+    @property
+    def _admin(self) -> Path:
+        return self.directory / "admin"
+
+    async def _ask(self, command: str) -> str:
+        return await ask(self._admin, command)
+
+    async def _start(self, wanted: Configuration) -> None:
+        """Start another process; the one before it takes no new connections once this one listens."""
+        program = installed()
+        if program is None:
+            raise HAProxyError(MISSING)
+        _write(wanted, self.directory)
+        command = [program, "-db", "-f", str(self.directory / "haproxy.cfg")]
+        answering = await _answering(self._admin)
+        command += ["-x", str(self._admin)] if answering else []
+        replaced: ReplacedProcess | None = None
+        if answering:
+            with suppress(HAProxyError):
+                replaced = await ReplacedProcess.open(self._admin.resolve())
+        told = {one.pid for one in (*self._replaced, *([replaced] if replaced else []))}
+        if others := [pid for pid in _processes_with(self.directory / "haproxy.cfg") if pid not in told]:
+            command += ["-sf", *map(str, others)]
+        try:
+            await self._run(program, command)
+        except BaseException:
+            if replaced:
+                replaced.close()
+            raise
+        if replaced:
+            await self._drain(replaced)
+
+    async def _drain(self, replaced: ReplacedProcess) -> None:
+        """Have a replaced process take no new connections; it still gets changes of its servers."""
+        self._replaced.append(replaced)
+        try:
+            await replaced.shut_frontend()
+        except HAProxyError:
+            self._end_replaced(replaced)
+
+    async def _run(self, program: str, command: list[str]) -> None:
+        """Start HAProxy, and make it the newest process once it answers. Raises HAProxyError."""
+        said = self.directory / "said"
+        # Each has a socket of its own: of the same name it would be one that both listen to.
+        admin = self.directory / f"admin{self._next}"
+        process = await self._inside(lambda: _run(command, said, self._access_log, self._next))
+        self._processes.append(process)
+        self._program = _version(program)
+        try:
+            async with asyncio.timeout(_LIMIT):
+                while await _answering(admin) != process.pid:
+                    if process.poll() is not None:
+                        raise HAProxyError(f"haproxy does not start: {_first_alert(said.read_text(errors='replace'))}")
+                    await asyncio.sleep(_CHECK_SECONDS)
+        except BaseException as error:
+            process.terminate()
+            if isinstance(error, TimeoutError):
+                raise HAProxyError("haproxy does not come to answer") from None
+            raise
+        (link := self.directory / "newest").unlink(missing_ok=True)
+        link.symlink_to(admin.name)
+        link.rename(self._admin)
+
+    @property
+    def _next(self) -> str:
+        """What the name of the next process's socket ends with."""
+        with suppress(OSError, ValueError):
+            return f".{int(os.readlink(self._admin).rpartition('.')[2]) + 1}"
+        return ".1"
+
+
+async def refusal(wanted: Configuration, directory: Path) -> str:
+    """Why HAProxy does not take a configuration whose files belong into `directory`; empty if it does."""
+    program = installed()
+    if program is None:
+        return MISSING
+    await asyncio.to_thread(_write, wanted, directory)
+    command = [program, "-c", "-f", str(directory / "haproxy.cfg")]
+    # HAProxy 3.0 misreads a line that names a variable which is not set.
+    env = os.environ | {"FLOTA_PROCESS": ".0"}
+    try:
+        done = await asyncio.to_thread(blocking_programs.run, command, timeout=_LIMIT, env=env)
+    except TimeoutError:
+        return f"haproxy takes more than {_LIMIT:g} seconds to read it"
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+    where = rf"(config : )?(parsing )?\[?{re.escape(str(directory))}/(haproxy.cfg:\d+\]\s*:?\s*)?"
+    return re.sub(where, "", _first_alert(done.errors))[:200] if done.code else ""
+
+
+def _write(wanted: Configuration, directory: Path) -> None:
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    files = {"haproxy.cfg": wanted.text().encode(), **wanted.files}
+    for file in directory.iterdir():
+        if file.suffix in TRANSIENT and file.name not in files:
+            file.unlink()
+    for name, content in files.items():
+        with open(os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as secret:
+            secret.write(content)
+
+
+async def _answering(admin: Path) -> int:
+    """The process id behind this socket; 0 = none."""
+    with suppress(HAProxyError):
+        return await process_id(admin)
+    return 0
+
+
+async def close(directory: Path) -> None:
+    """End the newest process that was started for `directory`, whoever started it, once its connections have ended."""
+    for process in _processes_with(directory / "haproxy.cfg"):
+        with suppress(ProcessLookupError):
+            os.kill(process, signal.SIGUSR1)
+    _kill_checkers(directory)
+    shutil.rmtree(directory, ignore_errors=True)
+
+
+def start_checker(directory: Path) -> "subprocess.Popen[bytes]":
+    """Start the password checker in this thread's network namespace. Its socket accepts connections at once."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        # HAProxy pads abstract names to the maximum length.
+        listener.bind(f"\0{checker_socket(directory)}".ljust(108, "\0"))
+        listener.listen(socket.SOMAXCONN)
+        return subprocess.Popen(
+            [sys.executable, "-m", "flota.reverse_proxy.password_checker", str(directory / _CHECKER)],
+            stdin=listener.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True,
+            cwd="/", env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+        )  # fmt: skip
+
+
+def _kill_checkers(directory: Path) -> None:
+    for process in _processes_with(directory / _CHECKER):
+        with suppress(ProcessLookupError):
+            os.kill(process, signal.SIGKILL)
+
+
+def _processes_with(configuration: Path) -> list[int]:
+    """All processes that were started with this file: only the newest may take connections.
+
+    (Containers and labs have processes of their own, for which the same path is another file.)
+    """
+    return [int(process.name) for process in Path("/proc").glob("[0-9]*") if _runs_with(process, configuration)]
+
+
+def _runs_with(process: Path, configuration: Path) -> bool:
+    with suppress(OSError):
+        words = (process / "cmdline").read_bytes().split(b"\0")
+        if os.fsencode(configuration) in words:
+            return os.readlink(process / "ns/pid") == os.readlink("/proc/self/ns/pid")
+    return False
+
+
+def _version(program: str | None) -> int:
+    """Changes when the program is replaced."""
+    return os.stat(program).st_mtime_ns if program is not None else 0
+
+
+def _run(command: list[str], said: Path, access_log: AccessLog, name: str) -> "subprocess.Popen[bytes]":
+    with open(said, "wb") as output, open(access_log.open(), "wb") as log:
+        return subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=output, start_new_session=True,
+            env=os.environ | {"FLOTA_PROCESS": name},
+        )  # fmt: skip
+
+
+def _first_alert(said: str) -> str:
+    lines = said.splitlines()
+    alerts = [line.partition(" : ")[2] or line for line in lines if "[ALERT]" in line]
+    return alerts[0] if alerts else lines[-1] if lines else "it said nothing"

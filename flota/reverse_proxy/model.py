@@ -1,0 +1,275 @@
+"""The front door's part of the node's assignments: routes, the tasks behind them, certificates. Pure.
+
+`apply` takes assignment changes and skips those of other kinds; a complete set replaces everything. `state` is the
+desired state.
+"""
+
+import copy
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from flota.reverse_proxy.files import digest
+from flota.reverse_proxy.wake_probe import Endpoint
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
+from flota.v1.objects_pb2 import Config, Secret
+from flota.v1.reverse_proxy import (
+    BY_SERVER_NAME,
+    CERTIFICATE,
+    CHALLENGE,
+    DASHBOARD,
+    LARGEST_PAGE,
+    PAGE,
+    PURPOSE,
+    USERS,
+    is_user,
+    place_of,
+    users_of,
+)
+from flota.v1.route_order import backend_port, resolution_of
+from flota.v1.routes_pb2 import HttpRoute, RouteStep
+
+# A user who cannot log in: no password has this hash.
+_LOCKED_USER = "nobody:$5$nobody$0000000000000000000000000000000000000000000"
+# The fields of a route that need no rules in its backend.
+_SIMPLE_FIELDS = frozenset({"host", "path", "port", "protocol", "plain", "resolution"})
+
+
+@dataclass(frozen=True)
+class Target:
+    """A route and the addresses of the ready tasks behind it, by their ids."""
+
+    service: str
+    route: HttpRoute
+    tasks: Mapping[str, str]
+    # Of a sleeping service: requests wait while it has no task.
+    service_id: str = ""
+    sleep_after: float = 0.0
+    # What visitors see when there is no answer: HTML.
+    page: bytes = b""
+    # Whether its requests are reported (traffic.py); those of `tasks` that are canaries, and their share together.
+    measured: bool = False
+    canaries: frozenset[str] = frozenset()
+    canary_percent: int = 0
+    # The spare backend that it was given, if any (spare_backends.py).
+    spare: str = ""
+
+    @cached_property
+    def place(self) -> str:
+        """Its route's host and path."""
+        return place_of(self.route)
+
+    @cached_property
+    def backend(self) -> str:
+        """The name of its backend in HAProxy."""
+        return self.spare or _backend_name(self.route, self.service)
+
+    @cached_property
+    def is_simple(self) -> bool:
+        """Whether it is an HTTP route without options: the backends of those have the same rules."""
+        route, resolution = self.route, resolution_of(self.route)
+        if resolution.steps or resolution.closed or self.sleep_after or self.page or self.canaries:
+            return False
+        is_web = route.protocol not in BY_SERVER_NAME and self.service_id != DASHBOARD
+        return is_web and _SIMPLE_FIELDS.issuperset(field.name for field, _ in route.ListFields())
+
+    @property
+    def endpoints(self) -> set[Endpoint]:
+        """Where its tasks should listen."""
+        port = backend_port(self.route)
+        return {Endpoint(task_id, address, port) for task_id, address in self.tasks.items() if port}
+
+
+@dataclass(frozen=True)
+class State:
+    """The desired state of the front door. `certificates` are PEM, key and all, by their secrets' ids."""
+
+    targets: tuple[Target, ...] = ()
+    certificates: Mapping[str, bytes] = field(default_factory=dict)
+    # ACME challenges: path → answer.
+    challenges: Mapping[str, str] = field(default_factory=dict)
+    # Services that routes ask about requests → the addresses of their ready tasks.
+    asked: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    trusted_proxies: tuple[str, ...] = ()
+    # The wall time by which each host's certificate is chosen; None = all are loaded, to check them.
+    time: float | None = None
+    # The names of backends that have no route yet.
+    spares: tuple[str, ...] = ()
+
+
+class Model:
+    """See the module's docstring."""
+
+    def __init__(self) -> None:
+        self._services: dict[str, NetworkService] = {}
+        # The targets of those of them that have not changed since the last state.
+        self._targets: dict[str, list[Target]] = {}
+        # The services that routes ask, with their networks.
+        self._asked: set[tuple[str, str]] = set()
+        # (network, service) → task → where it is; and (network, task) → service.
+        self._peers: dict[tuple[str, str], dict[str, NetworkPeer]] = {}
+        self._service_of: dict[tuple[str, str], str] = {}
+        # Secrets: what they are for, and their content.
+        self._secrets: dict[str, tuple[str, bytes]] = {}
+        # What routes name: lists of users and pages, by purpose and name; and those by the id of the secret or config.
+        self._named: dict[tuple[str, str], bytes] = {}
+        self._names: dict[str, tuple[str, str]] = {}
+
+    def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> bool:
+        """Apply changes; whether any of them may change the state."""
+        if complete:
+            self.__init__()  # type: ignore[misc]
+        concerned = complete
+        for change in changes:
+            removed = change.action == AssignmentChange.ACTION_REMOVE
+            match change.WhichOneof("item"):
+                case "service":
+                    concerned |= self._set_service(change.service, removed)
+                case "peer":
+                    concerned |= self._set_peer(change.peer, removed)
+                case "secret":
+                    concerned |= self._set_secret(change.secret, removed) or self._set_named(change.secret, removed)
+                case "config":
+                    concerned |= self._set_named(change.config, removed)
+        return concerned
+
+    def state(self) -> State:
+        """The desired state."""
+        for service_id in self._services.keys() - self._targets.keys():
+            self._targets[service_id] = self._targets_of(self._services[service_id])
+        targets = [target for service_id in self._services for target in self._targets[service_id]]
+        self._asked = {
+            (self._services[target.service_id].network_id, step.auth.service_id)
+            for target in targets
+            if not target.is_simple
+            for step in target.route.resolution.steps
+            if step.HasField("auth")
+        }
+        certificates = {id: data for id, (purpose, data) in self._secrets.items() if purpose == CERTIFICATE}
+        challenges = [data.decode().split(" ", 1) for purpose, data in self._secrets.values() if purpose == CHALLENGE]
+        proxies = {tuple(service.trusted_proxies) for service in self._services.values()}
+        return State(
+            tuple(sorted(targets, key=lambda one: (one.place, one.service))),
+            certificates,
+            dict(challenges),
+            {service_id: self._tasks(network_id, service_id) for network_id, service_id in self._asked},
+            # While a change is on its way, services have different lists: the shortest trusts least.
+            min(proxies, key=lambda one: (len(one), one), default=()),
+        )
+
+    def _targets_of(self, service: NetworkService) -> list[Target]:
+        return [
+            Target(
+                service.service_name,
+                self._with_users(route),
+                self._tasks(service.network_id, service.service_id) | self._canaries(service, route),
+                service.service_id,
+                service.sleep_after.ToNanoseconds() / 1e9,
+                self._page(route),
+                service.measured,
+                frozenset(self._canaries(service, route)),
+                service.canary_percent,
+            )
+            for route in service.routes
+        ]
+
+    def _page(self, route: HttpRoute) -> bytes:
+        """Earlier releases stored pages of any size."""
+        page = self._named.get((PAGE, route.error_page), b"")
+        return page if len(page) <= LARGEST_PAGE else b""
+
+    def _with_users(self, route: HttpRoute) -> HttpRoute:
+        """The route with the users of its secret; until that has arrived nobody can log in."""
+        if not route.users_secret and not any(step.password.users_secret for step in route.resolution.steps):
+            return route
+        whole = copy.deepcopy(route)
+        lists: list[HttpRoute | RouteStep.Password] = [whole, *(step.password for step in whole.resolution.steps)]
+        for one in lists:
+            if one.users_secret:
+                one.users.extend(filter(is_user, users_of(self._named.get((USERS, one.users_secret), b""))))
+                one.users.extend([] if one.users else [_LOCKED_USER])
+        return whole
+
+    def _set_named(self, thing: Secret | Config, removed: bool) -> bool:
+        former = self._names.pop(thing.id, None)
+        if former is not None:
+            self._named.pop(former, None)
+            self._targets.clear()
+        purpose = thing.spec.annotations.labels.get(PURPOSE, "")
+        if removed or purpose not in (USERS, PAGE):
+            return former is not None
+        self._names[thing.id] = name = purpose, thing.spec.annotations.name
+        self._named[name] = thing.spec.data
+        self._targets.clear()
+        return True
+
+    def _tasks(self, network_id: str, service_id: str) -> dict[str, str]:
+        there = self._peers.get((network_id, service_id), {})
+        found = {task_id: _address(peer) for task_id, peer in sorted(there.items()) if peer.ready}
+        return {task_id: address for task_id, address in found.items() if address}
+
+    def _canaries(self, service: NetworkService, route: HttpRoute) -> dict[str, str]:
+        """Only where requests can be counted."""
+        if not service.canary_percent or route.protocol in BY_SERVER_NAME:
+            return {}
+        there = self._peers.get((service.network_id, service.service_id), {})
+        return {task_id: _address(peer) for task_id, peer in sorted(there.items()) if peer.canary and _address(peer)}
+
+    def _set_service(self, service: NetworkService, removed: bool) -> bool:
+        known = self._services.get(service.service_id)
+        self._targets.pop(service.service_id, None)
+        if known is not None and known.network_id == service.network_id and (removed or not service.routes):
+            del self._services[service.service_id]
+            return True
+        if removed or not service.routes:
+            return False
+        self._services[service.service_id] = service
+        return known != service
+
+    def _set_peer(self, peer: NetworkPeer, removed: bool) -> bool:
+        """Peers of all services are kept: which of those have routes may be said later."""
+        key = peer.network_id, peer.task_id
+        if removed:
+            # A removal has only the keys.
+            of = peer.network_id, self._service_of.pop(key, "")
+            known = self._peers.get(of, {}).pop(peer.task_id, None)
+            if not self._peers.get(of):
+                self._peers.pop(of, None)
+            return known is not None and self._note_tasks(of)
+        self._service_of[key] = peer.service_id
+        self._peers.setdefault((peer.network_id, peer.service_id), {})[peer.task_id] = peer
+        return self._note_tasks((peer.network_id, peer.service_id))
+
+    def _note_tasks(self, of: tuple[str, str]) -> bool:
+        """The tasks of a service on a network have changed; whether routes lead to them."""
+        service = self._services.get(of[1])
+        if service is None or service.network_id != of[0]:
+            return of in self._asked
+        self._targets.pop(of[1], None)
+        return True
+
+    def _set_secret(self, secret: Secret, removed: bool) -> bool:
+        if removed:
+            return self._secrets.pop(secret.id, None) is not None
+        purpose = secret.spec.annotations.labels.get(PURPOSE, "")
+        if purpose not in (CERTIFICATE, CHALLENGE):
+            return False
+        self._secrets[secret.id] = purpose, secret.spec.data
+        return True
+
+
+def _backend_name(route: HttpRoute, service: str) -> str:
+    """Host and path with the characters that HAProxy allows, and their digest: `shop.example.com_api-1f3a9c`."""
+    place = place_of(route)
+    name = f"{re.sub('[^A-Za-z0-9.-]+', '_', place)[:60]}-{digest(place.encode())[:6]}"
+    if not route.HasField("router"):
+        return f"{name}-tcp" if route.protocol in BY_SERVER_NAME else name
+    # Routers may share a place, also those of several services.
+    rule = b"".join(condition.SerializeToString() for condition in route.router.conditions)
+    return name + digest(f"{service} {route.router.name} {route.protocol in BY_SERVER_NAME}".encode() + rule)[:10]
+
+
+def _address(peer: NetworkPeer) -> str:
+    """The task's IPv4 address, without the prefix length."""
+    return next((one.partition("/")[0] for one in peer.addresses if ":" not in one), "")

@@ -1,0 +1,105 @@
+"""The process that checks passwords for HAProxy, whose own threads must never compute a slow hash.
+
+Like HAProxy, it outlives the worker. Its standard input is the listening socket. passwords.lua sends one line for each
+connection, `SERVICE ROUTE CLIENT HASH HEX_PASSWORD`, and receives `correct`, `wrong`, or nothing. HAProxy of a later
+release may talk to this process, so the protocol must not change.
+"""
+
+import asyncio
+import hmac
+import os
+import resource
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from weakref import WeakValueDictionary
+
+from flota.base.fairness import FairLimiter
+from flota.reverse_proxy.password_hashes import matches
+
+# Checks that may wait for one route, and those of one client address among them.
+MAX_ROUTE_CHECKS, MAX_CLIENT_CHECKS = 128, 16
+# Seconds for which a verdict is remembered, and how many verdicts are.
+_VERDICT_TTL, _MAX_VERDICTS = 600.0, 10_000
+# Seconds that a check may wait for its turn.
+_QUEUE_TIMEOUT = 25.0
+_NOBODY, _NICENESS = 65534, 5
+
+
+class Checker:
+    """Computes one hash at a time for each route. A route's clients take turns, and so do services."""
+
+    def __init__(self, threads: int, compare: Callable[[bytes, bytes], bool] = matches) -> None:
+        self._compare = compare
+        self._threads = ThreadPoolExecutor(threads)
+        self._services = FairLimiter(threads, per_owner=max(1, threads - 1))
+        self._routes = WeakValueDictionary[str, FairLimiter]()
+        self._queued = Counter[tuple[str, str]]()
+        # Running and finished checks with their expiry, oldest first. Their keys do not reveal passwords.
+        self._checks: dict[bytes, tuple[float, asyncio.Task[bool | None]]] = {}
+        self._secret = os.urandom(32)
+
+    async def verdict(self, service: str, route: str, client: str, hashed: bytes, password: bytes) -> bool | None:
+        """Whether the password is correct; None if too many checks are waiting."""
+        key = hmac.digest(self._secret, b" ".join((route.encode(), hashed, password)), "sha256")
+        self._expire()
+        if key not in self._checks:
+            if self._queued[route, ""] >= MAX_ROUTE_CHECKS or self._queued[route, client] >= MAX_CLIENT_CHECKS:
+                return None
+            queues = Counter([(route, ""), (route, client)])
+            self._queued += queues
+            check = asyncio.create_task(self._check(service, route, client, partial(self._compare, password, hashed)))
+            check.add_done_callback(partial(self._finished, key, queues))
+            self._checks[key] = time.monotonic() + _VERDICT_TTL, check
+        return await asyncio.shield(self._checks[key][1])
+
+    async def _check(self, service: str, route: str, client: str, compare: Callable[[], bool]) -> bool | None:
+        clients = self._routes.setdefault(route, FairLimiter(1))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_QUEUE_TIMEOUT) as timeout, clients.slot(client), self._services.slot(service):
+                timeout.reschedule(None)
+                return await asyncio.get_running_loop().run_in_executor(self._threads, compare)
+        return None
+
+    def _finished(self, key: bytes, queues: Counter[tuple[str, str]], check: asyncio.Task[bool | None]) -> None:
+        self._queued -= queues
+        if check.cancelled() or check.exception() or check.result() is None:
+            self._checks.pop(key, None)
+
+    def _expire(self) -> None:
+        while self._checks:
+            oldest = next(iter(self._checks))
+            if len(self._checks) <= _MAX_VERDICTS and self._checks[oldest][0] > time.monotonic():
+                return
+            del self._checks[oldest]
+
+    async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve one connection."""
+        with closing(writer), suppress(OSError, ValueError):
+            async with asyncio.timeout(_QUEUE_TIMEOUT):
+                service, route, client, hashed, password = (await reader.readline()).decode().split(" ")
+            is_correct = await self.verdict(service, route, client, hashed.encode(), bytes.fromhex(password))
+            if is_correct is not None:
+                writer.write(b"correct\n" if is_correct else b"wrong\n")
+
+
+async def _serve() -> None:
+    checker = Checker(threads=max(2, (os.cpu_count() or 1) // 2))
+    server = await asyncio.start_unix_server(checker.answer, sock=socket.socket(fileno=0), backlog=socket.SOMAXCONN)
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+    with suppress(PermissionError):
+        os.setpriority(os.PRIO_PROCESS, 0, _NICENESS)
+    if os.geteuid() == 0:
+        os.setgroups([])
+        os.setgid(_NOBODY)
+        os.setuid(_NOBODY)
+    await server.serve_forever()
+
+
+if __name__ == "__main__":
+    asyncio.run(_serve())

@@ -1,0 +1,64 @@
+"""Certificates and map entries that a running HAProxy can be given (management.txt, 9.3, version 2.6).
+
+Only additions are made at run time. A change or a removal needs a new process.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from flota.reverse_proxy.admin import HAProxyError
+from flota.reverse_proxy.configuration import CERTIFICATES, Configuration
+from flota.reverse_proxy.files import GROWING
+from flota.reverse_proxy.route_lookup import PLACES
+
+
+class Command(NamedTuple):
+    """`success` is part of the answer to a command that has worked; if it is empty, so is that answer."""
+
+    line: str
+    payload: bytes = b""
+    success: str = ""
+
+
+def additions(old: Configuration, new: Configuration, directory: Path) -> list[Command] | None:
+    """The commands that make `new` of a process that has `old`, but for its servers; None if there are none such."""
+    if (old.head, old.backends) != (new.head, new.backends) or not old.files.keys() <= new.files.keys():
+        return None
+    added: dict[str, list[bytes]] = {}
+    for name, content in new.files.items():
+        before = old.files.get(name)
+        if content == before or (before is None and name.endswith(".pem")):
+            continue
+        if before is None or not (name == CERTIFICATES or name.endswith(GROWING)):
+            return None
+        had, lines = set(before.splitlines()), content.splitlines()
+        if not had.issubset(lines):
+            return None
+        added[name] = [line for line in lines if line not in had]
+    commands = list(_certificates(added.pop(CERTIFICATES, []), old.files[CERTIFICATES], new.files, directory))
+    # Requests find a route once it is in the map of places, so everything else about it comes first.
+    for name in sorted(added, key=lambda name: name == PLACES + GROWING):
+        commands += [Command(f"add map {directory / name}", line + b"\n") for line in added[name]]
+    return commands
+
+
+def _certificates(lines: list[bytes], listed: bytes, files: Mapping[str, bytes], directory: Path) -> Iterator[Command]:
+    """Add `lines` to a list of certificates that has `listed`."""
+    loaded = {line.partition(b" ")[0] for line in listed.splitlines()} if lines else set()
+    for line in lines:
+        if (file := line.partition(b" ")[0]) not in loaded:
+            loaded.add(file)
+            path = Path(file.decode())
+            yield Command(f"new ssl cert {path}", success="New empty certificate store")
+            yield Command(f"set ssl cert {path}", files[path.name], "Transaction created")
+            yield Command(f"commit ssl cert {path}", success="Success!")
+        yield Command(f"add ssl crt-list {directory / CERTIFICATES}", line + b"\n", "Success!")
+
+
+async def run_all(ask: Callable[[str], Awaitable[str]], commands: list[Command]) -> None:
+    """Raises HAProxyError, which names no payload: that may be a private key."""
+    for line, payload, success in commands:
+        answer = await ask(f"{line} <<\n{payload.decode()}" if payload else line)
+        if success not in answer or (answer and not success):
+            raise HAProxyError(f"haproxy did not take `{line}`")

@@ -1,0 +1,50 @@
+"""Checks that HAProxy answers requests, and reports a process that hangs as a node condition.
+
+HAProxy answers the request itself (frontends.py), so no route counts it and no service wakes. The request starts in
+HAProxy's namespace, where no published port can divert it. overlay/data_path probes the paths to and from there.
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable
+
+from flota.base import conditions
+from flota.base.conditions import Code
+from flota.reverse_proxy.frontends import PROBE_HOST, PROBE_SOURCE
+from flota.reverse_proxy.wake_probe import MakeSocket
+
+# Seconds between requests, and for an answer.
+INTERVAL, _TIMEOUT = 10.0, 5.0
+_REQUEST = f"GET / HTTP/1.1\r\nHost: {PROBE_HOST}\r\nConnection: close\r\n\r\n".encode()
+
+
+async def check_proxy(inside: MakeSocket, process_id: Callable[[], int]) -> None:
+    """Run until cancelled. `process_id` returns that of the HAProxy that should answer, or 0 if none should."""
+    try:
+        while True:
+            await asyncio.sleep(INTERVAL)
+            pid = process_id()
+            failure = await _failure(inside) if pid else ""
+            conditions.retain(Code.PROXY_DOWN, [str(pid)] if failure else [])
+            if failure:
+                # A failure that is not seen a second time is never listed.
+                conditions.report(Code.PROXY_DOWN, str(pid), failure, after=INTERVAL, ttl=3 * INTERVAL)
+    finally:
+        conditions.retain(Code.PROXY_DOWN)
+
+
+async def _failure(inside: MakeSocket) -> str:
+    """Why the request failed; empty if it was answered."""
+    loop = asyncio.get_running_loop()
+    try:
+        with await inside(lambda: socket.socket(socket.AF_INET)) as connection:
+            connection.setblocking(False)
+            async with asyncio.timeout(_TIMEOUT):
+                await loop.sock_connect(connection, (PROBE_SOURCE, 80))
+                await loop.sock_sendall(connection, _REQUEST)
+                answer = await loop.sock_recv(connection, 1024)
+    except TimeoutError:
+        return f"no answer within {_TIMEOUT:g} s"
+    except OSError as error:
+        return str(error)
+    return "" if answer.startswith(b"HTTP/") else "the connection was closed without an answer"

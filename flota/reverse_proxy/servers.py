@@ -1,0 +1,61 @@
+"""The servers (tasks) of a running HAProxy process, changed through its administration socket."""
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+
+from flota.reverse_proxy.admin import run_command
+
+# Its backend, and its name there.
+Server = tuple[str, str]
+# The server of a backend that leads to another frontend (frontends.py): it is no task.
+INNER = "inner"
+# The bit of `srv_admin_state` for `state maint` (management.txt, 9.3, version 2.6).
+_MAINTENANCE = 1
+# The defaults of a server in the configuration file. Without them, HAProxy 2.6 keeps no idle connections to a server
+# that is added at run time, and opens one for each request.
+_IDLE_POOL = "pool-max-conn -1 pool-purge-delay 5s"
+
+
+class Servers:
+    """`ask` gives the process a command, and returns its answer."""
+
+    def __init__(
+        self, ask: Callable[[str], Awaitable[str]], known: Mapping[Server, str], idle: Iterable[Server] = ()
+    ) -> None:
+        self._ask = ask
+        # Server → its address and options.
+        self.known = dict(known)
+        # Servers in maintenance: they get no new requests.
+        self.idle = set(idle)
+
+    @classmethod
+    async def of(cls, ask: Callable[[str], Awaitable[str]]) -> "Servers":
+        """The servers that the process reports. Raises HAProxyError."""
+        _, names, *lines = (await ask("show servers state")).splitlines() or ("", "")
+        rows = [dict(zip(names.removeprefix("# ").split(), line.split(), strict=False)) for line in lines]
+        rows = [row for row in rows if row["srv_name"] != INNER]
+        known = {(row["be_name"], row["srv_name"]): f"{row['srv_addr']}:{row['srv_port']}" for row in rows}
+        idle = [(row["be_name"], row["srv_name"]) for row in rows if int(row["srv_admin_state"]) & _MAINTENANCE]
+        return cls(ask, known, idle)
+
+    async def change(self, wanted: Mapping[Server, str]) -> None:
+        """Set the servers, new ones first, so that there is always one. Raises HAProxyError."""
+        for server in wanted.keys() - (self.known.keys() - self.idle):
+            if server not in self.known:
+                command = f"add server {'/'.join(server)} {wanted[server]} {_IDLE_POOL}"
+                await run_command(self._ask, command, "New server registered.")
+                self.known[server] = wanted[server]
+                self.idle.add(server)
+                # HAProxy 2.6 gives a server that is added at run time no cookie until this makes all anew.
+                await run_command(self._ask, f"enable dynamic-cookie backend {server[0]}")
+            await run_command(self._ask, f"set server {'/'.join(server)} state ready")
+            self.idle.discard(server)
+        for server in self.known.keys() - self.idle - wanted.keys():
+            await run_command(self._ask, f"set server {'/'.join(server)} state maint")
+            self.idle.add(server)
+
+    async def remove_idle(self) -> None:
+        """Delete servers that get no requests and have no connections left. Raises HAProxyError."""
+        for server in list(self.idle):
+            if "attached" not in await self._ask(f"del server {'/'.join(server)}"):
+                self.idle.discard(server)
+                del self.known[server]

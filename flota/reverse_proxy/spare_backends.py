@@ -1,0 +1,68 @@
+"""Spare backends, which let HAProxy take a new route without a new process.
+
+HAProxy cannot add a backend at run time, and a new process reads all routes and certificates again. So each process is
+started with some backends that have no route yet. A new route without options gets the next one, and keeps that name
+for as long as it exists.
+
+A name is never given twice: a replaced process would send the former route's requests to the tasks of the new one.
+"""
+
+import json
+import secrets
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from flota.base import small_files
+from flota.reverse_proxy.model import State, Target
+
+# A new process is needed after this many new routes.
+BATCH = 64
+
+
+class Spares:
+    """Gives spare backends to routes. `file` keeps their names for the next worker."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        # Spares are numbered within a series. A new series begins if the file is lost.
+        self._series, self._given = secrets.token_hex(4), 0
+        # A route's own backend name → its spare.
+        self._names: dict[str, str] = {}
+        with suppress(OSError, ValueError, KeyError):
+            stored = json.loads(file.read_bytes())
+            self._series, self._given, self._names = stored["series"], stored["given"], stored["names"]
+        # The last state's targets by their own backend names, as they came and as they were returned.
+        self._targets: dict[str, tuple[Target, Target]] = {}
+
+    def assign(self, state: State) -> State:
+        """The state with its spares. The routes of a first state need none, since a process starts with them."""
+        before, self._targets = self._targets, {}
+        names, targets = {}, []
+        for target in state.targets:
+            own = target.backend
+            if own in self._names:
+                names[own] = self._names[own]
+            elif before and own not in before and target.is_simple:
+                names[own] = self._name(self._given)
+                self._given += 1
+            if own in before and before[own][0] is target:
+                self._targets[own] = before[own]
+            else:
+                self._targets[own] = target, replace(target, spare=names[own]) if own in names else target
+            targets.append(self._targets[own][1])
+        self._names = names
+        free = map(self._name, range(self._given, (self._given // BATCH + 1) * BATCH))
+        return replace(state, targets=tuple(targets), spares=tuple(free))
+
+    def save(self) -> None:
+        """Write the file. Call it before HAProxy learns of the names."""
+        text = json.dumps({"series": self._series, "given": self._given, "names": self._names})
+        # Without the file the next worker starts a new process; with an outdated one it would give a name twice.
+        with suppress(OSError):
+            self._file.unlink(missing_ok=True)
+            self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            small_files.replace(self._file, text.encode())
+
+    def _name(self, number: int) -> str:
+        return f"route-{self._series}-{number}"

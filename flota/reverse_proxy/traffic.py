@@ -1,0 +1,144 @@
+"""Requests that the front door sent to the tasks of measured services, from HAProxy's statistics of its servers.
+
+The columns: management.txt, 9.1, version 2.6.
+"""
+
+import csv
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from flota.reverse_proxy.admin import HAProxyError, ask
+from flota.reverse_proxy.model import Target
+from flota.v1.load_pb2 import ReportLoadRequest
+from flota.v1.reverse_proxy import BY_SERVER_NAME
+from flota.v1.tasks_pb2 import RouteStats, StatsResponse
+
+_ANSWERS = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other")
+_LATENCY = re.compile(r"^(\S+) (\S+) ([0-9]+) ([0-9]+)$", re.MULTILINE)
+
+
+class Counters(NamedTuple):
+    """Of one server since it was added, and the mean seconds of its latest answers."""
+
+    arrived: int = 0
+    requests: int = 0
+    errors: int = 0
+    latency: float = 0.0
+
+
+def counters(statistics: str, backends: Iterable[str]) -> Iterator[tuple[tuple[str, str], Counters]]:
+    """By backend and task, from `show stat`."""
+    wanted = set(backends)
+    header, *lines = statistics.removeprefix("# ").splitlines() or [""]
+    for row in csv.DictReader([header, *(line for line in lines if line.partition(",")[0] in wanted)]):
+        retried, failed = _sum(row, "wretr", "wredis"), _sum(row, "econ", "eresp")
+        yield (
+            (row["pxname"], row["svname"]),
+            Counters(
+                arrived=_sum(row, "stot") - retried,
+                requests=_sum(row, *_ANSWERS) + retried + failed,
+                errors=_sum(row, "hrsp_5xx") + retried + failed,
+                latency=_sum(row, "rtime") / 1000,
+            ),
+        )
+
+
+def route_counters(statistics: str, targets: Iterable[Target]) -> list[RouteStats]:
+    """By service and route, from `show stat` of backends. Routers of labels may share a host and path."""
+    by_backend = {one.backend: one for one in targets}
+    found: dict[tuple[str, str], RouteStats] = {}
+    for row in csv.DictReader(statistics.removeprefix("# ").splitlines()):
+        if (target := by_backend.get(row["pxname"])) is not None and (requests := _sum(row, *_ANSWERS)):
+            key = target.service_id, target.place
+            stats = found.setdefault(key, RouteStats(service_id=key[0], route=key[1]))
+            stats.requests += requests
+            stats.errors += _sum(row, "hrsp_5xx")
+            stats.latency_seconds = max(stats.latency_seconds, _sum(row, "rtime") / 1000)
+    return list(found.values())
+
+
+def _sum(row: Mapping[str, str], *columns: str) -> int:
+    return sum(int(row[column] or 0) for column in columns)
+
+
+class Traffic:
+    """`take` the routes as they change, and `read` from time to time."""
+
+    def __init__(self, admin: Path, process: Callable[[], int]) -> None:
+        """`admin` is HAProxy's socket, `process` its newest process."""
+        self._admin, self._process = admin, process
+        self._targets: dict[str, Target] = {}
+        self._routed: list[Target] = []
+        # Canaries stay known as such for the reading after their removal.
+        self._canaries: set[str] = set()
+        # The last reading: its process, the backends that it covered, and their counters.
+        self._last: tuple[int, set[str], dict[tuple[str, str], Counters]] = 0, set(), {}
+        self.on_change: Callable[[], None] = lambda: None
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether any service is measured."""
+        return bool(self._targets)
+
+    def take(self, targets: Iterable[Target]) -> None:
+        """Set the current routes."""
+        self._routed = [one for one in targets if one.route.protocol not in BY_SERVER_NAME]
+        measured = (one for one in self._routed if one.measured)
+        self._targets = {one.backend: one for one in measured}
+        self._canaries.update(*(one.canaries for one in self._targets.values()))
+        if self._targets:
+            self.on_change()
+        else:
+            self._last = 0, set(), {}
+
+    async def read(self) -> list[ReportLoadRequest.Requests]:
+        """The requests since the last reading, of the services that had any."""
+        try:
+            process = self._process()
+            # Servers only.
+            answer = await ask(self._admin, "show stat -1 4 -1") if self._targets else ""
+            has_canaries = any(target.canaries for target in self._targets.values())
+            latencies = await ask(self._admin, "take latencies") if has_canaries else ""
+        except HAProxyError:
+            return []
+        # While one process takes over from another, the answer could be of either.
+        return self.count(process, answer, latencies) if process == self._process() else []
+
+    async def of_routes(self) -> StatsResponse:
+        """The counters of all routes that have had requests, measured or not; empty if HAProxy does not answer."""
+        process = self._process()
+        try:
+            # Backends only: they also count what no task has answered.
+            answer = await ask(self._admin, "show stat -1 2 -1") if self._routed else ""
+        except HAProxyError:
+            return StatsResponse()
+        if process != self._process():
+            return StatsResponse()
+        return StatsResponse(door_process=process, routes=route_counters(answer, self._routed))
+
+    def count(self, process: int, statistics: str, latencies: str = "") -> list[ReportLoadRequest.Requests]:
+        """The requests since the last call, from the answers to `show stat` and `take latencies` (latency.lua)."""
+        earlier_process, covered, earlier = self._last
+        now = dict(counters(statistics, self._targets))
+        found: dict[str, ReportLoadRequest.Requests] = {}
+        for (backend, task_id), new in now.items():
+            old = earlier.get((backend, task_id), Counters()) if process == earlier_process else Counters()
+            # A server that was removed and added again counts from zero.
+            old = Counters() if new.requests < old.requests or new.errors < old.errors else old
+            if backend in covered and (new.requests > old.requests or new.arrived > old.arrived):
+                service_id = self._targets[backend].service_id
+                of_service = found.setdefault(service_id, ReportLoadRequest.Requests(service_id=service_id))
+                of_service.arrived += max(0, new.arrived - old.arrived)
+                counts = of_service.canary if task_id in self._canaries else of_service.baseline
+                counts.requests += new.requests - old.requests
+                counts.errors += min(new.errors - old.errors, new.requests - old.requests)
+                counts.seconds += (new.requests - old.requests) * new.latency
+        for backend, task_id, bucket, count in _LATENCY.findall(latencies):
+            if backend in self._targets and (of_backend := found.get(self._targets[backend].service_id)):
+                counts = of_backend.canary if task_id in self._canaries else of_backend.baseline
+                counts.latencies[int(bucket)] += int(count)
+        self._last = process, set(self._targets), now
+        self._canaries &= {task_id for _, task_id in now}.union(*(one.canaries for one in self._targets.values()))
+        return list(found.values())

@@ -1,0 +1,57 @@
+"""Dry run: checks whether all of several changes would be accepted, before the first one is made."""
+
+import asyncio
+from functools import partial
+from typing import Any
+
+from flota.manager.control.base import ControlBase, spec_of
+from flota.manager.control.services import update_as_requested
+from flota.manager.operations import Operation, networks, secrets_and_configs, services
+from flota.manager.store import Transaction
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied
+from flota.v1.control_pb2 import CheckChangesRequest, CheckChangesResponse
+
+
+class Checking(ControlBase):
+    """Tries the calls that make networks, secrets, configs and services."""
+
+    async def CheckChanges(self, request: CheckChangesRequest, context: Any) -> CheckChangesResponse:
+        """Make the changes on a copy of the newest state that is then forgotten. Raises what the first one raises."""
+        tx = (await self._fresh()).trial()
+        with self._operations.begin(current_caller()) as op:
+            for change in request.changes:
+                word = change.WhichOneof("call")
+                if word is None:
+                    raise InvalidArgument("a change is of no kind that this manager knows: upgrade flota")
+                call = getattr(change, word)
+                try:
+                    await op.attempt(tx, partial(_try, op, word, call))
+                except FlotaError as error:
+                    if request.only_asks and isinstance(error, PermissionDenied):
+                        return CheckChangesResponse(denied=str(error))
+                    raise type(error)(f"{word.partition('_')[2]} {_name(call)}: {error}") from None
+                # A stack may be large, and this thread carries Raft's heartbeats. What changes meanwhile is seen.
+                await asyncio.sleep(0)
+        return CheckChangesResponse()
+
+
+def _try(op: Operation, word: str, call: Any, tx: Transaction) -> None:
+    match word:
+        case "create_network":
+            networks.create_network(tx, op, spec_of("network", call))
+        case "create_secret":
+            secrets_and_configs.create_file(tx, op, secrets_and_configs.SECRET, spec_of("secret", call), head_only=True)
+        case "create_config":
+            secrets_and_configs.create_file(tx, op, secrets_and_configs.CONFIG, spec_of("config", call), head_only=True)
+        case "create_service":
+            services.create_service(tx, op, spec_of("service", call))
+        case "update_service":
+            update_as_requested(tx, op, call)
+        case _:
+            services.remove_service(tx, op, call.service_id)
+
+
+def _name(call: Any) -> str:
+    name: str = call.spec.annotations.name if hasattr(call, "spec") else call.service_id
+    return name

@@ -1,0 +1,192 @@
+"""The leader's side of the talk with client.py, which runs as a separate process for each job."""
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import structlog
+
+from flota.base import programs
+from flota.manager.controllers.acme import dns_command, records
+from flota.manager.controllers.acme.settings import Settings
+from flota.manager.store import Store
+from flota.specs.constraints import node_fits
+from flota.v1.objects_pb2 import Secret
+from flota.v1.reverse_proxy import ACCOUNT, CHALLENGE, EAB, PURPOSE
+from flota.v1.types_pb2 import NodeState
+
+_log = structlog.get_logger("acme")
+_CLIENT = (sys.executable, "-P", "-m", "flota.manager.controllers.acme.client")
+# Seconds for an order, for any other job, for nodes to know what to answer, and for one node's answer.
+_ORDER_LIMIT, _LIMIT, _SPREAD, _ANSWER = 300.0, 60.0, 20.0, 2.0
+# A replaced HAProxy, which lacks the answer, shares the port for a moment: a node must be right so often in a row.
+_IN_A_ROW, _INTERVAL = 6, 0.1
+Message = dict[str, Any]
+
+
+@dataclass(eq=False)
+class Refused(Exception):
+    """A job has failed. `retry_after`: seconds that the server has asked for, 0 = none."""
+
+    why: str
+    retry_after: float = 0.0
+    # Whether the server would refuse other hosts, too.
+    for_all: bool = False
+
+
+def account_of(store: Store, settings: Settings) -> Secret | None:
+    """An account is bound for good, so each external account has its own."""
+    accounts = records.secrets_for(store, ACCOUNT)
+    key_id = settings.eab_key_id
+    return next((one for one in accounts if one.spec.annotations.labels.get(records.KEY_ID, "") == key_id), None)
+
+
+async def obtain(secrets: records.Secrets, settings: Settings, host: str, replaces: str) -> bytes:
+    """A new certificate with its chain and key. Raises Refused."""
+    job = _account_job(secrets.store, settings) | {
+        "host": host, "dns": bool(settings.dns_command), "profile": settings.profile, "replaces": replaces,
+    }  # fmt: skip
+    environment, presented = dict(settings.dns_environment), list[tuple[str, str]]()
+    try:
+        async with _client(job, _ORDER_LIMIT + (dns_command.LIMIT if settings.dns_command else 0)) as client:
+            async for message in _messages(client):
+                if "certificate" in message:
+                    return str(message["certificate"] + message["key"]).encode()
+                if "path" in message:
+                    await _publish(secrets, host, message["path"], message["answer"])
+                elif "record" in message:
+                    presented.append((message["record"], message["answer"]))
+                    if error := await dns_command.run(settings.dns_command, "present", *presented[-1], environment):
+                        raise Refused(error)
+                else:
+                    await _note_account(secrets, settings, message)
+                    continue
+                with suppress(BrokenPipeError):
+                    await client.write(b"ready\n")
+        raise Refused("the client ended without a word")
+    finally:
+        for record in presented:
+            if error := await dns_command.run(settings.dns_command, "cleanup", *record, environment):
+                _log.warning("a record stays in DNS", record=record[0], reason=error)
+
+
+async def update_contact(secrets: records.Secrets, settings: Settings) -> None:
+    """Tell the server the account's e-mail address. Raises Refused."""
+    async with _client(_account_job(secrets.store, settings), _LIMIT) as client:
+        async for message in _messages(client):
+            await _note_account(secrets, settings, message)
+            if "contact" in message:
+                return
+    raise Refused("the client ended without a word")
+
+
+async def advice(settings: Settings, ari_ids: list[str]) -> dict[str, Message]:
+    """The client's messages by certificate; some are missing after a failure."""
+    found = {}
+    job = {"server": settings.server, "server_root": settings.server_root, "advice": ari_ids}
+    try:
+        async with _client(job, _LIMIT) as client:
+            async for message in _messages(client):
+                found[message["advice"]] = message
+    except Refused as refused:
+        _log.warning("no advice on when to renew certificates", reason=refused.why)
+        if refused.retry_after:
+            return {one: {"retry_after": refused.retry_after} for one in ari_ids} | found
+    return found
+
+
+def _account_job(store: Store, settings: Settings) -> Message:
+    if settings.eab_secret and not settings.eab_key_id:
+        raise Refused(f"there is no secret {settings.eab_secret} with the label {PURPOSE}={EAB}")
+    account = account_of(store, settings) or Secret()
+    return {
+        "server": settings.server,
+        "server_root": settings.server_root,
+        "email": settings.email,
+        "account_key": account.spec.data.decode(),
+        "eab": [settings.eab_key_id, settings.eab_key] if settings.eab_key_id else None,
+    }
+
+
+async def _note_account(secrets: records.Secrets, settings: Settings, message: Message) -> None:
+    if "account_key" in message:
+        key, labels = message["account_key"].encode(), {PURPOSE: ACCOUNT, records.KEY_ID: settings.eab_key_id}
+        await secrets.put(None, records.ACCOUNT_NAME, key, labels)
+    elif (account := account_of(secrets.store, settings)) is not None:
+        await secrets.relabel(account, {records.CONTACT: settings.contact})
+
+
+@asynccontextmanager
+async def _client(job: Mapping[str, Any], limit: float) -> AsyncIterator[programs.Child]:
+    """Start the ACME client and send it a job. Raises Refused."""
+    try:
+        async with programs.spawn(_CLIENT, timeout=limit, stdin=programs.PIPE, stderr=programs.DEVNULL) as client:
+            await client.send(job)
+            yield client
+    except TimeoutError:
+        raise Refused(f"no result within {limit:.0f} s") from None
+    except OSError as error:
+        raise Refused(f"the ACME client does not start: {error}") from None
+
+
+async def _messages(client: programs.Child) -> AsyncIterator[Message]:
+    try:
+        while (message := await client.receive()) is not None:
+            if "error" in message:
+                raise Refused(message["error"], message["retry_after"], message["for_all"])
+            yield message
+    except (ValueError, programs.TooMuchOutput) as error:
+        raise Refused(f"the ACME client's answer cannot be read: {error}") from None
+
+
+async def _publish(secrets: records.Secrets, host: str, path: str, answer: str) -> None:
+    """Have the front doors answer the challenge. The loop removes its secret."""
+    content = f"{path} {answer}".encode()
+    await secrets.put(None, "acme-challenge", content, {PURPOSE: CHALLENGE})
+    await _until_answered(secrets.store, host, path, answer)
+
+
+async def _until_answered(store: Store, host: str, path: str, answer: str) -> None:
+    """Wait until all nodes answer the challenge, as the server may ask any of them, and once only. Not for ever."""
+    cluster = store.cluster
+    constraints = cluster.spec.front_door_constraints if cluster is not None else ()
+    unreachable = {
+        node.status.address: node.description.hostname
+        for node in store.nodes
+        if node.status.state == NodeState.NODE_STATE_READY
+        and not node.description.door_trouble
+        and node_fits(constraints, node)
+    }
+
+    async def watch(address: str) -> None:
+        right = 0
+        while right < _IN_A_ROW:
+            await asyncio.sleep(_INTERVAL)
+            right = right + 1 if (await _ask(address, host, path)).endswith(answer) else 0
+        del unreachable[address]
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_SPREAD):
+            await asyncio.gather(*map(watch, list(unreachable)))
+    if unreachable:
+        _log.warning("nodes do not answer the ACME server's question yet", nodes=sorted(unreachable.values()))
+
+
+async def _ask(address: str, host: str, path: str) -> str:
+    """What a node answers at port 80; empty if that is too long for the answer to a challenge."""
+    try:
+        async with asyncio.timeout(_ANSWER):
+            reader, writer = await asyncio.open_connection(address, 80)
+            try:
+                writer.write(f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
+                await reader.readexactly(4096)
+                return ""
+            except asyncio.IncompleteReadError as whole:
+                return whole.partial.decode(errors="replace").strip()
+            finally:
+                writer.close()
+    except (OSError, TimeoutError):
+        return ""

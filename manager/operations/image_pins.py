@@ -1,0 +1,89 @@
+"""Resolves tags to digests before a transaction begins, so that all nodes run the same image whenever they pull it."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from flota.manager.operations.registries import is_allowed
+from flota.manager.operations.registry_logins import login_for
+from flota.manager.store import Transaction
+from flota.rpc.errors import FlotaError, Unavailable
+from flota.v1.image_references import ImageReference
+from flota.v1.local_pb2 import GetSignaturesResponse, ResolveImageResponse
+from flota.v1.specs_pb2 import ServiceSpec
+
+# Seconds for one lookup.
+_TIMEOUT = 10.0
+_MAX_CONCURRENT = 4
+
+
+class Registry(Protocol):
+    """Asks the registry of an image. Both calls raise FlotaError."""
+
+    async def resolve(self, reference: str, registry_auth: str) -> ResolveImageResponse: ...
+
+    async def signatures(self, reference: str, registry_auth: str) -> GetSignaturesResponse: ...
+
+
+async def resolve(registry: Registry, image: str, login: str) -> ResolveImageResponse:
+    """The digest and platforms of an image. Raises FlotaError, also when the registry is silent."""
+    try:
+        async with asyncio.timeout(_TIMEOUT):
+            return await registry.resolve(image, login)
+    except TimeoutError:
+        raise Unavailable(f"its registry did not answer within {_TIMEOUT:g} s") from None
+
+
+async def pin_all(
+    tx: Transaction,
+    registry: Registry,
+    specs: Sequence[ServiceSpec],
+    logins: Mapping[str, str],
+    fallback: Mapping[str, ServiceSpec],
+) -> list[str]:
+    """Give each spec its image's digest and platforms; returns a warning for each image that cannot be resolved.
+
+    `logins` are by image, for the lookup only. `fallback` has, by service name, the spec whose digest stays when the
+    registry does not answer. Registries that the cluster does not allow are not asked.
+    """
+    wanted: dict[tuple[str, str], list[ServiceSpec]] = {}
+    for spec in specs:
+        image = spec.task.container.image
+        if _has_only_tag(image) and is_allowed(tx, image):
+            stored = tx.services.by_name(spec.annotations.name)
+            login = logins.get(image) or login_for(spec, stored.spec if stored is not None else None)
+            wanted.setdefault((image, login), []).append(spec)
+    turns = asyncio.Semaphore(_MAX_CONCURRENT)
+
+    async def pin(image: str, login: str) -> str:
+        try:
+            async with turns:
+                found = await resolve(registry, image, login)
+        except FlotaError as error:
+            for spec in wanted[image, login]:
+                if (before := fallback.get(spec.annotations.name)) is not None:
+                    spec.task.container.image = before.task.container.image
+                    if not spec.task.placement.platforms:
+                        spec.task.placement.platforms.extend(before.task.placement.platforms)
+            return (
+                f"image {image} could not be accessed on a registry to record its digest: each node will access it "
+                f"independently, possibly leading to different nodes running different versions of the image ({error})"
+            )
+        # An architecture may have several variants, which the scheduler does not distinguish.
+        platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
+        for spec in wanted[image, login]:
+            spec.task.container.image = f"{ImageReference.parse(image).tagged().familiar}@{found.digest}"
+            if not spec.task.placement.platforms:
+                spec.task.placement.platforms.extend(platforms)
+        return found.warning
+
+    warnings = await asyncio.gather(*(pin(image, login) for image, login in wanted))
+    return list(dict.fromkeys(filter(None, warnings)))
+
+
+def _has_only_tag(image: str) -> bool:
+    try:
+        return not ImageReference.parse(image).digest
+    except ValueError:
+        # Validation reports the name.
+        return False

@@ -1,0 +1,219 @@
+"""Create, relabel and remove secrets and configs, inside a transaction. A new content is a new object."""
+
+import secrets
+import string
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from flota.manager.access.fields import admin_fields
+from flota.manager.access.permissions import (
+    adopt,
+    check_annotations_change,
+    check_stack,
+    is_admin,
+    is_for_managers,
+    needs_role,
+    stack_of,
+)
+from flota.manager.access.webhooks import admit_webhook, check_webhook, is_webhook
+from flota.manager.controllers.acme.certificate_info import read
+from flota.manager.controllers.acme.settings import read_binding
+from flota.manager.operations.in_use import check_unused, uses_of
+from flota.manager.operations.lookup import find
+from flota.manager.operations.operation import Operation, check_version
+from flota.manager.operations.rules import check_annotations, check_file_head, check_file_spec
+from flota.manager.operations.stack_revisions import check_revision
+from flota.manager.store import Reader, Transaction, View
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import AlreadyExists, InvalidArgument
+from flota.specs.errors import SpecError
+from flota.specs.ownership import BACKUP_SECRET, HOOK_SERVICE
+from flota.specs.routing.definitions import read_file
+from flota.v1 import features
+from flota.v1.objects_pb2 import Config, Secret
+from flota.v1.reverse_proxy import (
+    CERTIFICATE,
+    DNS,
+    EAB,
+    LARGEST_PAGE,
+    MIDDLEWARES,
+    PAGE,
+    PURPOSE,
+    USERS,
+    is_user,
+    users_of,
+)
+from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
+from flota.v1.types_pb2 import Annotations, Version
+
+M = TypeVar("M", Secret, Config)
+# These need no quoting in URLs, shells or SQL.
+_GENERATED_CHARACTERS = string.ascii_letters + string.digits
+
+
+@dataclass(frozen=True)
+class Kind(Generic[M]):
+    """What secrets and configs do not have in common."""
+
+    word: str
+    make: type[M]
+
+    def table(self, store: Any) -> Reader[M]:
+        """The objects of this kind in a store."""
+        table: Reader[M] = getattr(store, f"{self.word}s")
+        return table
+
+    def view(self, tx: Transaction) -> View[M]:
+        """The objects of this kind in a transaction."""
+        view: View[M] = getattr(tx, f"{self.word}s")
+        return view
+
+
+SECRET = Kind("secret", Secret)
+CONFIG = Kind("config", Config)
+
+
+def create_file(
+    tx: Transaction, op: Operation, kind: Kind[M], spec: SecretSpec | ConfigSpec, id: str = "", head_only: bool = False
+) -> M:
+    """A new secret or config. If `id` exists, this is a retry. `head_only`: a dry run that has no content to check.
+
+    Raises InvalidArgument, PermissionDenied, AlreadyExists.
+    """
+    if id and (existing := kind.view(tx).get(id)) is not None:
+        return existing
+    name = spec.annotations.name
+    op.record(f"Create{kind.word.title()}", name)
+    (check_file_head if head_only else check_file_spec)(kind.word, spec)
+    made = kind.make(id=id or op.new_id())
+    made.spec.MergeFromString(spec.SerializeToString())
+    _admit(tx, op.caller_in(tx), kind.word, made.spec, None)
+    for feature in features.used_by(made.spec):
+        tx.check_feature(feature)
+    if isinstance(made, Secret) and made.spec.generate_length and not head_only:
+        _generate(made.spec)
+    if kind.word == SECRET.word and not head_only:
+        _check_purpose(spec.annotations, made.spec.data)
+    elif not head_only:
+        _check_door_config(spec.annotations, spec.data)
+    if (holder := kind.view(tx).by_name(name)) is not None:
+        raise AlreadyExists(f"{kind.word} name {name!r} is taken by {kind.word} {holder.id}")
+    if isinstance(made, Config):
+        check_revision(tx, op, made)
+    tx.create(made)
+    return made
+
+
+def _generate(spec: SecretSpec) -> None:
+    # Not the operation's source of ids, which may be seeded.
+    spec.data = "".join(secrets.choice(_GENERATED_CHARACTERS) for _ in range(spec.generate_length)).encode()
+    spec.ClearField("generate_length")
+
+
+def relabel_file(
+    tx: Transaction,
+    op: Operation,
+    kind: Kind[M],
+    reference: str,
+    spec: SecretSpec | ConfigSpec,
+    version: Version | None = None,
+) -> M:
+    """Replace the labels. Raises NotFound, PermissionDenied, OutOfSequence, InvalidArgument (anything else differs)."""
+    stored: M = find(kind.view(tx), kind.word, reference)
+    name = stored.spec.annotations.name
+    op.record(f"Update{kind.word.title()}", name)
+    caller = op.caller_in(tx)
+    # Before the contents are compared, which would confirm a guess.
+    _check_owner(tx, caller, kind.word, stored.spec.annotations)
+    check_version(f"{kind.word} {name}", version, stored.meta.version)
+    if spec.annotations.name not in ("", name) or (spec.data and spec.data != stored.spec.data):
+        raise InvalidArgument(f"{kind.word} {name}: only labels can change; a new content is a new {kind.word}")
+    changed = kind.make()
+    changed.CopyFrom(stored)
+    annotations = changed.spec.annotations
+    annotations.labels.clear()
+    annotations.labels.update(spec.annotations.labels)
+    check_annotations(annotations)
+    _admit(tx, caller, kind.word, changed.spec, stored.spec.annotations)
+    if kind.word == SECRET.word and annotations.labels.get(PURPOSE) != stored.spec.annotations.labels.get(PURPOSE):
+        _check_purpose(annotations, changed.spec.data)
+    if kind.word == CONFIG.word and annotations.labels.get(PURPOSE) != stored.spec.annotations.labels.get(PURPOSE):
+        _check_door_config(annotations, changed.spec.data)
+    if isinstance(changed, Config):
+        check_revision(tx, op, changed, stored)
+    if changed != stored:
+        tx.update(changed)
+    return changed
+
+
+def remove_file(tx: Transaction, op: Operation, kind: Kind[M], reference: str, force: bool = False) -> None:
+    """Remove one that nothing uses. Raises NotFound, PermissionDenied, FailedPrecondition (names its users)."""
+    found: M = find(kind.view(tx), kind.word, reference)
+    name = found.spec.annotations.name
+    op.record(f"Remove{kind.word.title()}", name)
+    _check_owner(tx, op.caller_in(tx), kind.word, found.spec.annotations)
+    check_unused(kind.word, name, found.id, uses_of(tx, found), op.claims, force=force)
+    tx.remove(found)
+
+
+def _check_owner(tx: Transaction, caller: Caller, word: str, annotations: Annotations) -> None:
+    """The stored object is the caller's to change. Raises PermissionDenied."""
+    if word == CONFIG.word and is_webhook(annotations):
+        check_webhook(tx, caller, annotations)
+    else:
+        check_stack(caller, stack_of(annotations), f"the {word} {annotations.name}")
+    _check_not_for_managers(caller, word, annotations)
+
+
+def _admit(
+    tx: Transaction, caller: Caller, word: str, spec: SecretSpec | ConfigSpec, before: Annotations | None
+) -> None:
+    """Label the object with its stack or owner, and check that the caller may store it. Raises PermissionDenied."""
+    annotations = spec.annotations
+    _check_not_for_managers(caller, word, annotations)
+    if not is_admin(caller):
+        for field in admin_fields(spec):
+            raise needs_role(caller, field)
+    if word == CONFIG.word and is_webhook(annotations):
+        admit_webhook(tx, caller, annotations)
+        if not is_admin(caller) and annotations.name != f"{annotations.labels[HOOK_SERVICE]}.hook":
+            raise needs_role(caller, "a webhook that is not named after its service")
+    else:
+        adopt(caller, word, annotations, before)
+        check_annotations_change(tx, caller, word, annotations, before)
+
+
+def _check_not_for_managers(caller: Caller, word: str, annotations: Annotations) -> None:
+    if is_for_managers(annotations) and not is_admin(caller):
+        label = BACKUP_SECRET if BACKUP_SECRET in annotations.labels else PURPOSE
+        raise needs_role(caller, f"a {word} with the label {label}={annotations.labels[label]}")
+
+
+def _check_door_config(annotations: Annotations, data: bytes) -> None:
+    """The front door has to be able to use a page or a file of middlewares. Raises InvalidArgument."""
+    purpose = annotations.labels.get(PURPOSE)
+    if purpose == PAGE and len(data) > LARGEST_PAGE:
+        raise InvalidArgument.of("size of an error page", len(data), f"at most {LARGEST_PAGE} bytes are allowed")
+    if purpose == MIDDLEWARES:
+        try:
+            read_file(data)
+        except SpecError as error:
+            raise InvalidArgument(str(error)) from None
+
+
+def _check_purpose(annotations: Annotations, data: bytes) -> None:
+    """What is for the front door goes to all nodes: it has to be what it says. Raises InvalidArgument."""
+    purpose = annotations.labels.get(PURPOSE)
+    if purpose is None:
+        return
+    if purpose not in (CERTIFICATE, USERS, DNS, EAB):
+        allowed = f"allowed are {CERTIFICATE}, {USERS}, {DNS} and {EAB}"
+        raise InvalidArgument.of(f"label {PURPOSE}", purpose, allowed)
+    if purpose == CERTIFICATE:
+        read(data)
+    elif purpose == EAB:
+        read_binding(data)
+    elif purpose == USERS:
+        wrong = next((number for number, user in enumerate(users_of(data), 1) if not is_user(user)), 0)
+        if wrong or not users_of(data):
+            raise InvalidArgument(f"user {wrong or 1} of the list is not NAME:HASH, as `htpasswd -n NAME` writes it")

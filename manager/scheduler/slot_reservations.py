@@ -1,0 +1,120 @@
+"""Keeps a slot's room on its node from the end of one task until its successor has a node.
+
+Otherwise a pending task of another service would take the room whenever a task crashes or is updated. The room is what
+the ended task had reserved, or what its successor asks for if that is less. It follows from the tasks in the store, so
+a new leader keeps the same room, and a slot keeps at most one task's worth.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from flota.manager.scheduler.demand import host_ports
+from flota.manager.scheduler.nodes import Held, NodeSet
+from flota.manager.store import ReadTables
+from flota.manager.volumes import homes
+from flota.specs.constraints import task_fits
+from flota.specs.sort_keys import slot_order
+from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import is_replica, is_terminal
+from flota.v1.types_pb2 import TaskState
+
+_SlotKey = tuple[str, int | str]
+
+
+class KeptRoom:
+    """Holds the room in a `NodeSet`, like a task that counts for no service."""
+
+    def __init__(self, nodes: NodeSet, tables: ReadTables) -> None:
+        self._nodes = nodes
+        self._tables = tables
+        self._kept: dict[_SlotKey, Held] = {}
+
+    def note(self, task: Task) -> None:
+        """A task has changed or is gone: keep or free the room of its slot."""
+        slot = _slot_of(task)
+        if slot in self._kept or (_takes_room(task) and (task.former_node_id or is_terminal(task))):
+            self._renew(slot, self._lift(slot))
+
+    def of(self, task: Task) -> Held | None:
+        """The room that is kept for the task's slot."""
+        return self._kept.get(_slot_of(task))
+
+    @contextmanager
+    def opened_for(self, tasks: Iterable[Task]) -> Iterator[None]:
+        """The room of these tasks is free within the block. Those that get no node there keep it afterwards."""
+        by_slot = {_slot_of(task): task for task in tasks}
+        lifted = {slot: self._lift(slot) for slot in by_slot}
+        try:
+            yield
+        finally:
+            for slot, before in lifted.items():
+                self._renew(slot, before, is_placed=self._nodes.holds(by_slot[slot].id))
+
+    def _lift(self, slot: _SlotKey) -> Held | None:
+        if (before := self._kept.get(slot)) is not None:
+            self._nodes.release(_holder(slot), is_news=False)
+        return before
+
+    def _renew(self, slot: _SlotKey, before: Held | None, *, is_placed: bool = False) -> None:
+        room = None if is_placed else self._room_of(slot, before)
+        if room is not None and self._nodes.keep(_holder(slot), room):
+            self._kept[slot] = room
+        else:
+            self._kept.pop(slot, None)
+        if before is not None and before != self._kept.get(slot):
+            self._nodes.room += 1
+
+    def _room_of(self, slot: _SlotKey, before: Held | None) -> Held | None:
+        tasks = sorted(self._tables.tasks.by("slot", slot), key=slot_order, reverse=True)
+        heir = next((task for task in tasks if task.desired_state <= TaskState.TASK_STATE_RUNNING), None)
+        if heir is None or not is_replica(heir) or heir.HasField("job_iteration") or self._nodes.holds(heir.id):
+            return None
+        if is_terminal(heir):
+            # The orchestrator has yet to make its successor.
+            return _held_by(heir)
+        node_id = heir.former_node_id
+        if heir.status.state > TaskState.TASK_STATE_PENDING or not self._may_return(heir):
+            return None
+        former = [task for task in tasks if task.node_id == node_id and task is not heir]
+        if any(self._nodes.holds(task.id) for task in former):
+            return None
+        # The history may be too short to have the ended task.
+        had = before or (_held_by(former[0]) if former else None)
+        return _within(had, heir) if had is not None and had.node_id == node_id else None
+
+    def _may_return(self, heir: Task) -> bool:
+        node = self._tables.nodes.get(heir.former_node_id)
+        if node is None or heir.moves or not task_fits(heir, node):
+            return False
+        return all(node.id in home.node_ids for home in homes.bindings(heir, self._tables) if home.node_ids)
+
+
+def _slot_of(task: Task) -> _SlotKey:
+    return task.service_id, task.slot or task.node_id
+
+
+def _holder(slot: _SlotKey) -> str:
+    return f"{slot[0]}/{slot[1]}"
+
+
+def _takes_room(task: Task) -> bool:
+    reserved = task.spec.resources.reservations
+    return bool(reserved.nano_cpus or reserved.memory_bytes or reserved.generic or host_ports(task))
+
+
+def _held_by(task: Task) -> Held:
+    return Held.of(task, active=False)
+
+
+def _within(had: Held, heir: Task) -> Held:
+    """The part of the room that the successor needs."""
+    asked = heir.spec.resources.reservations
+    kinds, ports = {thing.kind for thing in asked.generic}, host_ports(heir)
+    return replace(
+        had,
+        cpu=min(had.cpu, asked.nano_cpus),
+        memory=min(had.memory, asked.memory_bytes),
+        ports=tuple(port for port in had.ports if port in ports),
+        generic=tuple(thing for thing in had.generic if thing.kind in kinds),
+    )

@@ -1,0 +1,269 @@
+"""Readers of single values and of simple lists and mappings.
+
+Each takes a value and its place, and returns the canonical value; each raises ComposeError.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from decimal import Decimal, InvalidOperation
+from typing import Any
+
+from flota.specs.errors import BadValue
+from flota.specs.settings.row import Setting
+from flota.specs.settings.values import Syntax, not_one_of
+from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
+from flota.stacks.compose.confidential import derived
+from flota.stacks.compose.tree import Items, Map, Spot, text_of
+from flota.stacks.compose.value_warnings import NO_BREAK, WEB_SPACE, note, note_quotes
+from flota.stacks.errors import ComposeError
+
+Reader = Callable[[Any, Spot], Any]
+
+_TRUE = frozenset({"true", "yes", "on", "y", "t", "1"})
+_FALSE = frozenset({"false", "no", "off", "n", "f", "0"})
+_LARGEST = 2**63 - 1
+# Set while variables are not substituted: values that cannot be parsed because of one are left unchanged.
+_KEEPING: ContextVar[bool] = ContextVar("keeping", default=False)
+
+
+@contextmanager
+def keeping_variables(keep: bool) -> Iterator[None]:
+    """In this block, values may contain unsubstituted variables."""
+    token = _KEEPING.set(keep)
+    try:
+        yield
+    finally:
+        _KEEPING.reset(token)
+
+
+def keeps_variables() -> bool:
+    """Whether values may contain unsubstituted variables, and so cannot be checked yet."""
+    return _KEEPING.get()
+
+
+def same(value: Any, spot: Spot) -> Any:
+    """The value, unchanged."""
+    return value
+
+
+def text(value: Any, spot: Spot) -> str:
+    """A scalar as a text."""
+    return text_of(value)
+
+
+def flag(value: Any, spot: Spot) -> bool:
+    """true or false; also the words that YAML 1.1 accepts."""
+    if isinstance(value, bool):
+        return value
+    word = text_of(value).strip().lower()
+    if word not in _TRUE | _FALSE:
+        spot.fail(f"{value!r} is neither true nor false")
+    return word in _TRUE
+
+
+def count(least: int = 0, most: int = _LARGEST) -> Reader:
+    """A whole number."""
+
+    def read(value: Any, spot: Spot) -> int:
+        try:
+            number = int(value if not isinstance(value, float) else Decimal(value))
+        except (ValueError, OverflowError, InvalidOperation):
+            spot.fail(f"{text_of(value)!r} is not a whole number")
+        if not least <= number <= most:
+            upper = f" to {most:,}" if most < _LARGEST else " or more"
+            spot.fail(f"{number} is not allowed; {least:,}{upper} is")
+        return number
+
+    return read
+
+
+def _parsed(value: Any, spot: Spot, parse: Callable[[str], Any]) -> Any:
+    try:
+        return parse(text_of(value))
+    except BadValue as error:
+        raise spot.bad(error) from None
+
+
+def duration(value: Any, spot: Spot) -> str:
+    """A duration, as Go writes it."""
+    return format_duration(_parsed(value, spot, lambda text: parse_duration(text, days=True)))
+
+
+def one_of(setting: Setting) -> Reader:
+    """One of the setting's words."""
+
+    def read(value: Any, spot: Spot) -> Any:
+        if value not in setting.choices:
+            spot.fail(not_one_of(setting, value))
+        return value
+
+    return read
+
+
+def in_syntax(syntax: Syntax) -> Reader:
+    """A value as that syntax writes it; a list is the words of a command."""
+
+    def read(value: Any, spot: Spot) -> str:
+        given = shlex.join(texts(value, spot)) if isinstance(value, Items) else value
+        return syntax.show(_parsed(given, spot, syntax.parse))
+
+    return read
+
+
+def size(value: Any, spot: Spot) -> str:
+    """A number of bytes."""
+    return str(_parsed(value, spot, parse_size))
+
+
+def size_or_unlimited(value: Any, spot: Spot) -> str:
+    """A number of bytes, or -1."""
+    return "-1" if text_of(value).strip() == "-1" else size(value, spot)
+
+
+def cpus(value: Any, spot: Spot) -> str:
+    """A number of CPUs."""
+    return format_cpus(_parsed(value, spot, parse_cpus))
+
+
+def ratio(value: Any, spot: Spot) -> str:
+    """A share from 0 to 1."""
+    try:
+        number = Decimal(text_of(value).strip())
+        good = number.is_finite() and 0 <= number <= 1
+    except InvalidOperation:
+        good = False
+    if not good:
+        spot.fail(f"{text_of(value)!r} is not a number from 0 to 1")
+    plain = f"{number:f}"
+    return plain.rstrip("0").rstrip(".") if "." in plain else plain
+
+
+def words(value: Any, spot: Spot) -> Items:
+    """A command: a text that a shell would split, or a list."""
+    if not isinstance(value, Items):
+        try:
+            split = shlex.split(text_of(value))
+        except ValueError as error:
+            spot.fail(f"{value!r} cannot be split into words ({str(error).lower()})")
+        if split and NO_BREAK in split[0]:
+            spot.fail(WEB_SPACE)
+        return Items(spot.place, split)
+    return texts(value, spot)
+
+
+def texts(value: Any, spot: Spot) -> Items:
+    """A list of texts; one text alone is a list of it."""
+    if not isinstance(value, Items):
+        return Items(spot.place, [text_of(value)])
+    made = Items(value.place)
+    for index, each in enumerate(value):
+        made.put(text_of(each), value.place_of(index))
+    return made
+
+
+def addresses(value: Any, spot: Spot) -> Items:
+    """A list of texts, each once, without empty ones, which stand for variables that are not set."""
+    listed = unique_texts(value, spot)
+    made = Items(listed.place)
+    for index, each in enumerate(listed):
+        if each:
+            made.put(each, listed.place_of(index))
+    return made
+
+
+def search_domains(value: Any, spot: Spot) -> Items:
+    """A list of DNS search domains. Only empty ones mean no domain, not even the node's, which Docker writes as "."."""
+    listed = addresses(value, spot)
+    return Items(spot.place, ["."]) if not listed and value != [] else listed
+
+
+def unless_empty(reader: Reader) -> Reader:
+    """An empty text says nothing, as where a variable is not set."""
+    return lambda value, spot: None if value == "" else reader(value, spot)
+
+
+def unique_texts(value: Any, spot: Spot) -> Items:
+    """A list of texts, each once."""
+    listed = texts(value, spot)
+    made = Items(listed.place)
+    for index, each in enumerate(listed):
+        if each not in made:
+            made.put(each, listed.place_of(index))
+    return made
+
+
+def pairs(missing: str | None = "") -> Reader:
+    """A mapping of texts, also when written as a list of KEY=VALUE. A key without a value has `missing`."""
+
+    def read(value: Any, spot: Spot) -> Map:
+        if isinstance(value, Map):
+            for key, each in value.items():
+                value[key] = missing if each is None else text_of(each)
+            return value
+        made = Map(value.place)
+        for index, each in enumerate(value):
+            key, equals, rest = each.partition("=")
+            here = spot.of(value, index)
+            if not key.strip():
+                here.fail(f"{each!r} has no key: KEY=VALUE is needed")
+            if not equals and ":" in key:
+                note(here, f"{each!r} has no '=', so all of it is a name: KEY=VALUE is needed, or a mapping")
+            if key != key.rstrip() and rest != rest.lstrip():
+                note(here, f"the value begins with the blank after '=': write {key.strip()}={rest.strip()}")
+            note_quotes(rest, here.place)
+            made.put(key.strip(), derived(rest, each) if equals else missing, value.place_of(index))
+        return made
+
+    return read
+
+
+def fields(readers: Mapping[str, Any]) -> Reader:
+    """A mapping whose keys each have a reader; keys without a value, or whose reader returns None, are removed.
+
+    Other keys (x-…) stay. In place of a reader there may be the readers of a nested mapping.
+    """
+    readers = {key: fields(each) if isinstance(each, Mapping) else each for key, each in readers.items()}
+
+    def read(value: Any, spot: Spot) -> Map:
+        if not isinstance(value, Map):
+            return Map(spot.place)
+        for key in list(value):
+            if value[key] is None:
+                value.drop(key)
+            elif key in readers:
+                try:
+                    value[key] = readers[key](value[key], spot.of(value, key))
+                    if value[key] is None:
+                        value.drop(key)
+                except ComposeError:
+                    if not _KEEPING.get() or "$" not in str(value[key]):
+                        raise
+        return value
+
+    return read
+
+
+def each_item(reader: Reader) -> Reader:
+    """A list whose items all have the same reader."""
+
+    def read(value: Any, spot: Spot) -> Items:
+        for index, item in enumerate(value):
+            value[index] = reader(item, spot.of(value, index))
+        return value  # type: ignore[no-any-return]
+
+    return read
+
+
+def each_value(reader: Reader) -> Reader:
+    """A mapping whose values all have the same reader."""
+
+    def read(value: Any, spot: Spot) -> Map:
+        for key, item in value.items():
+            value[key] = reader(item, spot.of(value, key))
+        return value  # type: ignore[no-any-return]
+
+    return read

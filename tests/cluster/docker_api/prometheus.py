@@ -1,0 +1,5 @@
+"""The Prometheus server that tests start."""
+
+from tests.cluster.docker_api.course import DEBIAN
+
+PROMETHEUS = DEBIAN.parents[1] / "prometheus/prometheus"

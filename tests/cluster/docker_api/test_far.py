@@ -1,0 +1,160 @@
+"""Docker's command line on another machine: contexts over SSH and over mutual TLS."""
+
+import re
+import shlex
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from flota.lab import Lab, machine
+from flota.lab.busybox import write_archive
+from tests.cluster.docker_api.certificates import write_certificates
+from tests.cluster.docker_api.course import DEBIAN, Machines
+from tests.cluster.waiting import wait_until
+
+SSHD = DEBIAN.parents[1] / "ssh/sshd"
+DOCKER_SOCKET = "/var/run/docker.sock"
+
+pytestmark = [
+    pytest.mark.needs("docker"),
+]
+
+
+@pytest.fixture
+def lab(make_lab: Callable[..., Lab], tmp_path: Path) -> Lab:
+    """A machine whose daemon answers where Docker's tools look, and other machines with certificates."""
+    tls = tmp_path / "tls"
+    listening = f"--docker-listen=0.0.0.0:2376 --docker-tls-dir={tls} --docker-socket={DOCKER_SOCKET}"
+    # Its address is known once the machine is there; the certificates follow then.
+    wait = f"until [ -e {tls}/cert.pem ]; do sleep 0.05; done"
+    daemon = f"{wait}; exec flota daemon --state-dir=/run/state {listening}"
+    lab = make_lab(managers=1, workers=0, command=["/bin/sh", "-c", daemon])
+    write_certificates(tls, lab.nodes["m1"].address)
+    run_directory = lab.nodes["m1"].run_directory
+    wait_until(lambda: (run_directory / "docker.sock").is_symlink(), "a daemon")
+    lab.nodes["m1"].flota("swarm", "init")
+    return lab
+
+
+@contextmanager
+def sshd(lab: Lab, scratch: Path) -> Iterator[Path]:
+    """Serves SSH on m1, where `docker` is Debian's; gives a directory in which `ssh` is a program that may come in."""
+    scratch.mkdir()
+    for name in ("host", "user"):
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", scratch / name], check=True)
+    (scratch / "accounts").write_text("root:x:0:0:root:/root:/bin/sh\nsshd:x:100:65534::/run/sshd:/usr/sbin/nologin\n")
+    (scratch / "shadow").write_text("root:*:19000:0:99999:7:::\n")
+    (scratch / "sshd_config").write_text(
+        f"HostKey {scratch}/host\nAuthorizedKeysFile {scratch}/user.pub\nStrictModes no\nPidFile /run/sshd/pid\n"
+        f"SetEnv PATH={DEBIAN.parent}:/usr/bin:/bin\n"
+    )
+    (scratch / "bin").mkdir()
+    (scratch / "bin/ssh").write_text(
+        f"#!/bin/sh\nexec /usr/bin/ssh -F none -i {scratch}/user -o StrictHostKeyChecking=no "
+        f'-o UserKnownHostsFile={scratch}/known "$@"\n'
+    )
+    (scratch / "bin/ssh").chmod(0o755)
+    # In mounts of its own: this machine's accounts stay as they are.
+    serve = (
+        f"mkdir -p /run/sshd && mount --bind {scratch}/accounts /etc/passwd "
+        f"&& mount --bind {scratch}/shadow /etc/shadow && exec {SSHD} -D -e -f {scratch}/sshd_config"
+    )
+    command = ["unshare", "--mount", "--propagation=private", "/bin/sh", "-c", serve]
+    process = subprocess.Popen(machine.entering(lab.nodes["m1"].pid, command), stderr=subprocess.PIPE, text=True)
+    try:
+        assert process.stderr is not None
+        wait_until(lambda: "listening on 0.0.0.0" in process.stderr.readline(), "an sshd", step=0)
+        yield scratch / "bin"
+    finally:
+        lab.nodes["m1"].exec(["sh", "-c", "kill $(cat /run/sshd/pid)"], check=False)
+        process.communicate()
+
+
+@pytest.mark.needs("sshd", "ssh")
+def test_a_context_over_ssh(lab: Lab, tmp_path: Path) -> None:
+    machines = Machines(lab, DEBIAN, "docker.sock", tmp_path)
+    with sshd(lab, tmp_path / "ssh") as programs:
+        far = f"env -u DOCKER_HOST PATH={programs}:$PATH docker"
+        create = f"{far} context create far --docker host=ssh://root@{lab.nodes['m1'].address}"
+        assert machines.run("m1", create)[0] == "far"
+        assert machines.run("m1", f"{far} --context far node ls --format '{{{{.Hostname}}}} {{{{.Status}}}}'") == [
+            "m1 Ready"
+        ]
+        assert machines.run("m1", f"printf shown | {far} --context far config create page - | wc -w") == ["1"]
+        assert machines.run("m1", f"{far} --context far config ls --format '{{{{.Name}}}}'") == ["page"]
+
+
+def test_a_context_over_mutual_tls(lab: Lab, tmp_path: Path) -> None:
+    machines = Machines(lab, DEBIAN, "docker.sock", tmp_path)
+    address, tls = lab.nodes["m1"].address, tmp_path / "tls"
+    far = "env -u DOCKER_HOST docker"
+    files = f"ca={tls}/ca.pem,cert={tls}/cert.pem,key={tls}/key.pem"
+    assert machines.run("m1", f"{far} context create far --docker host=tcp://{address}:2376,{files}")[0] == "far"
+    assert machines.run("m1", f"{far} --context far node ls --format '{{{{.Hostname}}}} {{{{.Status}}}}'") == [
+        "m1 Ready"
+    ]
+    # Who has no certificate is not heard.
+    answer = machines.run("m1", f"{far} --tlsverify --tlscacert {tls}/ca.pem -H tcp://{address}:2376 node ls")
+    assert len(answer) == 1
+    assert answer[0].startswith("error during connect")
+
+
+def test_a_context_of_a_user(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    """With the line that `flota user create` prints; what a user may is the managers' word, on this machine, too."""
+    daemon = "exec flota daemon --state-dir=/run/state --docker-listen=0.0.0.0:2376"
+    lab = make_lab(managers=1, workers=0, command=["/bin/sh", "-c", daemon])
+    m1 = lab.nodes["m1"]
+    wait_until(lambda: m1.exec(["flota", "info"], check=False).returncode == 0, "a daemon")
+    m1.flota("swarm", "init")
+    write_archive(tmp_path / "busybox.tar")
+    m1.flota("image", "load", "-i", str(tmp_path / "busybox.tar"))
+    machines = Machines(lab, DEBIAN, "docker.sock", tmp_path)
+    for user, role in (("val", "viewer"), ("otto", "operator"), ("ann", "admin")):
+        created = m1.exec(["flota", "user", "create", user, str(tmp_path / user), "--role", role])
+        assert created.stdout == f"{tmp_path / user}\n"
+        assert machines.run("m1", f"env -u DOCKER_HOST {created.stderr.splitlines()[-1].strip()}")[0] == user
+
+    def ask(user: str, line: str) -> str:
+        return "\n".join(machines.run("m1", f"env -u DOCKER_HOST docker --context {user} {line}"))
+
+    assert ask("val", "node ls --format '{{.Hostname}} {{.Status}}'") == "m1 Ready"
+    assert "user val is viewer: CreateContainer needs the role admin" in ask("val", "run busybox true")
+    assert "user val is viewer: CreateService needs the role operator" in ask("val", "service create busybox")
+    m1.flota(
+        "service", "create", "-d", "--name=agent", "--replicas=0", "--mount=type=bind,src=/srv,dst=/srv", "busybox"
+    )
+    assert ask("otto", "service scale -d agent=1") == "agent scaled to 1"
+    assert "so a change of task.container.env needs the role admin" in ask(
+        "otto", "service update -d --env-add A=1 agent"
+    )
+    assert ask("otto", "service rm agent") == "agent"
+    assert ask("ann", "run --rm busybox echo heard") == "heard"
+    ask("ann", "run -d --name long busybox sleep 1000")
+    assert "user val is viewer: ExecIn needs the role admin" in ask("val", "exec long id")
+    assert "user val is viewer: ReadArchive needs the role admin" in ask("val", "cp long:/etc/passwd -")
+    with machines.begin("m1", "env -u DOCKER_HOST docker --context ann exec long sh -c 'echo in; cat'") as shell:
+        assert shell.stdout is not None
+        assert shell.stdout.readline() == "in\n"
+        m1.flota("user", "rm", "ann")
+        shell.wait(20)
+    assert "user ann was removed" in ask("ann", "ps")
+    assert ask("val", "ps --format '{{.Names}}'") == "long"
+
+    def recorded() -> str:
+        return m1.flota("audit", "--user=ann", "--format", "{{.Call}} {{.Address}} {{.Subject}}")
+
+    wait_until(lambda: "ExecIn" in recorded(), "the exec's record", 20, 0.2)
+    assert re.search(r"^ExecIn [\d.]+ \w+$", recorded(), re.MULTILINE), recorded()
+
+
+def test_what_is_at_dockers_path_already_is_left_alone(lab: Lab) -> None:
+    node = lab.nodes["m1"]
+    other = ["flota", "daemon", "--state-dir=/run/b", "--run-dir=/run/b/run", f"--docker-socket={DOCKER_SOCKET}"]
+    refused = node.exec(other, check=False)
+    assert refused.returncode != 0
+    assert f"invalid --docker-socket '{DOCKER_SOCKET}': it exists already" in refused.stderr
+    assert node.exec(["readlink", DOCKER_SOCKET]).stdout == "/run/flota/docker.sock\n"
+    assert shlex.split(node.exec(["flota", "node", "ls", "-q"]).stdout)

@@ -1,0 +1,54 @@
+"""A stack that follows a git repository."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from flota.v1.following_pb2 import ListFollowedStacksRequest
+from tests.cluster.git_sync.repository import Repository
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+
+
+class Shop:
+    """The stack `shop`, which follows a git repository on w1 with an operator's rights."""
+
+    def __init__(self, swarm: Swarm, folder: Path, *flags: str) -> None:
+        self.swarm, self.folder, self.via = swarm, folder, "m1"
+        self.repository, server = Repository(folder / "served/shop"), swarm.lab.nodes["w1"]
+        base = f"--base-path={folder / 'served'}"
+        server.exec(["git", "daemon", "--detach", "--export-all", f"--listen={server.address}", base])
+        self.url = f"git://{server.address}/shop"
+        self.flota("user", "create", "ci", str(folder / "ci"), "--role", "operator", "--stack", "shop")
+
+    def flota(self, *arguments: str) -> str:
+        return self.swarm.lab.nodes[self.via].flota(*arguments)
+
+    def as_operator(self, *arguments: str, input: str = "", user: str = "ci") -> subprocess.CompletedProcess:
+        command = [sys.executable, "-m", "flota.cli", "-H", f"tcp://{self.swarm.lab.nodes[self.via].address}"]
+        environment = os.environ | {"FLOTA_CERT_PATH": str(self.folder / user)}
+        return subprocess.run([*command, *arguments], env=environment, input=input, capture_output=True, text=True)
+
+    def stack(self):
+        return self.swarm.control(self.via).ListFollowedStacks(ListFollowedStacksRequest(), timeout=30).stacks[0]
+
+    def status(self):
+        return self.stack().status
+
+    def until(self, what: str, check: Callable) -> None:
+        wait_until(lambda: check(status := self.status()) and not status.run.id, what, 120)
+
+    def runs(self, commit: str) -> None:
+        self.until(f"commit {commit} runs", lambda status: status.commit.startswith(commit))
+
+    def fails(self, commit: str) -> str:
+        self.until(f"commit {commit} has failed", lambda status: status.failed_commit.startswith(commit))
+        return self.status().failure
+
+    def tasks(self, name: str) -> list[str]:
+        return [task.id for task in self.swarm.tasks(f"shop_{name}", self.via)]
+
+    def variables(self) -> list[str]:
+        return list(self.swarm.tasks("shop_web", self.via)[0].spec.container.env)

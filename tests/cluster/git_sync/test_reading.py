@@ -1,0 +1,190 @@
+"""What the leader makes of a commit: git's own client against servers on loopback, and files of the real SOPS."""
+
+import asyncio
+import base64
+import json
+import os
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pyrage
+import pytest
+from ruamel.yaml import YAML
+
+from flota.checkout.reading import read_commit
+from flota.stacks.sops import decrypted
+from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest
+from tests.cluster.git_sync.encrypting import KEY, encrypted
+from tests.cluster.git_sync.repository import Repository
+
+pytestmark = pytest.mark.needs("git")
+WEB = "services: {web: {image: busybox, %s}}\n"
+
+
+@pytest.fixture
+def read(tmp_path: Path, monkeypatch):
+    """Commits files, and reads them over HTTP from a server that wants a login."""
+
+    class Backend(BaseHTTPRequestHandler):
+        def do_GET(self):
+            if self.headers.get("Authorization") != "Basic " + base64.b64encode(b"ci:token").decode():
+                return self.send_error(403)
+            path, _, query = self.path.partition("?")
+            given = {"GIT_PROJECT_ROOT": str(tmp_path), "GIT_HTTP_EXPORT_ALL": "1", "PATH_INFO": path}
+            given |= {"QUERY_STRING": query, "REQUEST_METHOD": self.command, "PATH": os.environ["PATH"]}
+            given |= {"CONTENT_TYPE": self.headers.get("Content-Type", "")}
+            given |= {"GIT_PROTOCOL": self.headers.get("Git-Protocol", "")}
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            answer = subprocess.run(["git", "http-backend"], env=given, input=body, capture_output=True).stdout
+            return self.wfile.write(b"HTTP/1.0 200 OK\r\n" + answer)
+
+        do_POST = do_GET
+
+    def commit_and_read(files, login=b"ci:token\n", submodule="", secret=b"", later=None, keeps_plain=False, **fields):
+        repository = Repository(tmp_path / "shop")
+        repository.commit(files)
+        if submodule:
+            repository.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},{submodule}")
+            repository.git("commit", "--quiet", "--message=submodule")
+        spec = FollowSpec(
+            url=f"http://127.0.0.1:{server.server_port}/shop", branch="main", **{"paths": ["compose.yml"]} | fields
+        )
+        request = ReadCommitRequest(name="shop", spec=spec, git_credentials=login, age_identities=str(KEY).encode())
+        request.checks_variables, request.variables_file = True, secret
+        request.keeps_plain_variables = keeps_plain
+        if later:
+            request.commit = repository.git("rev-parse", "HEAD").strip()
+            repository.commit(later)
+        for field in ("folder", "private_folder"):
+            (tmp_path / field).mkdir()
+            setattr(request, field, str(tmp_path / field))
+        return asyncio.run(read_commit(request))
+
+    for name in ("HOME", "DOCKER_CONFIG", "no_proxy"):
+        monkeypatch.setenv(name, "*")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Backend) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield commit_and_read
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("files", "why"),
+    [
+        ({"compose.yml": ""}, "compose.yml"),
+        ({"compose.yml": "services: {}"}, "services"),
+        ({"other.yml": WEB % ""}, "compose.yml: cannot read it"),
+        ({"compose.yml": Path("/etc/hostname")}, "leads out of the repository"),
+        ({"compose.yml": WEB % "env_file: ../git/config"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "env_file: up/etc/os-release", "up": Path("/")}, "leads out of the repository"),
+        ({"compose.yml": WEB % "", ".env": Path("/etc/os-release")}, "leads out of the repository"),
+        ({"compose.yml": "include: [/etc/hostname]"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "build: /etc"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "build: .", ".dockerignore": Path("/etc/passwd")}, "leads out of the repository"),
+        ({"compose.yml": WEB % "build: {context: ., network: host}"}, "needs the role admin"),
+        ({"compose.yml": WEB % "env_file: [{path: ../none, required: false}]"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "", ".env": Path("../none")}, "leads out of the repository"),
+        ({"compose.yml": WEB % "volumes: ['./html:/html']"}, "mounts html, which no node has"),
+        ({"compose.yml": WEB % "secrets: [a]" + "secrets: {a: {environment: PATH}}"}, "PATH is not set"),
+        ({"compose.yml": "\n" + WEB % "user: $WHO"}, "compose.yml:2: the variable WHO is not set"),
+        ({"compose.yml": WEB % "env_file: a.env", "a.env": "\n\nA=$B"}, "a.env:3: the variable B is not set"),
+        ({"compose.yml": WEB % "", ".env": "A=$B"}, ".env:1: the variable B is not set"),
+        ({"compose.yml": "include: [a/b.yml]", "a/b.yml": WEB % "user: $WHO"}, "a/b.yml:1: the variable WHO"),
+    ],
+)
+def test_a_commit_that_would_do_harm_is_refused(read, files, why):
+    answer = read(files)
+    assert (why in answer.error, answer.may_pass, answer.HasField("stack")) == (True, False, False), answer.error
+
+
+@pytest.mark.parametrize("key", ["env_file: first", "build: {context: ., dockerfile: first}", "build: first"])
+def test_a_loop_of_links_hides_no_way_out(read, tmp_path: Path, key):
+    (tmp_path / "canary").write_text("CANARY=sings\n")
+    links = {"first": Path("loop/../second"), "loop": Path("loop"), "second": tmp_path / "canary"}
+    answer = read({"compose.yml": WEB % key, **links})
+    assert ("too many levels" in answer.error, "sings" in str(answer)) == (True, False), answer
+
+
+def test_links_and_includes_within_the_repository_are_followed(read):
+    files = {
+        "compose.yml": "include: [part/web.yml]",
+        "part/web.yml": WEB % "env_file: link",
+        "part/link": Path("../v"),
+    }
+    assert read({**files, "v": "A=1\n"}).stack.services[0].task.container.env == ["A=1"]
+
+
+@pytest.mark.parametrize("key", ["env_file: [{path: lib/env, required: false}]", "build: ."])
+def test_what_needs_a_submodule_is_refused_and_not_deployed_without_it(read, key):
+    assert "not fetched" in read({"compose.yml": WEB % key, "Dockerfile": "FROM scratch"}, submodule="lib").error
+
+
+def test_a_wrong_login_is_not_the_commits_fault(read):
+    answer = read({"compose.yml": WEB % ""}, login=b"wrong")
+    assert (answer.may_pass, answer.commit, "403" in answer.error) == (True, "", True)
+
+
+@pytest.mark.needs("sops")
+def test_an_error_quotes_nothing_that_was_encrypted(read, tmp_path: Path):
+    answer = read({"compose.yml": WEB % "", ".env": encrypted(tmp_path, ".env", "A='a'sesame\n")})
+    assert (answer.error.startswith(".env:1: "), "sesame" in answer.error) == (True, False), answer.error
+
+
+@pytest.mark.needs("sops")
+def test_files_of_sops_are_decrypted_before_they_are_parsed(read, tmp_path: Path):
+    compose = WEB % "secrets: [key], environment: {A: '${A}', B: 'no'}" + "secrets: {key: {file: key.pem}}"
+    plain = {"compose.yml": compose, ".env": "# why\nA=a=b\n", "key.pem": "line\nñ"}
+    stack = read({name: encrypted(tmp_path, name, text) for name, text in plain.items()}).stack
+    assert stack.services[0].task.container.env == ['A={{secret "env.A"}}', 'B={{secret "env.B"}}']
+    assert [one.data.decode() for one in stack.secrets] == ["a=b\n", "no\n", "line\nñ"]
+
+
+@pytest.mark.needs("sops")
+def test_beside_older_nodes_encrypted_variables_stay_plain_with_a_warning(read, tmp_path: Path):
+    files = {"compose.yml": WEB % "environment: [A]", ".env": encrypted(tmp_path, ".env", "A=sesame\n")}
+    stack = read(files, keeps_plain=True).stack
+    assert (stack.services[0].task.container.env, "viewers can read" in stack.warnings[0]) == (["A=sesame"], True)
+
+
+@pytest.mark.needs("sops")
+@pytest.mark.parametrize("name", ["a.yaml", "a.json"])
+@pytest.mark.parametrize(
+    "flags", [(), ("--encrypted-regex", "^b$"), ("--encrypted-regex", "^b$", "--mac-only-encrypted")]
+)
+def test_values_come_back_and_a_changed_file_or_another_key_is_refused(tmp_path: Path, name, flags):
+    values = {"z": [1, 2.5, True, None, "", "22:22"], "b": {"c": ["x\ny", {"d": False, "e": 7}]}, "f_unencrypted": "g"}
+    (tmp_path / ".sops.yaml").write_text(
+        f"creation_rules: [{{mac_only_encrypted: {len(flags) == 3}}}]".replace("True", "true")
+    )
+    data = encrypted(tmp_path, name, json.dumps(values), *flags[:2]).encode()
+    assert YAML(typ="safe").load(decrypted(data, name, str(KEY).encode()).replace(b"\t", b" ")) == values
+    with pytest.raises(ValueError, match="not encrypted for a key"):
+        decrypted(data, name, str(pyrage.x25519.Identity.generate()).encode())
+    with pytest.raises(ValueError, match="changed after"):
+        decrypted(data.replace(b" c:", b" k:").replace(b'"c":', b'"k":'), name, str(KEY).encode())
+
+
+def test_variables_of_the_flag_override_the_secret_which_overrides_the_repository(read):
+    files = {"compose.yml": WEB % "user: '$A $B $C ${D:-default}'", ".env": "A=file\nB=file\nC=file\n"}
+    answer = read(files, secret=b"A=secret\nB=secret\n", variables={"A": "flag"})
+    assert answer.stack.services[0].task.container.user == "flag secret file default"
+
+
+@pytest.mark.parametrize("secret", [b"N=sesame\n", b"N=1\nopen sesame\n"])
+def test_no_error_quotes_the_secret_with_variables(read, secret):
+    answer = read({"compose.yml": WEB % "deploy: {replicas: $N}"}, secret=secret)
+    assert (bool(answer.error), "sesame" in str(answer)) == (True, False), answer
+
+
+def test_without_a_path_the_file_is_the_one_that_compose_prefers_and_warnings_are_kept(read):
+    files = {"docker-compose.yaml": WEB % "container_name: a", "docker-compose.yml": "", "compose.override.yml": ""}
+    warnings = "\n".join(read(files, paths=[]).stack.warnings)
+    for expected in ("docker-compose.yml is ignored", "compose.override.yml is ignored", "container_name"):
+        assert expected in warnings
+
+
+def test_an_older_commit_is_read_by_its_id(read):
+    answer = read({"compose.yml": WEB % "hostname: older"}, later={"compose.yml": "services: 1"})
+    assert (answer.error, answer.stack.services[0].task.container.hostname) == ("", "older")

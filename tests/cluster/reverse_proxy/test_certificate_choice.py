@@ -1,0 +1,65 @@
+"""Of several certificates a real HAProxy shows the one that flota has chosen."""
+
+import socket
+import ssl
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from flota.manager.controllers.acme.certificate_info import read
+from flota.reverse_proxy.certificates import crt_list, last_change, usable
+from tests.certificates import certificate_for
+from tests.needs import TOOLS, require
+
+
+def shown(path: Path, host: str) -> str:
+    """PEM of the certificate that a visitor gets."""
+    context = ssl.create_default_context()
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with socket.socket(socket.AF_UNIX) as plain:
+        plain.settimeout(30)
+        plain.connect(str(path))
+        with context.wrap_socket(plain, server_hostname=host) as secure:
+            return ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True))
+
+
+@pytest.mark.parametrize("program", ["haproxy", "haproxy-13"])
+def test_visitors_get_a_valid_certificate_whenever_one_exists(program: str, tmp_path: Path) -> None:
+    require(program)
+    past, future = (-9, -1), (1, 90)
+    given = {
+        "expired": certificate_for("shop.a.org", "alone.org", days=past),
+        "wildcard": certificate_for("*.a.org", rsa_bits=2048),
+        "early": certificate_for("blog.a.org", days=future),
+        "expired-wildcard": certificate_for("*.b.org", days=past),
+        "rsa": certificate_for("Shop.b.org", rsa_bits=2048),
+        "old": certificate_for("c.org", days=(-9, 1)),
+        "glued": certificate_for("c.org").replace(b"-----\n-----", b"----------"),
+        "windows": b"\xef\xbb\xbf" + certificate_for("d.org", "not a [name]").replace(b"\n", b"\r\n"),
+        "many": certificate_for(*(f"h{number}.e.org" for number in range(3000))),
+    }
+    assert all(map(read, given.values())), "managers accept them"
+    files = usable(given)
+    for name, pem in files.items():
+        (tmp_path / name).write_bytes(pem)
+    lines = crt_list(files, last_change(given, time.time()))
+    (tmp_path / "list").write_text("".join(f"{tmp_path}/{line}\n" for line in lines))
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(tmp_path / "s"))
+        listener.listen()
+        bind = f"bind fd@{listener.fileno()} ssl crt-list {tmp_path}/list strict-sni"
+        (tmp_path / "cfg").write_text(f"global\n maxconn 50\nfrontend f\n mode http\n timeout client 30s\n {bind}\n")
+        haproxy = subprocess.Popen([TOOLS[program], "-db", "-f", tmp_path / "cfg"], pass_fds=[listener.fileno()])
+    expected = {
+        "shop.a.org": "wildcard", "blog.a.org": "wildcard", "alone.org": "expired", "shop.b.org": "rsa",
+        "x.b.org": "expired-wildcard", "c.org": "glued", "d.org": "windows", "h2999.e.org": "many",
+    }  # fmt: skip
+    try:
+        got = {host: shown(tmp_path / "s", host).encode() for host in expected}
+    finally:
+        haproxy.kill()
+        haproxy.wait()
+    assert {host: next(name for name in files if pem in files[name]) for host, pem in got.items()} == expected
+    assert "early blog.a.org" in crt_list(files, last_change(given, time.time() + 2 * 86400)), "its time has come"

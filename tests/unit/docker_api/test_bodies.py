@@ -1,0 +1,108 @@
+"""How large a request's body may be on Docker's API, and what forms in it mean. Client and server are under one cap."""
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import grpc
+from aiohttp import web
+
+from flota.docker_api.backend import Backend
+from flota.docker_api.endpoints import images
+from flota.docker_api.http import Call, answer
+from flota.docker_api.server import application
+from tests.bounded import bounded
+
+MAX_BODY = 16 << 20
+
+
+async def read(call: Call) -> web.StreamResponse:
+    await call.body()
+    return answer("read")
+
+
+async def signal(call: Call) -> web.StreamResponse:
+    return answer([call.query("signal"), (await call.body()).names() if call.query("json") else []])
+
+
+async def spaces(size: float) -> AsyncIterator[bytes]:
+    """So many, in pieces: the client is to take no memory."""
+    while size > 0:
+        yield b" " * int(min(size, 1 << 16))
+        size -= 1 << 16
+
+
+@bounded(mebibytes=96)
+async def test_16_mib(tmp_path: Path) -> None:
+    socket = str(tmp_path / "docker.sock")
+    backend = Backend(f"unix://{tmp_path}/none.sock")
+    runner = web.AppRunner(application(backend, [("POST", "/read", read)], lambda _: None))
+    await runner.setup()
+    await web.UnixSite(runner, socket).start()
+    try:
+        for size, status in ((MAX_BODY - 1, 200), (MAX_BODY + 1, 413), (math.inf, 413)):
+            async with (
+                aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket)) as session,
+                session.post("http://docker/read", data=spaces(size)) as got,
+            ):
+                said = await got.text()
+                assert got.status == status, said
+    finally:
+        await runner.cleanup()
+        await backend.close()
+
+
+async def test_parameters_of_a_form_count(tmp_path: Path) -> None:
+    """`curl -d` sends one: what it says must not be passed over."""
+    socket = str(tmp_path / "docker.sock")
+    backend = Backend(f"unix://{tmp_path}/none.sock")
+    runner = web.AppRunner(application(backend, [("POST", "/kill", signal)], lambda _: None))
+    await runner.setup()
+    await web.UnixSite(runner, socket).start()
+    try:
+        async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket)) as session:
+
+            async def said(query: str, body: str, kind: str = "application/x-www-form-urlencoded") -> Any:
+                url = f"http://docker/v1.41/kill?{query}"
+                async with session.post(url, data=body, headers={"Content-Type": kind}) as got:
+                    return await got.json()
+
+            assert await said("", "signal=HUP") == ["HUP", []]
+            assert await said("signal=TERM", "signal=HUP") == ["HUP", []], "as with Go's server"
+            assert await said("signal=TERM", "signal=HUP", "text/plain") == ["TERM", []]
+            assert await said("json=1", '{"a": "b&signal=HUP"}') == ["", ["a"]]
+    finally:
+        await runner.cleanup()
+        await backend.close()
+
+
+async def test_a_slow_client_may_send_the_rest_of_a_refused_upload(tmp_path: Path) -> None:
+    """Docker's client shows a broken pipe instead of the answer if the connection closes under its upload."""
+
+    async def refuse(requests: Any, context: Any) -> None:
+        await context.read()
+        await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "no room")
+
+    daemon = grpc.aio.server()
+    methods = {"LoadImage": grpc.stream_unary_rpc_method_handler(refuse)}
+    daemon.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("flota.v1.Agent", methods)])
+    daemon.add_insecure_port(f"unix://{tmp_path}/flota.sock")
+    await daemon.start()
+    backend = Backend(f"unix://{tmp_path}/flota.sock")
+    runner = web.AppRunner(application(backend, images.ROUTES, lambda _: None))
+    await runner.setup()
+    await web.UnixSite(runner, str(tmp_path / "docker.sock")).start()
+    reader, writer = await asyncio.open_unix_connection(tmp_path / "docker.sock")
+    try:
+        writer.write(b"POST /images/load HTTP/1.1\r\nHost: docker\r\nContent-Length: 8\r\n\r\nhalf")
+        assert b"no room" in await reader.readuntil(b"}")
+        writer.write(b"restGET /next HTTP/1.1\r\nHost: docker\r\n\r\n")
+        assert b"page not found" in await reader.readuntil(b"}")
+    finally:
+        writer.close()
+        await runner.cleanup()
+        await backend.close()
+        await daemon.stop(None)

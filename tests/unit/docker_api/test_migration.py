@@ -1,0 +1,134 @@
+"""What a plan makes of a Docker swarm's answers."""
+
+import base64
+from typing import Any
+
+from flota.docker_api.migration import KINDS, DockerSwarm, Plan, plan
+from flota.v1.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+
+NETWORK: dict[str, Any] = {
+    "Id": "n1", "Name": "back", "Scope": "swarm", "Driver": "overlay", "Attachable": True, "Ingress": False,
+    "IPAM": {"Driver": "default", "Config": [{"Subnet": "10.0.1.0/24"}]}, "Labels": {"a": "b"},
+    "Options": {"com.docker.network.driver.overlay.vxlanid_list": "4097"},
+}  # fmt: skip
+OTHERS = [
+    NETWORK | {"Id": "n2", "Name": "ingress", "Ingress": True},
+    NETWORK | {"Id": "n3", "Name": "bridge", "Scope": "local", "Driver": "bridge"},
+]
+CONFIG = {"ID": "c1", "Spec": {"Name": "page", "Data": base64.b64encode(b"shown").decode()}}
+SECRET = {"ID": "s1", "Spec": {"Name": "password", "Labels": {"x": "y"}}}
+SERVICE: dict[str, Any] = {
+    "ID": "v1",
+    "Spec": {
+        "Name": "db",
+        "TaskTemplate": {
+            "ContainerSpec": {
+                "Image": "busybox",
+                "Secrets": [{"SecretID": "s1", "SecretName": "password", "File": {"Name": "password"}}],
+                "Configs": [{"ConfigID": "c1", "ConfigName": "page", "File": {"Name": "/page"}}],
+                "Mounts": [{"Type": "volume", "Source": "data", "Target": "/data"}],
+            },
+            "Placement": {"Constraints": ["node.hostname==old"]},
+            "Networks": [{"Target": "n1", "Aliases": ["store"]}],
+        },
+        "Mode": {"Global": {}},
+    },
+}
+NODE = {"Spec": {"Labels": {"zone": "east"}}, "Description": {"Hostname": "old"}}
+
+
+def planned(secrets: dict[str, bytes] | None = None, **here: set[str]) -> Plan:
+    source = DockerSwarm([NETWORK, *OTHERS], [CONFIG], [SECRET], [SERVICE], [NODE])
+    return plan(source, {kind: here.get(kind, set()) for kind in KINDS}, secrets or {})
+
+
+def test_everything_is_made_by_name_and_in_order() -> None:
+    made = planned({"password": b"hidden"})
+    assert [(step.kind, step.name) for step in made.steps] == [
+        ("network", "back"), ("config", "page"), ("secret", "password"), ("service", "db"),
+    ]  # fmt: skip
+    assert made.blocked == []
+    network, config, secret, service = (step.spec for step in made.steps)
+    assert isinstance(network, NetworkSpec)
+    assert (network.attachable, list(network.ipam), dict(network.driver.options)) == (True, [], {})
+    assert isinstance(config, ConfigSpec)
+    assert config.data == b"shown"
+    assert isinstance(secret, SecretSpec)
+    assert (secret.data, dict(secret.annotations.labels)) == (b"hidden", {"x": "y"})
+    assert isinstance(service, ServiceSpec)
+    task = service.task
+    assert (task.networks[0].target, list(task.networks[0].aliases)) == ("back", ["store"])
+    assert (task.container.secrets[0].secret_id, task.container.secrets[0].secret_name) == ("", "password")
+    assert (task.container.configs[0].config_id, task.container.configs[0].config_name) == ("", "page")
+
+
+def test_labels_for_traefik_give_routes_unless_it_comes_along() -> None:
+    def service(name: str, **more: Any) -> dict[str, Any]:
+        return {"Spec": {"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": name}}, **more}}
+
+    app = service("app", Labels={"traefik.http.routers.r.rule": "Host(`a.b`)"})
+    traefik = service("traefik", EndpointSpec={"Ports": [{"TargetPort": 80, "PublishedPort": 80}]})
+    for others, hosts, note in (([], ["a.b"], "become routes: a.b"), ([traefik], [], "left to service traefik")):
+        step = plan(DockerSwarm(services=[app, *others]), {kind: set() for kind in KINDS}, {}).steps[0]
+        assert [route.host for route in step.spec.routes] == hosts
+        assert note in step.notes[0]
+
+
+def test_what_a_person_must_know_is_said() -> None:
+    made = planned({"password": b"hidden"})
+    assert any("data" in note for note in made.steps[-1].notes)
+    assert any("node.hostname==old" in note for note in made.steps[-1].notes)
+    assert made.notes == ["flota node update --label-add zone=east old"]
+
+
+def test_a_secret_that_nobody_handed_over_blocks_who_needs_it() -> None:
+    made = planned()
+    assert [(step.kind, step.name) for step in made.blocked] == [("secret", "password"), ("service", "db")]
+    assert "--secret password=FILE" in made.blocked[0].why
+    assert "secret password" in made.blocked[1].why
+
+
+def test_what_is_here_is_left_alone() -> None:
+    made = planned(network={"back"}, config={"page"}, secret={"password"}, service={"db"})
+    assert [step.there for step in made.steps] == [True] * 4
+    assert made.blocked == []
+
+
+def test_what_flota_does_not_have_is_refused_by_name() -> None:
+    service = {"Spec": {"Name": "odd", "TaskTemplate": {"ContainerSpec": {"Isolation": "hyperv"}}}}
+    made = plan(DockerSwarm(services=[service]), {kind: set() for kind in KINDS}, {})
+    assert "Isolation" in made.blocked[0].why
+
+
+def test_a_network_in_the_lan_has_what_this_nodes_configuration_says() -> None:
+    ipam = {"Driver": "default", "Options": {}, "Config": [{"Subnet": "192.168.1.0/24", "IPRange": "192.168.1.64/28"}]}
+    empty = {"Driver": "default", "Options": None, "Config": None}
+    lan = NETWORK | {
+        "Name": "lan", "Driver": "macvlan", "ConfigFrom": {"Network": "lan-here"}, "Options": None, "IPAM": empty,
+    }  # fmt: skip
+    here = {
+        "Name": "lan-here", "Scope": "local", "Driver": "null", "ConfigOnly": True, "Options": {"parent": "eth0.20"},
+        "IPAM": ipam,
+    }  # fmt: skip
+    [step] = plan(DockerSwarm([lan, here]), {kind: set() for kind in KINDS}, {}).steps
+    assert isinstance(step.spec, NetworkSpec)
+    assert (step.spec.driver.name, dict(step.spec.driver.options)) == ("macvlan", {"parent": "eth0.20"})
+    assert [(one.subnet, one.range) for one in step.spec.ipam] == [("192.168.1.0/24", "192.168.1.64/28")]
+    assert "addresses are given twice" in step.notes[0]
+
+
+def test_mirrors_and_insecure_registries_become_the_swarms() -> None:
+    config = {
+        "Mirrors": ["https://mirror.test/", "http://known.test:5000/", "https://me:secret@old.test/"],
+        "InsecureRegistryCIDRs": ["::1/128", "127.0.0.0/8", "10.0.0.0/8"],
+        "IndexConfigs": {"docker.io": {"Secure": True}, "plain.test:5000": {"Secure": False}},
+    }
+    made = plan(DockerSwarm(info={"RegistryConfig": config}), {"registry mirror": {"http://known.test:5000"}}, {})
+    assert [(step.name, step.spec, step.there) for step in made.steps] == [
+        ("https://mirror.test", ClusterSpec(registry_mirrors=["https://mirror.test"]), False),
+        ("http://known.test:5000", None, True),
+        ("old.test", None, False),
+        ("plain.test:5000", ClusterSpec(insecure_registries=["plain.test:5000"]), False),
+        ("10.0.0.0/8", ClusterSpec(insecure_registries=["10.0.0.0/8"]), False),
+    ]
+    assert (made.blocked, "secret" in repr(made)) == ([], False)

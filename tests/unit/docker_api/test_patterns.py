@@ -1,0 +1,49 @@
+"""Expressions of filters: Go's syntax, in linear time."""
+
+import pytest
+
+from flota.docker_api.re2 import Pattern, of_path
+
+
+def test_what_takes_python_for_ever_takes_no_time() -> None:
+    assert not Pattern("(a*)*b$").is_in("a" * 200)
+    assert not Pattern("(a|aa)+$").is_in("a" * 200 + "!")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a(",
+        "a)",
+        "[a",
+        "*a",
+        "a**",
+        "(?=a)",
+        "a\\",
+        "[b-a]",
+        "a{1001}",
+        "a" * 2000,
+        "\ud800",
+        r"\pL{999}" * 50,
+        "(" * 900,
+    ],
+)
+def test_what_is_no_expression_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match=r"\w"):
+        Pattern(text)
+
+
+def test_case_and_sets() -> None:
+    assert Pattern("(?i)^WEB$").is_in("web")
+    assert Pattern("^[[:alpha:]-]+$").is_in("a-b")
+    assert not Pattern("^[[:alpha:]]+$").is_in("a1")
+    assert Pattern(r"^\pL+\b").is_in("web-1")
+    assert Pattern("^a{x$").is_in("a{x")
+
+
+def test_a_star_of_an_images_name_stops_at_a_slash() -> None:
+    assert of_path("my*").is_in("mysql")
+    assert not of_path("my*").is_in("my/app")
+    assert of_path("*/a?p:[0-9]").is_in("my/app:1")
+    assert of_path("a–é").is_in("a–é")
+    assert not of_path("a.p").is_in("app")

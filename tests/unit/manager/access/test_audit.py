@@ -1,0 +1,69 @@
+"""Who changed what: names rather than ids, the newest calls, and no more than that."""
+
+import asyncio
+
+import pytest
+
+from flota.manager.access import audit
+from flota.manager.access.audit import Audit
+from flota.rpc.auth.callers import LOCAL, Caller
+from flota.rpc.contract import methods
+from flota.v1.audit_pb2 import AuditRecord, ListAuditRequest
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.control_pb2 import RemoveNodeRequest, UpdateNodeRequest
+from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
+from tests.unit.manager.control.cluster import Cluster
+
+
+async def test_calls_are_written_with_names_and_ends() -> None:
+    cluster = Cluster()
+    node_id = await cluster.begin("m1")
+    log = Audit(cluster.store, cluster.clock)
+    ann = Caller(Kind.CALLER_USER, address="10.0.0.9", user="ann")
+    for caller, name, request, error in (
+        (LOCAL, "UpdateNode", UpdateNodeRequest(node_id=node_id), ""),
+        (ann, "RemoveNode", RemoveNodeRequest(node_id="gone"), "needs the role admin" * 100),
+    ):
+        log.note(methods()[f"/flota.v1.Control/{name}"], caller, request)(error)
+    running = asyncio.create_task(log.run())
+    with cluster.store.watch("audit_page") as changes:
+        await asyncio.wait_for(changes.next(), 30)
+    running.cancel()
+    one, two = (await log.ListAudit(ListAuditRequest(), None)).records
+    assert (one.who, one.address, one.call, one.subject, one.error) == ("root", "", "UpdateNode", "m1", "")
+    assert (two.who, two.address, two.subject, len(two.error)) == ("user ann", "10.0.0.9", "gone", 300)
+    assert list((await log.ListAudit(ListAuditRequest(user="ann"), None)).records) == [two]
+
+
+async def test_a_promotion_names_its_volume_and_its_dry_run_is_not_recorded() -> None:
+    cluster = Cluster()
+    node_id, log = await cluster.begin("m1"), Audit(cluster.store, cluster.clock)
+    for dry_run in (True, False):
+        request = PromoteVolumeRequest(name="data", node_id=node_id, dry_run=dry_run)
+        log.note(methods()["/flota.v1.VolumeCopies/PromoteVolume"], LOCAL, request)("")
+    assert [one.subject for one in log._waiting] == ["data"]
+
+
+@pytest.mark.parametrize("clock_step", [1, -600])
+async def test_the_oldest_go(monkeypatch: pytest.MonkeyPatch, clock_step: int) -> None:
+    monkeypatch.setattr(audit, "PAGE", 3)
+    monkeypatch.setattr(audit, "PAGES", 2)
+    cluster = Cluster()
+    await cluster.begin()
+    for number in range(1, 11):
+        record = AuditRecord(call=str(number), index=cluster.store.index)
+        record.at.seconds = 10_000 + number * clock_step
+        await cluster.store.update(lambda tx, record=record: audit.write(tx, [record]))
+    records = (await Audit(cluster.store, cluster.clock).ListAudit(ListAuditRequest(), None)).records
+    assert [record.call for record in records] == ["7", "8", "9", "10"]
+
+
+async def test_records_without_an_index_keep_their_order_after_the_clock_was_set_back() -> None:
+    cluster = Cluster()
+    await cluster.begin()
+    log = Audit(cluster.store, cluster.clock)
+    for name, at in (("first", 2e10), ("second", 1e10)):
+        await cluster.store.update(lambda tx, name=name, at=at: audit.write_own(tx, name, audit.Action(name, ""), at))
+    await cluster.store.update(lambda tx: audit.write(tx, [log._record(LOCAL, audit.Action("third", ""))]))
+    records = (await log.ListAudit(ListAuditRequest(), None)).records
+    assert [record.call for record in records] == ["first", "second", "third"]

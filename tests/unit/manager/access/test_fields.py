@@ -1,0 +1,45 @@
+"""Every field that an operator can write is classified by an option in its .proto file."""
+
+import re
+
+from flota.manager.access import fields
+from flota.manager.access.privileged_settings import LOG_ADDRESSES, LOG_FILES
+from flota.v1 import log_drivers
+from flota.v1.auth_pb2 import hold
+from flota.v1.specs_pb2 import ServiceSpec
+
+
+def all_fields():
+    found, waiting = {}, [root.DESCRIPTOR for root in fields.ROOTS]
+    while waiting:
+        for field in waiting.pop().fields:
+            if field.full_name not in found and fields.has_classified_parts(field):
+                waiting.append(field.message_type)
+            found[field.full_name] = field
+    return found
+
+
+def test_each_field_is_in_exactly_one_class():
+    found = all_fields()
+    wrong = [
+        name
+        for name, field in found.items()
+        if bool(field.GetOptions().Extensions[hold]) == bool(fields.access_of(field))
+    ]
+    assert not wrong, "give each of these either (hold) or (access): proto/flota/v1/auth.proto explains both"
+
+
+def test_each_log_option_that_names_a_place_is_classified():
+    options = set().union(*log_drivers._OPTIONS.values())
+    places = {one for one in options if re.search("(cert|key|file|address|url|path|socket|dir)$", one)}
+    assert places - {"max-file", "cache-max-file", "no-file", "keep-file"} == LOG_FILES | LOG_ADDRESSES
+
+
+def test_a_field_of_a_newer_release_is_for_admins_and_counts_as_a_change():
+    known, newer = ServiceSpec(), ServiceSpec()
+    newer.task.container.MergeFromString(b"\xf8\x3f\x01")
+    assert list(fields.admin_fields(newer)) == ["a field that this manager's release does not know"]
+    assert fields.first_difference(newer, known)
+    scaled = ServiceSpec.FromString(newer.SerializeToString())
+    scaled.replicated.replicas = 3
+    assert not fields.first_difference(scaled, newer)

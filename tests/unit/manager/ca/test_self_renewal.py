@@ -1,0 +1,77 @@
+"""A manager that was off for longer than its certificate was good signs another one for itself."""
+
+import datetime
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from prometheus_client import CollectorRegistry
+
+from flota.manager.bootstrap import create_cluster, first_identity
+from flota.manager.ca.self_renewal import sign_for_itself
+from flota.manager.raft.metrics import RaftMetrics
+from flota.manager.raft.node import RaftNode
+from flota.manager.raft.transport import RaftTransport
+from flota.manager.store import Store
+from flota.rpc.auth.authentication import CertificateAuthenticator
+from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.x509_facts import lifetime
+from flota.rpc.channels import node_channel
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.local_pb2 import InitRequest
+
+LATER = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=400)
+
+
+async def manager(directory: Path, *, with_cluster: bool) -> Identity:
+    """A manager that ran and was stopped, and its identity."""
+    issued, root_key = first_identity()
+    Identity.store(directory / "identity", issued.certificate_pem, issued.key_pem, issued.root_pem)
+    identity, store = Identity(directory / "identity"), Store()
+    raft = await RaftNode.open(
+        directory / "raft",
+        node_id=issued.node_id,
+        address="127.0.0.1:1",
+        state_machine=store,
+        transport=RaftTransport(issued.node_id, lambda address: node_channel(identity, address)),
+        metrics=RaftMetrics(CollectorRegistry()),
+    )
+    store.use(raft)
+    if with_cluster:
+        await store.update(
+            lambda tx: create_cluster(
+                tx, InitRequest(), issued.cluster_id, issued.node_id, "m1", issued.certificate_pem, issued.root_pem,
+                root_key,
+            )
+        )  # fmt: skip
+    await raft.stop()
+    return identity
+
+
+async def test_a_manager_that_was_off_for_a_year_is_believed_again(tmp_path: Path) -> None:
+    identity = await manager(tmp_path, with_cluster=True)
+    assert identity.certificate.not_valid_after_utc < LATER
+    issued = sign_for_itself(tmp_path / "raft", (), identity, LATER)
+    certificate = x509.load_pem_x509_certificate(issued.certificate_pem)
+    assert certificate.not_valid_after_utc > LATER + datetime.timedelta(days=80)
+    # No newer than what others know of the node, so that their stores decide what it is.
+    assert lifetime(certificate)[0] == lifetime(identity.certificate)[0]
+    caller = CertificateAuthenticator(lambda: Trust(identity.root_pem), lambda: LATER)(issued.certificate_pem)
+    assert (caller.kind, caller.node_id) == (Kind.CALLER_MANAGER, identity.node_id)
+
+
+async def test_a_clock_that_is_years_behind_does_not_cut_the_certificate_short(tmp_path: Path) -> None:
+    identity = await manager(tmp_path, with_cluster=True)
+    boot = datetime.datetime(1970, 1, 2, tzinfo=datetime.UTC)
+    issued = sign_for_itself(tmp_path / "raft", (), identity, boot)
+    certificate = x509.load_pem_x509_certificate(issued.certificate_pem)
+    assert certificate.not_valid_before_utc < boot
+    assert certificate.not_valid_after_utc == identity.certificate.not_valid_after_utc
+
+
+async def test_without_the_roots_key_there_is_no_certificate(tmp_path: Path) -> None:
+    identity = await manager(tmp_path, with_cluster=False)
+    with pytest.raises(FailedPrecondition, match="holds no root key"):
+        sign_for_itself(tmp_path / "raft", (), identity, LATER)

@@ -1,0 +1,191 @@
+"""A create that is asked again, because its answer was lost or its leader was, makes one object."""
+
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import grpc.aio
+import pytest
+
+from flota.client.session import failure_of
+from flota.manager.control.servicer import Control
+from flota.rpc.channels import local_channel
+from flota.rpc.errors import NoLeader, Undecided
+from flota.rpc.idempotency import IDEMPOTENCY_KEY, IdempotentCreates
+from flota.rpc.servers import local_server
+from flota.rpc.trailers import UNDECIDED_KEY, has_trailer
+from flota.v1 import control_pb2 as api
+from flota.v1.control_pb2_grpc import ControlStub, add_ControlServicer_to_server
+from tests.unit.manager.control.cluster import Cluster
+
+
+def service(name: str = "") -> api.CreateServiceRequest:
+    request = api.CreateServiceRequest()
+    request.spec.annotations.name = name
+    request.spec.task.container.image = "busybox"
+    return request
+
+
+def network() -> api.CreateNetworkRequest:
+    request = api.CreateNetworkRequest()
+    request.spec.annotations.name = "back"
+    return request
+
+
+def file(request: Any) -> Any:
+    request.spec.annotations.name = "key"
+    request.spec.data = b"content"
+    return request
+
+
+CREATES: dict[str, Callable[[], Any]] = {
+    "Service": lambda: service("web"),
+    "Network": network,
+    "Secret": lambda: file(api.CreateSecretRequest()),
+    "Config": lambda: file(api.CreateConfigRequest()),
+}
+
+
+class Losing(Control):
+    """Loses answers: of what was committed, the caller hears `loses`, so often."""
+
+    lost = 0
+    loses: Callable[[], Exception] = staticmethod(lambda: Undecided(f"leadership was lost. {Undecided.perhaps}"))
+
+    async def _operate(self, change: Callable[..., Any]) -> Any:
+        result = await super()._operate(change)
+        if self.lost:
+            self.lost -= 1
+            raise self.loses()
+        return result
+
+    async def CreateService(self, request: Any, context: Any) -> Any:
+        try:
+            return await super().CreateService(request, context)
+        except ConnectionError:
+            # As a connection that breaks: nothing says that a handler has answered.
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
+
+
+class LeadsHere:
+    """This process leads, or nobody does."""
+
+    refusal: NoLeader | None = None
+
+    def check_ready(self) -> None:
+        pass
+
+    async def leader_channel(self) -> None:
+        if self.refusal is not None:
+            raise self.refusal
+
+    def trouble(self) -> None:
+        return None
+
+
+@pytest.fixture
+def control(cluster: Cluster) -> Losing:
+    return Losing(cluster.store, cluster.clock, cluster.random, lambda: cluster.members)
+
+
+@pytest.fixture
+def router() -> LeadsHere:
+    return LeadsHere()
+
+
+@pytest.fixture
+async def socket(control: Losing, router: LeadsHere, tmp_path: Path) -> AsyncIterator[str]:
+    server = local_server(tmp_path / "s", router)
+    add_ControlServicer_to_server(control, server)
+    await server.start()
+    yield f"unix://{tmp_path}/s"
+    await server.stop(0)
+
+
+@pytest.mark.parametrize("kind", CREATES)
+async def test_with_the_same_key_it_is_the_same_object_and_without_one_as_ever(socket: str, kind: str) -> None:
+    async with local_channel(socket) as channel:
+        create = getattr(ControlStub(channel), f"Create{kind}")
+        key = ((IDEMPOTENCY_KEY, "k1"),)
+        first = await create(CREATES[kind](), metadata=key)
+        assert await create(CREATES[kind](), metadata=key) == first
+        for metadata in ((), ((IDEMPOTENCY_KEY, "k2"),)):
+            with pytest.raises(grpc.aio.AioRpcError) as refused:
+                await create(CREATES[kind](), metadata=metadata)
+            assert refused.value.code() == grpc.StatusCode.ALREADY_EXISTS
+        # The same key for something else is another request.
+        other = CREATES[kind]()
+        other.spec.annotations.name = "other"
+        answer = await create(other, metadata=key)
+        assert getattr(answer, kind.lower()).id != getattr(first, kind.lower()).id
+
+
+async def test_services_without_a_name_are_made_once_for_each_key(cluster: Cluster, socket: str) -> None:
+    async with local_channel(socket) as channel:
+        create = ControlStub(channel).CreateService
+        made = [await create(service(), metadata=((IDEMPOTENCY_KEY, key),)) for key in ("a", "a", "b")]
+    assert made[0] == made[1] != made[2]
+    assert len(cluster.store.services) == 2
+
+
+async def test_the_gate_asks_again_when_leadership_was_lost_on_the_way(
+    cluster: Cluster, control: Losing, socket: str
+) -> None:
+    control.lost = 2
+    async with local_channel(socket) as channel:
+        answer = await ControlStub(channel).CreateService(service(), metadata=((IDEMPOTENCY_KEY, "k"),))
+        assert [answer.service.id] == [one.id for one in cluster.store.services]
+        control.lost = 1
+        with pytest.raises(grpc.aio.AioRpcError, match="may still be") as refused:
+            await ControlStub(channel).CreateService(service("old-client"))
+        assert has_trailer(refused.value.trailing_metadata(), UNDECIDED_KEY)
+
+
+async def test_a_client_asks_again_when_the_answer_was_lost(cluster: Cluster, control: Losing, socket: str) -> None:
+    control.lost, control.loses = 1, ConnectionError
+    async with local_channel(socket, [IdempotentCreates()]) as channel:
+        answer = await ControlStub(channel).CreateService(service())
+    assert control.lost == 0
+    assert [answer.service.id] == [one.id for one in cluster.store.services]
+
+
+async def test_a_loss_that_is_noticed_late_is_retried_too(control: Losing, socket: str, monkeypatch) -> None:
+    late = []
+    monkeypatch.setattr("flota.rpc.idempotency.time", SimpleNamespace(monotonic=lambda: 1.0 + sum(late)))
+    control.lost, control.loses = 1, lambda: late.append(17.0) or ConnectionError()
+    async with local_channel(socket, [IdempotentCreates()]) as channel:
+        await ControlStub(channel).CreateService(service())
+    assert late == [17.0]
+
+
+async def test_a_change_whose_connection_broke_is_not_called_failed(control: Losing, socket: str, monkeypatch) -> None:
+    monkeypatch.setattr("flota.rpc.idempotency._TIMEOUT", 0.0)
+    control.lost, control.loses = 1000, ConnectionError
+    async with local_channel(socket, [IdempotentCreates()]) as channel:
+        with pytest.raises(grpc.aio.AioRpcError) as lost:
+            await ControlStub(channel).CreateService(service())
+    said = f"Lost the connection to tcp://m1 (Socket closed). {Undecided.perhaps}"
+    assert str(failure_of(lost.value, "tcp://m1")) == said
+
+
+async def test_a_refusal_after_an_attempt_that_may_have_worked_says_so(
+    control: Losing, router: LeadsHere, socket: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flota.rpc.idempotency._TIMEOUT", 0.3)
+
+    def lose() -> Exception:
+        router.refusal = NoLeader("the swarm has lost its quorum")
+        return Undecided("leadership was lost")
+
+    control.lost, control.loses = 1, lose
+    async with local_channel(socket, [IdempotentCreates()]) as channel:
+        with pytest.raises(grpc.aio.AioRpcError, match=r"lost its quorum.*may still be") as refused:
+            await ControlStub(channel).CreateService(service())
+        assert has_trailer(refused.value.trailing_metadata(), UNDECIDED_KEY)
+        # What was never begun is refused for good, and at once.
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await ControlStub(channel).CreateService(service("never"))
+        assert refused.value.details() == "the swarm has lost its quorum"
+        assert not has_trailer(refused.value.trailing_metadata(), UNDECIDED_KEY)

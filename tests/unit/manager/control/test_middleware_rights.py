@@ -1,0 +1,69 @@
+"""What a stack's operator names stands only for what is the stack's or shared, whatever comes and goes later."""
+
+import pytest
+
+from flota.manager.operations import services
+from flota.manager.operations.routes import catalog_of
+from flota.specs.ownership import SHARED
+from flota.specs.routing.resolving import resolve
+from tests.unit.manager.control.middlewares import ROUTER, labels
+from tests.unit.manager.control.users import spec
+
+DEFINES = labels({"traefik.enable": "true", "traefik.http.middlewares.zip.compress": "true"})
+CHAIN = labels({"traefik.http.middlewares.all.chain.middlewares": "zip"}) + ROUTER.replace("zip@swarm", "all")
+OTHER_KIND = labels({"traefik.tcp.middlewares.zip.ipallowlist.sourcerange": "::1"}) + ROUTER
+
+
+def resolution(swarm):
+    return resolve(swarm.cluster.service("web"), catalog_of(swarm.store))[0].resolution
+
+
+@pytest.mark.parametrize("uses", [ROUTER, CHAIN, OTHER_KIND])
+async def test_another_stacks_middleware_must_be_shared(swarm, uses):
+    await swarm.create("", "proxy", DEFINES, "edge")
+    await swarm.create("ben", "web", uses)
+    await swarm.update("", "web", "task { container { env: 'A=1' } }")
+    assert f"another team's, and lacks the label {SHARED}=shop" in resolution(swarm).closed
+    await swarm.update("", "proxy", labels({SHARED: "shop"}))
+    assert resolution(swarm).steps[0].compress
+
+
+async def test_an_unlimited_operator_needs_no_sharing_and_the_service_keeps_it(swarm):
+    await swarm.create("", "proxy", DEFINES, "edge")
+    await swarm.create("ann", "web", ROUTER, "shop")
+    await swarm.update("ben", "web", "task { container { env: 'A=1' } }")
+    assert resolution(swarm).steps[0].compress
+
+
+async def test_the_stacks_own_definition_may_come_later_and_no_other_takes_its_place(swarm):
+    await swarm.create("", "proxy", DEFINES, "edge")
+    await swarm.create("ben", "web", ROUTER)
+    await swarm.create("ben", "base", DEFINES)
+    assert resolution(swarm).steps[0].compress
+    await swarm.do("ben", services.remove_service, "base")
+    assert "another team's" in resolution(swarm).closed
+
+
+async def test_removing_the_services_own_definition_is_naming_it_anew(swarm):
+    await swarm.create("", "proxy", DEFINES, "edge")
+    await swarm.create("", "web", DEFINES + ROUTER, "shop")
+    await swarm.do("ben", services.update_service, "web", spec("web", ROUTER))
+    assert "another team's" in resolution(swarm).closed
+
+
+async def test_the_limit_stays_for_a_rollback_and_ends_when_an_admin_names_it(swarm):
+    await swarm.create("", "proxy", DEFINES, "edge")
+    await swarm.create("ben", "web", ROUTER)
+    await swarm.do("ben", services.update_service, "web", spec("web"))
+    assert swarm.cluster.service("web").name_limits == {"middleware zip": "shop"}
+    await swarm.update("", "web", ROUTER)
+    assert resolution(swarm).steps[0].compress
+
+
+@pytest.mark.parametrize("host", ["site", "tasks.site", "tasks.example.com"])
+async def test_forward_auth_does_not_fall_to_a_service_of_another_stack(swarm, host):
+    await swarm.create("ben", "web", f"routes {{ host: 'a.example.com' auth: 'http://{host}/admin' }}")
+    await swarm.create("", "site", "routes { host: 'tasks.example.com' }", "bank")
+    assert "no such service" in resolution(swarm).closed
+    await swarm.update("", "site", "routes { auth_only: true }")
+    assert resolution(swarm).steps[0].auth.service_id == swarm.cluster.service("site").id

@@ -1,0 +1,28 @@
+"""Turning on the tunnels between nodes, in a swarm that began without them."""
+
+import pytest
+
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.control_pb2 import UpdateClusterRequest
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeTunnels
+from tests.unit.manager.control.users import copy
+
+
+@pytest.mark.parametrize(("address", "is_refused"), [("203.0.113.9", True), ("10.9.0.9", False)])
+async def test_a_node_that_cannot_have_any_is_named(cluster, address, is_refused):
+    without = copy(cluster.store.cluster)
+    without.spec.ClearField("node_tunnels")
+    older = Node(id="older".ljust(25, "0"))
+    older.description.hostname, older.description.data_path_address = "w9", address
+    older.description.engine.version = "0.1.0"
+    await cluster.put(without)
+    await cluster.put(older)
+    request = UpdateClusterRequest(version=cluster.store.cluster.meta.version, spec=without.spec)
+    request.spec.node_tunnels = NodeTunnels.NODE_TUNNELS_REQUIRED
+    if is_refused:
+        with pytest.raises(FailedPrecondition, match=r"lack WireGuard or run an earlier release: .*w9"):
+            await cluster.control.UpdateCluster(request, None)
+    else:
+        await cluster.control.UpdateCluster(request, None)
+    assert bool(cluster.store.cluster.spec.node_tunnels) != is_refused

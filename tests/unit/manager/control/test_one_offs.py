@@ -1,0 +1,337 @@
+"""Who may enter a task, what a one-off task is made of, and what the orchestrator does with it."""
+
+import asyncio
+import copy
+from random import Random
+
+import pytest
+
+from flota.docker_api.endpoints.tasks import is_up_to_date
+from flota.manager.access.owners import caller_of, current_rights
+from flota.manager.control.one_offs import MAX_AT_ONCE, create_debug_task, create_run_task
+from flota.manager.controllers.reboots.checks import Facts
+from flota.manager.controllers.reboots.plan import plan_reboot
+from flota.manager.nodecalls import TaskCalls
+from flota.manager.nodecalls.policy_denials import refusals_of
+from flota.manager.orchestrator.loop import decide
+from flota.manager.orchestrator.slots import World
+from flota.manager.problems.rules.stalls import UPDATE_STALLED
+from flota.manager.scheduler.loop import Scheduler
+from flota.rpc.auth.callers import set_caller
+from flota.rpc.contract import methods
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted, Unsupported
+from flota.specs.image_ownership import namespace_of
+from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest
+from flota.v1.ids import new_id
+from flota.v1.task_states import slot_name
+from flota.v1.tasks_pb2 import AttachRequest, ExecRequest, ForwardRequest, ForwardStart
+from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateStatus
+from flota.v1.users_pb2 import Owner
+from tests.unit.manager.control.signatures import Registry, require
+from tests.unit.manager.control.users import BIND, volume
+from tests.unit.manager.problems.support import found
+from tests.unit.worker.images.signing import SigningKey
+
+RUNNING, COMPLETE, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_SHUTDOWN
+PENDING = TaskState.TASK_STATE_PENDING
+
+
+class Nodes:
+    """Notes the task of each call that reaches a node."""
+
+    def __init__(self, kind):
+        self.kind, self.reached = kind, ""
+
+    async def call(self, node_id, method, requests):
+        self.reached = self.kind.FromString(await anext(requests)).start.task
+        yield b""
+
+
+async def enter(swarm, user, method, task, **start):
+    kind = {"Exec": ExecRequest, "Attach": AttachRequest, "Forward": ForwardRequest}[method]
+
+    async def requests():
+        yield kind(start={"task": task, **start})
+
+    set_caller(current_rights(swarm.store.trial(), caller_of(Owner(user=user, serial="1"), "")))
+    nodes = Nodes(kind)
+    async for _ in getattr(TaskCalls(swarm.store, nodes), method)(requests(), None):
+        pass
+    return nodes.reached
+
+
+async def run(swarm, user="ben", service="web", **more):
+    request = CreateRunTaskRequest(service_id=service, command=["migrate"], **more)
+    return await swarm.do(user, create_run_task, request, new_id())
+
+
+async def debug(swarm, user="ben", task="web", image="busybox"):
+    return await swarm.do(user, create_debug_task, CreateDebugTaskRequest(task=task, image=image), new_id())
+
+
+async def change(swarm, thing, edit):
+    changed = copy.deepcopy(swarm.store.table(type(thing)).get(thing.id))
+    edit(changed)
+    await swarm.cluster.put(changed)
+
+
+async def turn(swarm, task, state, node="m1"):
+    def edit(one):
+        one.status.state, one.node_id = state, swarm.cluster.node(node).id if node else ""
+
+    await change(swarm, task, edit)
+
+
+async def set_version(swarm, node, version):
+    await change(swarm, swarm.cluster.node(node), lambda one: setattr(one.description.engine, "version", version))
+
+
+def decided(swarm, service="web", later=0.0):
+    world = World(swarm.store, swarm.cluster.clock.now() + later, Random(1))
+    groups = decide(swarm.cluster.service(service).id, world).groups
+    return {one.id: one for group in groups for one in group.update}, [one for it in groups for one in it.create]
+
+
+@pytest.fixture(autouse=True)
+async def _upgraded(swarm):
+    await set_version(swarm, "m1", "0.3.0")
+
+
+@pytest.fixture
+async def web(swarm):
+    await swarm.create("ben", "web")
+    return await swarm.cluster.add_task("web", 1, "m1")
+
+
+WAYS_IN = {
+    "exec": lambda swarm, user, name: enter(swarm, user, "Exec", name),
+    "forward": lambda swarm, user, name: enter(swarm, user, "Forward", name),
+    "run": run,
+    "debug": debug,
+}
+
+
+@pytest.mark.usefixtures("web")
+@pytest.mark.parametrize("way", WAYS_IN)
+async def test_operators_enter_their_own_tasks_that_have_no_hold(swarm, way):
+    for name, text, stack in ("bank", "", "bank"), ("agent", BIND, "shop"):
+        await swarm.create("", name, text, stack)
+        await swarm.cluster.add_task(name, 1, "m1")
+    for user, name in ("ben", "web"), ("ann", "bank"), ("", "agent"):
+        assert await WAYS_IN[way](swarm, user, name)
+    for user, name, why in (
+        ("viewer", "web", "needs the role operator"),
+        ("ben", "bank", "is of the stack bank"),
+        ("ann", "agent", f"has a bind mount, so {way} needs the role admin"),
+    ):
+        with pytest.raises(PermissionDenied, match=why):
+            await WAYS_IN[way](swarm, user, name)
+
+
+@pytest.mark.parametrize("way", ["exec", "forward", "debug"])
+async def test_a_task_keeps_the_hold_that_its_service_has_lost(swarm, way):
+    await swarm.create("", "web", BIND, "shop")
+    await swarm.cluster.add_task("web", 1, "m1")
+    await change(swarm, swarm.cluster.service("web"), lambda one: one.spec.task.container.ClearField("mounts"))
+    with pytest.raises(PermissionDenied, match="a bind mount"):
+        await WAYS_IN[way](swarm, "ben", "web")
+    assert await run(swarm)
+
+
+async def test_an_admins_debug_task_is_no_way_into_a_task_with_a_hold(swarm):
+    await swarm.create("", "web", BIND, "shop")
+    await swarm.cluster.add_task("web", 1, "m1")
+    await turn(swarm, tools := await debug(swarm, ""), RUNNING)
+    for method in "Exec", "Attach":
+        with pytest.raises(PermissionDenied, match="a bind mount"):
+            await enter(swarm, "ben", method, tools.id)
+
+
+async def test_privileges_and_a_replicas_terminal_stay_the_admins(swarm, web):
+    with pytest.raises(PermissionDenied, match="exec --privileged needs the role admin"):
+        await enter(swarm, "ben", "Exec", "web", privileged=True)
+    with pytest.raises(PermissionDenied, match="attach needs the role admin"):
+        await enter(swarm, "ben", "Attach", "web")
+    await turn(swarm, task := await run(swarm), RUNNING)
+    assert await enter(swarm, "ben", "Attach", "web.run-1") == task.id
+
+
+async def test_forward_chooses_a_ready_replica(swarm, web):
+    await change(swarm, web, lambda one: setattr(one.status.container, "unhealthy", True))
+    await turn(swarm, await run(swarm), RUNNING)
+    with pytest.raises(FailedPrecondition, match="no ready task"):
+        await enter(swarm, "ben", "Forward", "web")
+    second = await swarm.cluster.add_task("web", 2, "m1")
+    assert await enter(swarm, "ben", "Forward", "web") == second.id
+    assert await enter(swarm, "ben", "Forward", "web.1") == web.id
+
+
+@pytest.mark.usefixtures("web")
+@pytest.mark.parametrize("way", ["forward", "run", "debug"])
+async def test_a_worker_of_an_earlier_release_is_refused(swarm, way):
+    await set_version(swarm, "m1", "0.2.0")
+    with pytest.raises(Unsupported, match=r"flota 0\.2\.0 on node m1 is too old for .*: upgrade it"):
+        await WAYS_IN[way](swarm, "ben", "web")
+
+
+async def test_the_scheduler_avoids_earlier_releases_and_keeps_the_replicas_places(swarm):
+    await swarm.cluster.add_node("old")
+    await swarm.create("ben", "web", "task { placement { max_replicas: 1 } }")
+    first, second = await run(swarm), await run(swarm)
+    await turn(swarm, first, RUNNING)
+    await turn(swarm, second, PENDING, "")
+    replicas = [await swarm.cluster.add_task("web", slot, state=PENDING) for slot in (1, 2)]
+    scheduler = Scheduler(swarm.store, swarm.cluster.clock, Random(1), swarm.store.trial())
+    await scheduler.read_tables()
+    outcome = scheduler.decide([swarm.store.tasks.get(one.id) for one in (second, *replicas)], 0.0)
+    assert not outcome.unplaced
+    assert next(one[1].id for one in outcome.placed if one[0] == second.id) == swarm.cluster.node("m1").id
+
+
+async def test_a_debug_image_passes_the_rules_for_images(swarm, web):
+    assert (await debug(swarm)).image_limits == {"busybox": "shop"}
+    with pytest.raises(PermissionDenied, match="was built for"):
+        await debug(swarm, image=f"{namespace_of('bank')}web:latest")
+    swarm.operations.registry = Registry()
+    await require(swarm.cluster, example_com=SigningKey().public)
+    with pytest.raises(InvalidArgument, match="has no signature"):
+        await debug(swarm, image="example.com/app")
+    await change(swarm, swarm.store.cluster, lambda one: one.spec.allowed_registries.append("example.com"))
+    with pytest.raises(InvalidArgument, match="this swarm allows images from"):
+        await debug(swarm)
+
+
+async def test_a_debug_task_gets_no_variables_and_no_login_for_another_registry(swarm):
+    await swarm.create("ben", "web", "task { container { env: 'A=1' registry_auth: 'e30=' capability_drop: 'ALL' } }")
+    await swarm.cluster.add_task("web", 1, "m1")
+    container = (await debug(swarm)).spec.container
+    assert (container.env, container.registry_auth, container.capability_drop) == ([], "", ["ALL"])
+
+
+async def test_a_run_task_keeps_the_services_limits_and_has_no_port_or_log(swarm):
+    await swarm.create("ben", "web", "endpoint { ports { target_port: 80 published_port: 8080 } }")
+    await change(swarm, swarm.cluster.service("web"), lambda one: one.spec.allow_from.append("api"))
+    task = await run(swarm)
+    assert (task.allow_from, task.image_limits) == (["api"], {"example.com/app:1": "shop"})
+    assert (task.HasField("endpoint"), task.log_driver.name) == (False, "none")
+    assert (await run(swarm, detach=True)).log_driver.name != "none"
+
+
+@pytest.mark.usefixtures("web")
+async def test_concurrent_tasks_get_different_slots_up_to_a_limit(swarm):
+    tasks = await asyncio.gather(*(run(swarm) for _ in range(MAX_AT_ONCE)))
+    assert len({task.slot for task in tasks}) == MAX_AT_ONCE
+    with pytest.raises(ResourceExhausted):
+        await run(swarm)
+    await turn(swarm, tasks[0], COMPLETE)
+    assert slot_name((await run(swarm)).slot) == "run-1"
+
+
+async def test_a_volume_has_one_writer_at_a_time(swarm):
+    await swarm.create("ben", "web", volume("data"))
+    writer = await swarm.cluster.add_task("web", 1, "m1")
+    assert not (await run(swarm)).spec.container.mounts
+    with pytest.raises(FailedPrecondition, match="flota service stop web"):
+        await run(swarm, volumes=True)
+    await swarm.update("ben", "web", "stopped: true")
+    with pytest.raises(FailedPrecondition, match="still runs"):
+        await run(swarm, volumes=True)
+    await turn(swarm, writer, SHUTDOWN)
+    await change(swarm, writer, lambda one: setattr(one, "desired_state", SHUTDOWN))
+    task = await run(swarm, volumes=True)
+    with pytest.raises(FailedPrecondition, match=r"the end of task web\.run-2"):
+        await run(swarm, volumes=True)
+    await swarm.update("ben", "web", "stopped: false")
+    assert not decided(swarm)[1]
+    await turn(swarm, task, COMPLETE)
+    assert [one.slot for one in decided(swarm)[1]] == [1]
+
+
+@pytest.mark.parametrize("text", ["stopped: true", "replicated { replicas: 0 }", "replicated_job {}", "global {}"])
+async def test_it_runs_on_whatever_its_service_does_and_is_never_replaced(swarm, text):
+    await swarm.create("ben", "web", text)
+    await turn(swarm, task := await run(swarm), RUNNING)
+    assert task.id not in decided(swarm)[0]
+    await turn(swarm, task, TaskState.TASK_STATE_FAILED)
+    changed, created = decided(swarm)
+    assert changed[task.id].desired_state == SHUTDOWN
+    assert task.slot not in [one.slot for one in created]
+
+
+@pytest.mark.usefixtures("web")
+async def test_it_ends_without_a_node_and_on_a_drained_one(swarm):
+    task = await run(swarm)
+    assert task.id not in decided(swarm, later=50)[0]
+    assert decided(swarm, later=61)[0][task.id].decisions[-1].text == "it got no node within 60 s"
+    await turn(swarm, task, RUNNING)
+    drain = NodeAvailability.NODE_AVAILABILITY_DRAIN
+    await change(swarm, swarm.cluster.node("m1"), lambda one: setattr(one.spec, "availability", drain))
+    assert decided(swarm)[0][task.id].decisions[-1].text == "its node is drained"
+
+
+@pytest.mark.usefixtures("web")
+async def test_its_wait_for_a_node_starts_again_when_the_clock_steps(swarm):
+    task = await run(swarm)
+    swarm.store.waits_restart_at = swarm.cluster.clock.now() + 600
+    assert [task.id in decided(swarm, later=later)[0] for later in (650, 670)] == [False, True]
+
+
+async def test_a_reboot_waits_for_it_before_other_tasks_are_moved(swarm):
+    await swarm.create("ben", "web", "replicated { replicas: 0 }")
+    await turn(swarm, task := await run(swarm), RUNNING)
+
+    async def plan():
+        node = swarm.cluster.node("m1")
+        return await plan_reboot(swarm.store, swarm.cluster.clock, node, Facts([]), unattended=False)
+
+    assert "task web.run-1 is running there" in (await plan()).waits
+    assert [one.reason for one in (await plan()).tasks] == ["the reboot waits for its end"]
+    await turn(swarm, task, COMPLETE)
+    assert not (await plan()).waits
+
+
+async def test_its_failure_is_not_given_as_the_reason_for_missing_replicas(swarm, web):
+    await change(swarm, web, lambda one: setattr(one.status, "error", "no such image"))
+    await turn(swarm, web, PENDING)
+    await turn(swarm, task := await run(swarm), TaskState.TASK_STATE_FAILED)
+    await change(swarm, task, lambda one: setattr(one.status, "error", "a typo"))
+    [problem] = await found(swarm.store, swarm.cluster.clock.now(), "service-replicas")
+    assert problem.text.endswith("no such image")
+
+
+async def test_it_does_not_hide_a_stalled_update(swarm, web):
+    await turn(swarm, task := await run(swarm), TaskState.TASK_STATE_PREPARING)
+    updating = UpdateStatus.STATE_UPDATING
+    await change(swarm, swarm.cluster.service("web"), lambda one: setattr(one.update_status, "state", updating))
+    later = int(swarm.cluster.clock.now()) + 86400
+    await change(swarm, task, lambda one: one.status.applied_at.FromSeconds(later))
+    assert await found(swarm.store, later, UPDATE_STALLED.name)
+
+
+async def test_dockers_client_does_not_wait_for_it(swarm, web):
+    assert not is_up_to_date(await run(swarm), swarm.cluster.service("web"))
+
+
+async def test_a_debug_task_is_not_said_to_lack_its_targets_policy(swarm):
+    await swarm.create("ben", "web", 'allow_from: "api"')
+    target = await swarm.cluster.add_task("web", 1, "m1")
+    await turn(swarm, await debug(swarm), RUNNING)
+
+    class Enforcing:
+        async def ask(self, node_id, method, request, kind):
+            return kind(enforcing_task_ids=[target.id])
+
+    answer = await refusals_of(swarm.cluster.service("web"), swarm.store, Enforcing())
+    assert not [one for one in answer.warnings if "debug-1" in one]
+
+
+async def test_the_audit_log_has_each_task_and_one_of_many_equal_connections(swarm, web):
+    await run(swarm)
+    await debug(swarm)
+    records = {(one.who, one.call, one.subject) for page in swarm.store.audits for one in page.records}
+    assert {("user ben", "CreateRunTask", "web"), ("user ben", "CreateDebugTask", f"web.1.{web.id}")} <= records
+    ben = current_rights(swarm.store.trial(), caller_of(Owner(user="ben", serial="1"), ""))
+    for port in 80, 80, 81:
+        request = ForwardRequest(start=ForwardStart(task="web", port=port))
+        swarm.audit.note(methods()["/flota.v1.Tasks/Forward"], ben, request)("")
+    assert [one.subject for one in swarm.audit._waiting] == ["web:80", "web:81"]

@@ -1,0 +1,95 @@
+"""Which registries the images of services may come from."""
+
+import pytest
+
+from flota.manager.operations.rules import check_cluster_spec
+from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.rules.images import comes_from
+from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest, UpdateServiceRequest
+from flota.v1.objects_pb2 import Cluster as ClusterObject
+from flota.v1.specs_pb2 import ClusterSpec
+from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.specs import create_service, image, refused, replicas, update_service
+
+
+async def allow(cluster: Cluster, *registries: str) -> None:
+    shown = (await cluster.control.GetCluster(GetClusterRequest(), None)).cluster
+    shown.spec.allowed_registries[:] = registries
+    await cluster.control.UpdateCluster(UpdateClusterRequest(version=shown.meta.version, spec=shown.spec), None)
+
+
+async def test_other_images_are_refused_when_a_service_is_made_or_gets_one(cluster: Cluster) -> None:
+    old = await create_service(cluster, "old", image("quay.io/app:1"))
+    await allow(cluster, "example.com:5000/team", "docker.io/library")
+    words = "this swarm allows images from example.com:5000/team, docker.io/library"
+    with refused(InvalidArgument, f"invalid image 'quay.io/app:1': {words}"):
+        await create_service(cluster, "new", image("quay.io/app:1"))
+    new = await create_service(cluster, "new", image("example.com:5000/team/app"))
+    with refused(InvalidArgument, f"invalid image 'example.com:5000/other': {words}"):
+        await update_service(cluster, new, image("example.com:5000/other"))
+
+    # What a service has it keeps; there is no way back to it.
+    old = await update_service(cluster, old, replicas(3))
+    assert old.spec.replicated.replicas == 3
+    old = await update_service(cluster, old, image("busybox"))
+    back = UpdateServiceRequest(
+        service_id=old.id, version=old.meta.version, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS
+    )
+    with refused(InvalidArgument, f"invalid image 'quay.io/app:1': {words}"):
+        await cluster.control.UpdateService(back, None)
+
+    await allow(cluster)
+    await create_service(cluster, "any", image("quay.io/app:1"))
+
+
+async def test_a_long_list_is_not_all_in_the_error(cluster: Cluster) -> None:
+    await allow(cluster, *(f"r{number}.example.com" for number in range(100)))
+    with refused(InvalidArgument, "invalid image 'busybox': this swarm allows images from r0.example.com, …"):
+        await create_service(cluster)
+    with pytest.raises(InvalidArgument, match=r"r4\.example\.com and 95 more$"):
+        await create_service(cluster)
+
+
+async def test_no_policy_that_an_older_manager_would_not_hold(cluster: Cluster) -> None:
+    stored = cluster.store.cluster
+    assert stored is not None
+    older = ClusterObject.FromString(stored.SerializeToString())
+    older.feature_level = 2
+    await cluster.put(older)
+    with refused(FailedPrecondition, "a list of allowed registries needs feature level 3, and the swarm has 2: …"):
+        await allow(cluster, "docker.io")
+
+
+@pytest.mark.parametrize(
+    ("name", "registry", "allowed"),
+    [
+        ("busybox", "docker.io", True),
+        ("busybox", "index.docker.io/library", True),
+        ("busybox:1@sha256:" + "a" * 64, "docker.io/library/busybox", True),
+        ("busybox-evil", "docker.io/library/busybox", False),
+        ("team/app", "docker.io/library", False),
+        ("docker.io.example.com/library/app", "docker.io", False),
+        ("example.com/app", "example.com", True),
+        ("Example.com/app", "example.com", True),
+        ("example.com:5000/app", "example.com", False),
+        ("example.com/teams/app", "example.com/team", False),
+        ("localhost/app", "localhost", True),
+    ],
+)
+def test_a_registry_or_a_path_there(name: str, registry: str, allowed: bool) -> None:
+    check_cluster_spec(ClusterSpec(allowed_registries=[registry]))
+    assert comes_from(name, [registry]) == allowed
+
+
+@pytest.mark.parametrize(
+    "text", ["", "team", "https://example.com", "example.com/", "example.com/a:1", "*.example.com"]
+)
+def test_what_is_no_registry(text: str) -> None:
+    with refused(InvalidArgument, f"invalid registry {text!r}: HOST[:PORT][/PATH] is needed, such as …"):
+        check_cluster_spec(ClusterSpec(allowed_registries=["docker.io", text]))
+
+
+def test_how_many_registries_there_may_be() -> None:
+    check_cluster_spec(ClusterSpec(allowed_registries=["docker.io"] * 100))
+    with refused(InvalidArgument, "invalid number of registries 101: at most 100 are allowed"):
+        check_cluster_spec(ClusterSpec(allowed_registries=["docker.io"] * 101))

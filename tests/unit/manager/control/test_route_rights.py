@@ -1,0 +1,139 @@
+"""What a stack's operator may do at the front door, and two who ask for the same thing at once."""
+
+import asyncio
+
+import pytest
+
+from flota.manager.operations import networks, secrets_and_configs, services
+from flota.rpc.errors import PermissionDenied
+from flota.specs.syntax.traefik import routes_of_labels
+from flota.v1.reverse_proxy import PURPOSE, USERS
+from flota.v1.specs_pb2 import NetworkSpec, SecretSpec
+from tests.unit.manager.control.cluster import HeldProposer
+from tests.unit.manager.control.users import BIND, copy, named, spec, volume
+
+BANK = "Host(`bank.example.com`)"
+
+
+def routed(name, stack, rule, priority=0):
+    made = spec(name, stack=stack)
+    router = f"traefik.http.routers.{name}"
+    made.annotations.labels.update({f"{router}.rule": rule, f"{router}.priority": str(priority)})
+    made.routes.extend(routes_of_labels(made).routes)
+    return made
+
+
+async def test_a_route_for_all_hosts_is_a_change_though_it_has_no_value(swarm):
+    await swarm.create("", "agent", BIND)
+    with pytest.raises(PermissionDenied, match=r"so a change of routes\[0\] needs the role admin"):
+        await swarm.update("ann", "agent", "routes {}")
+    await swarm.create("", "site", "routes { host: 'bank.example.com' }", "bank")
+    await swarm.create("ben", "web")
+    with pytest.raises(PermissionDenied, match="overlaps, is of the stack bank"):
+        await swarm.update("ben", "web", "routes {}")
+
+
+@pytest.mark.parametrize(
+    ("rule", "priority", "allowed"),
+    [
+        (f"{BANK} && PathPrefix(`/shop/cart`)", 999, True),
+        (f"{BANK} && PathPrefix(`/shop/`)", 99, True),
+        (f"{BANK} && PathPrefix(`/shop/`)", 999, False),
+        (f"{BANK} && PathPrefix(`/shop`)", 99, False),
+        (f"{BANK} && PathPrefix(`/shop/p`)", 999, False),
+    ],
+)
+async def test_a_router_stays_within_the_path_that_an_admin_gave(swarm, rule, priority, allowed):
+    await swarm.do("", services.create_service, routed("site", "bank", BANK))
+    await swarm.do("", services.create_service, routed("pay", "bank", f"{BANK} && PathPrefix(`/shop/pay`)", 100))
+    await swarm.create("", "web", "routes { host: 'bank.example.com' path: '/shop' }", "shop")
+    updating = swarm.do("ben", services.update_service, "web", routed("web", "shop", rule, priority))
+    if allowed:
+        await updating
+    else:
+        with pytest.raises(PermissionDenied, match="overlaps, is of the stack bank"):
+            await updating
+
+
+@pytest.mark.parametrize("rule", ["PathPrefix(`/`)", "HostRegexp(`.+`)"])
+async def test_a_router_for_all_hosts_keeps_its_rule_but_cannot_outrank_other_stacks(swarm, rule):
+    await swarm.do("ben", services.create_service, routed("web", "shop", rule, 1))
+    await swarm.do("", services.create_service, routed("site", "bank", BANK))
+    await swarm.update("ben", "web", "task { container { env: 'A=1' } }")
+    with pytest.raises(PermissionDenied, match="overlaps, is of the stack bank"):
+        await swarm.do("ben", services.update_service, "web", routed("web", "shop", rule, 999))
+
+
+def middleware(option, value):
+    return f"annotations {{ labels {{ key: 'traefik.http.middlewares.m.{option}' value: '{value}' }} }}"
+
+
+@pytest.mark.parametrize(
+    ("text", "refused"),
+    [
+        ("routes { host: 'a.example.com' auth: 'http://sso' }", ""),
+        ("routes { host: 'a.example.com' auth: 'http://later' }", ""),
+        ("routes { host: 'a.example.com' auth: 'http://site/admin' }", "service site"),
+        ("routes { host: 'a.example.com' auth: 'https://bank.example.com/admin' }", "service site"),
+        (middleware("forwardAuth.address", "http://tasks.site"), "service site"),
+        (middleware("basicAuth.usersFile", "/run/secrets/staff"), "secret staff"),
+    ],
+)
+async def test_guards_use_only_what_is_the_stacks_or_offered(swarm, text, refused):
+    await swarm.create("", "site", "routes { host: 'bank.example.com' allowed: '10.0.0.0/8' }", "bank")
+    await swarm.create("", "sso", "routes { auth_only: true }")
+    staff = SecretSpec(annotations=named("staff", "bank", **{PURPOSE: USERS}), data=b"a:{SHA}" + b"a" * 27 + b"=")
+    await swarm.do("", secrets_and_configs.create_file, secrets_and_configs.SECRET, staff)
+    if refused:
+        with pytest.raises(PermissionDenied, match=f"the {refused} is of the stack bank"):
+            await swarm.create("ben", "web", text)
+    await swarm.create("" if refused else "ben", "web", text, "shop")
+    await swarm.update("ben", "web", "task { container { env: 'A=1' } }")
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["routes { host: 'a.example.com' }", volume("data"), "endpoint { ports { target_port: 80 published_port: 8080 } }"],
+)
+async def test_of_two_simultaneous_creates_one_gets_the_host_volume_or_port(swarm, text):
+    proposer = HeldProposer(swarm.store)
+    first = asyncio.create_task(swarm.create("cy", "blog_web", text))
+    await proposer.until_waiting(1)
+    second = asyncio.create_task(swarm.create("ben", "web", text))
+    while not second.done():
+        await asyncio.sleep(0)
+        proposer.let_go()
+    await first
+    with pytest.raises(PermissionDenied, match="is of the stack blog"):
+        await second
+
+
+@pytest.mark.parametrize("operation", [services.pause_update, services.resume_update])
+async def test_a_stacks_operator_pauses_and_resumes_only_own_services(swarm, operation):
+    for name, stack in (("agent", "shop"), ("site", "bank")):
+        await swarm.create("", name, BIND, stack)
+        service = copy(swarm.cluster.service(name))
+        service.update_status.state = "STATE_PAUSED" if operation is services.resume_update else "STATE_UPDATING"
+        await swarm.cluster.put(service)
+    assert (await swarm.do("ben", operation, "agent")).update_status.state != service.update_status.state
+    with pytest.raises(PermissionDenied, match="the service site is of the stack bank"):
+        await swarm.do("ben", operation, "site")
+
+
+@pytest.mark.parametrize(
+    ("name", "alias", "allowed"),
+    [
+        ("shop_db", "db", True),
+        ("Bank_db", "db", False),
+        *(("shop_db", alias, False) for alias in ("bank_db", "db.bank", "tasks.bank_db", "bank_db.1")),
+    ],
+)
+async def test_no_dns_name_of_another_stacks_service_on_a_common_network(swarm, name, alias, allowed):
+    await swarm.do("", networks.create_network, NetworkSpec(annotations=named("proxy")))
+    await swarm.create("", "bank_db", "task { networks { target: 'proxy' aliases: 'db' } }", "bank")
+    creating = swarm.create("ben", name, f"task {{ networks {{ target: 'proxy' aliases: '{alias}' }} }}")
+    if allowed:
+        await creating
+    else:
+        with pytest.raises(PermissionDenied, match="the service bank_db, which DNS knows as"):
+            await creating

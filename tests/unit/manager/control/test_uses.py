@@ -1,0 +1,120 @@
+"""Removals and `inspect` consult the index of references."""
+
+import datetime
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from flota.manager.operations import git_sync, notifiers, secrets_and_configs, services
+from flota.rpc.auth.callers import LOCAL, Caller, set_caller
+from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.control_pb2 import ListUsesRequest
+from flota.v1.following_pb2 import FollowSpec
+from flota.v1.reverse_proxy import CERTIFICATE, ISSUER, MIDDLEWARES, PURPOSE, USERS
+from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
+from tests.unit.manager.control.middlewares import ROUTER, labels
+from tests.unit.manager.control.users import OPERATOR, copy, named
+
+PASSWORDS = b"ann:{SHA}" + b"A" * 27 + b"=\n"
+
+
+async def remove(swarm, name, force=False, kind=secrets_and_configs.SECRET):
+    await swarm.do("", secrets_and_configs.remove_file, kind, name, force)
+
+
+async def uses(swarm, kind, *references):
+    answer = await swarm.cluster.control.ListUses(ListUsesRequest(kind=kind, references=references), None)
+    return [f"{use.kind} {use.name}".strip() for use in answer.uses]
+
+
+async def secret(swarm, name, data, purpose, **more):
+    made = SecretSpec(annotations=named(name, **{PURPOSE: purpose}, **more), data=data)
+    await swarm.do("", secrets_and_configs.create_file, secrets_and_configs.SECRET, made)
+
+
+@pytest.mark.parametrize("field", [one.name for one in FollowSpec.DESCRIPTOR.fields if one.name.endswith("_secret")])
+async def test_a_secret_of_a_followed_stack_is_removed_only_by_force(swarm, field):
+    await swarm.secret("", named("token"))
+    await swarm.do("", git_sync.follow, "shop", FollowSpec(url="git://example.com/shop", **{field: "token"}))
+    with pytest.raises(FailedPrecondition, match=r"in use by followed stack shop; .* secret rm --force token"):
+        await remove(swarm, "token")
+    await swarm.create("", "web", "task { container { secrets { secret_name: 'token' } } }")
+    assert await uses(swarm, "secret", "token") == ["followed stack shop", "service web"]
+    with pytest.raises(FailedPrecondition, match=r"in use by service web$"):
+        await remove(swarm, "token", force=True)
+    await swarm.do("", services.remove_service, "web")
+    await remove(swarm, "token", force=True)
+
+
+async def test_the_secret_of_an_acme_account(swarm):
+    await swarm.secret("", named("eab"))
+    cluster = copy(swarm.store.cluster)
+    cluster.spec.acme.eab_secret = "eab"
+    await swarm.cluster.put(cluster)
+    with pytest.raises(FailedPrecondition, match="in use by the swarm's ACME settings"):
+        await remove(swarm, "eab")
+
+
+async def test_what_a_route_or_its_middlewares_name(swarm):
+    for name in ("staff", "guests", "spare"):
+        await secret(swarm, name, PASSWORDS, USERS)
+    page = b"http: {middlewares: {zip: {compress: {}}}}"
+    config = ConfigSpec(annotations=named("dynamic", **{PURPOSE: MIDDLEWARES}), data=page)
+    await swarm.do("", secrets_and_configs.create_file, secrets_and_configs.CONFIG, config)
+    login = labels({"traefik.enable": "true", "traefik.http.middlewares.zip.basicauth.usersfile": "/staff"})
+    await swarm.create("", "web", login + ROUTER)
+    await swarm.create("", "api", ROUTER.replace("@swarm", "@file").replace("a.ex", "b.ex"))
+    await swarm.create("", "wiki", "routes { host: 'c.example.com' users_secret: 'guests' }")
+    for name, kind, user in (
+        ("staff", secrets_and_configs.SECRET, "web"),
+        ("dynamic", secrets_and_configs.CONFIG, "api"),
+    ):
+        with pytest.raises(FailedPrecondition, match=f"in use by service {user};"):
+            await remove(swarm, name, kind=kind)
+        await remove(swarm, name, force=True, kind=kind)
+    with pytest.raises(FailedPrecondition, match="in use by service wiki"):
+        await remove(swarm, "guests", force=True)
+    await remove(swarm, "spare")
+
+
+async def test_a_certificate_stays_until_another_is_valid_for_its_routes(swarm):
+    await swarm.create("", "web", "routes { host: 'a.example.com' }")
+    await secret(swarm, "old", certificate("*.example.com"), CERTIFICATE)
+    with pytest.raises(FailedPrecondition, match=r"in use by route a\.example\.com;"):
+        await remove(swarm, "old")
+    await secret(swarm, "obtained", certificate("a.example.com"), CERTIFICATE, **{ISSUER: "acme"})
+    await remove(swarm, "old")
+    await remove(swarm, "obtained")
+
+
+def certificate(host):
+    key = ec.generate_private_key(ec.SECP256R1())
+    name, now = x509.Name.from_rfc4514_string("CN=test"), datetime.datetime.now(datetime.UTC)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(days=1))
+    signed = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(host)]), False).sign(key, hashes.SHA256())
+    return signed.public_bytes(Encoding.PEM) + key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+async def test_only_admins_learn_the_name_of_a_notifier(swarm):
+    await swarm.do("", notifiers.create_notifier, "n1", "pager", "json://example.com/", [])
+    assert await uses(swarm, "secret", "notify-pager") == ["notifier pager"]
+    set_caller(Caller(Kind.CALLER_USER, user="ann", user_role=OPERATOR))
+    try:
+        assert await uses(swarm, "secret", "notify-pager") == ["notifier"]
+    finally:
+        set_caller(LOCAL)
+
+
+async def test_an_image_is_used_by_its_id_if_the_service_has_one(swarm):
+    id = "sha256:" + "a" * 64
+    await swarm.create("", "pinned", f"task {{ container {{ image: 'app:1@{id}' }} }}")
+    await swarm.create("", "mounts", "task { container { mounts { type: TYPE_IMAGE source: 'app:1' target: '/a' } } }")
+    assert await uses(swarm, "image", id) == ["service pinned"]
+    assert await uses(swarm, "image", "docker.io/library/app:1") == ["service mounts"]
+    for request in (("volume", "a"), ("secret",)):
+        with pytest.raises(InvalidArgument):
+            await uses(swarm, *request)

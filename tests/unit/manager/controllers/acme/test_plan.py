@@ -1,0 +1,98 @@
+"""Which host needs a certificate, and when."""
+
+from dataclasses import replace
+
+import pytest
+
+from flota.manager.controllers.acme.certificate_info import Facts, read
+from flota.manager.controllers.acme.plan import Failure, Plan, hosts_of, next_check, plan, time_in_window
+from flota.rpc.errors import InvalidArgument
+from flota.v1.objects_pb2 import Service
+from flota.v1.routes_pb2 import HttpRoute
+from tests.certificates import certificate_for
+
+DAY = 86400.0
+
+
+def test_hosts_are_those_of_routes_without_wildcards() -> None:
+    service = Service()
+    for host in ("b.example.com", "*.example.com", "", "a.example.com", "b.example.com"):
+        service.spec.routes.add(host=host)
+    assert hosts_of([service, service]) == ["a.example.com", "b.example.com"]
+    assert hosts_of([service], wildcards=True) == ["*.example.com", "a.example.com", "b.example.com"]
+
+
+def test_a_certificate_is_renewed_after_two_thirds_of_its_life() -> None:
+    ours = Facts(("a.example.com", "*.b.example.com"), 0.0, 90 * DAY)
+    hosts = ["a.example.com", "x.b.example.com"]
+    assert plan(hosts, [ours], {}, 59 * DAY) == Plan(wake_at=60 * DAY)
+    assert plan(hosts, [ours], {}, 60 * DAY) == Plan("a.example.com")
+    newer = Facts(("a.example.com",), 60 * DAY, 150 * DAY)
+    assert plan(hosts, [newer, ours], {}, 60 * DAY) == Plan("x.b.example.com")
+    assert plan(["c.example.com"], [ours], {}, 0) == Plan("c.example.com")
+    assert plan([], [ours], {}, 0) == Plan()
+
+
+def test_after_a_failure_a_host_waits_and_others_do_not() -> None:
+    failures = {"a.example.com": Failure(1, 1000.0, "no")}
+    assert plan(["a.example.com", "b.example.com"], [], failures, 1000) == Plan("b.example.com")
+    assert plan(["a.example.com"], [], failures, 1000) == Plan(wake_at=1300)
+    assert plan(["a.example.com"], [], failures, 1300) == Plan("a.example.com")
+    attempts, now = 0, 0.0
+    while now < 3600:
+        attempts, now = attempts + 1, Failure(attempts + 1, now, "no").again_at
+    assert attempts < 5, "Let's Encrypt takes five an hour"
+    assert Failure(99, 0.0, "no").again_at == DAY
+
+
+def test_what_is_no_certificate_with_its_key_is_refused() -> None:
+    one, other = certificate_for("a.example.com", "*.b.example.com"), certificate_for("b.example.com")
+    facts = read(one)
+    assert facts.covers("a.example.com")
+    assert facts.covers("x.b.example.com")
+    assert not facts.covers("x.a.example.com")
+    mark = b"-----BEGIN PRIVATE"
+    for wrong, said in (
+        (certificate_for("a.example.com", rsa_bits=1024), "at least 2048 bits"),
+        (b"hello", "no PEM certificate found"),
+        (one.partition(mark)[0], "private key is missing"),
+        (one.partition(mark)[0] + mark + other.partition(mark)[2], "private key is not the certificate's"),
+    ):
+        with pytest.raises(InvalidArgument, match=said):
+            read(wrong)
+
+
+def test_hosts_whose_tls_ends_elsewhere_get_no_certificate() -> None:
+    service, traefik = Service(), Service()
+    service.spec.routes.add(host="own.example.com")
+    service.spec.routes.add(host="db.example.com", protocol=HttpRoute.PROTOCOL_PASSTHROUGH)
+    service.spec.routes.add(host="labels.example.com").router.name = "web"
+    traefik.spec.endpoint.ports.add(published_port=443, target_port=443)
+    assert hosts_of([service]) == ["labels.example.com", "own.example.com"]
+    assert hosts_of([service, traefik]) == ["own.example.com"]
+
+
+def test_a_certificate_of_six_days_is_renewed_early_and_retried_often() -> None:
+    short = Facts(("a.example.com",), 0.0, 6 * DAY)
+    assert short.renew_at == 3 * DAY
+    assert Failure(99, 0.0, "no", life=short.life).again_at == 3 * 3600
+    assert replace(short, advised_at=4 * DAY).renew_at == 4 * DAY
+    assert replace(short, advised_at=7 * DAY).renew_at == 3 * DAY, "advice must not let it expire"
+
+
+def test_the_server_s_times_are_followed_within_bounds() -> None:
+    assert Failure(1, 0.0, "no", retry_after=20).again_at == 20
+    assert Failure(1, 0.0, "no", retry_after=2 * DAY).again_at == 2 * DAY
+    assert Failure(11, 0.0, "no", retry_after=1).again_at == 1024
+    assert [next_check(0, said) for said in (0, 1, 7200, 9 * DAY)] == [6 * 3600, 60, 7200, DAY]
+    assert {int(time_in_window(f"key.{serial}", 10, 20)) for serial in range(200)} == set(range(10, 20))
+
+
+def test_hosts_of_labels_are_left_to_a_traefik_in_host_mode() -> None:
+    app, proxy = Service(), Service()
+    app.spec.routes.add(host="a.test").router.name = "r"
+    port = proxy.spec.endpoint.ports.add(published_port=443)
+    port.publish_mode = port.PUBLISH_MODE_HOST
+    assert hosts_of([app, proxy]) == ["a.test"]
+    proxy.spec.task.container.image = "traefik:3"
+    assert hosts_of([app, proxy]) == []

@@ -1,0 +1,59 @@
+"""How long an order waits: for the nodes to answer a challenge, and for the server to validate it."""
+
+from types import SimpleNamespace
+
+import pytest
+from acme import messages
+
+from flota.manager.controllers.acme import client, client_process
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeState
+
+
+async def test_the_server_is_not_called_while_a_replaced_process_still_answers(monkeypatch):
+    answers = ["404", "right", "right", "404", *["right"] * client_process._IN_A_ROW]
+
+    async def ask(address, host, path):
+        return answers.pop(0)
+
+    monkeypatch.setattr(client_process, "_ask", ask)
+    monkeypatch.setattr(client_process, "_INTERVAL", 0)
+    store = SimpleNamespace(cluster=None, nodes=[Node(status={"state": NodeState.NODE_STATE_READY})])
+    await client_process._until_answered(store, "a.test", "/path", "right")
+    assert answers == []
+
+
+class Server:
+    """Comes to its result after `seconds` on a clock that only sleeping moves."""
+
+    uri, error = "https://acme.test/challenge", None
+
+    def __init__(self, seconds):
+        self.seconds, self.now, self.polls = seconds, 0.0, []
+
+    def monotonic(self):
+        return self.now
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+    def answer_challenge(self, challenge, response): ...
+
+    def poll(self, authorization):
+        self.polls.append(self.now)
+        status = messages.STATUS_VALID if self.now >= self.seconds else messages.STATUS_PENDING
+        return SimpleNamespace(body=SimpleNamespace(status=status, challenges=[self])), None
+
+
+@pytest.mark.parametrize(("retry_after", "polls"), [(0, [1, 2, 3]), (2, [2, 4]), (86400, [15])])
+def test_polling_follows_retry_after_but_a_long_one_does_not_lose_the_result(monkeypatch, retry_after, polls):
+    monkeypatch.setattr(client, "time", server := Server(3))
+    client.validate(server, SimpleNamespace(retry_after=retry_after), None, server, None)
+    assert server.polls == polls
+
+
+def test_polling_ends(monkeypatch):
+    monkeypatch.setattr(client, "time", server := Server(1e9))
+    with pytest.raises(client.Pending):
+        client.validate(server, SimpleNamespace(retry_after=50), None, server, None)
+    assert server.polls == [50, 100, 115]

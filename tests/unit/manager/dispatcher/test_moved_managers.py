@@ -1,0 +1,28 @@
+"""Managers at new addresses: nodes that cannot know of them keep their tasks until they can have been told."""
+
+import time
+
+import pytest
+
+from flota.v1.objects_pb2 import Node, NodeDescription
+from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, Swarm
+
+
+@pytest.mark.parametrize(("moved", "waits"), [([True], True), ([True, True], True), ([False, True], False)])
+async def test_nodes_are_waited_for_while_no_manager_is_where_it_was(swarm: Swarm, moved, waits) -> None:
+    now = int(time.time())
+    for number, has_moved in enumerate(moved):
+        await swarm.create(Node(id=f"n{number}", role=MANAGER))
+        await swarm.agent(f"n{number}").connect(NodeDescription(moved_at=now if has_moved else 0))
+    await swarm.change("c1", lambda cluster: cluster.spec.dispatcher.heartbeat_period.FromMilliseconds(20), "clusters")
+    await swarm.create(Node(id="w1"))
+    await swarm.until(lambda: swarm.state("w1") == DOWN)
+    assert (swarm.store.nodes.get("w1").status.replace_after.seconds > now + 290) == waits
+
+
+async def test_a_manager_that_advertises_a_name_has_an_address_as_its_status(swarm: Swarm) -> None:
+    node = Node(id="n1", role=MANAGER)
+    node.manager_status.address = "m1.example:2377"
+    await swarm.create(node)
+    await swarm.agent("n1").connect(NodeDescription(data_path_address="192.0.2.1"))
+    assert swarm.store.nodes.get("n1").status.address == "192.0.2.1"

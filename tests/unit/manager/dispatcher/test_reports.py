@@ -1,0 +1,125 @@
+"""What workers report of their tasks, to a real server over mutual TLS."""
+
+import asyncio
+
+import pytest
+
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable, error_of
+from flota.v1.dispatcher_pb2 import HeartbeatRequest, UpdateTaskStatusRequest, WorkerReport
+from flota.v1.types_pb2 import TaskState
+from tests.unit.manager.dispatcher.swarm import RUNNING, Swarm, task
+
+SHUTDOWN = TaskState.TASK_STATE_SHUTDOWN
+
+
+async def test_a_report_is_in_the_store_when_it_is_answered(swarm: Swarm) -> None:
+    await swarm.create(task("t1", "w1"))
+    agent = await (await swarm.node("w1")).connect()
+    await agent.report({"t1": RUNNING}, "started")
+    status = swarm.store.tasks.get("t1").status
+    assert (status.state, status.message, status.applied_by) == (RUNNING, "started", "m1")
+    assert status.HasField("applied_at")
+
+
+async def test_only_forward(swarm: Swarm) -> None:
+    await swarm.create(task("t1", "w1", state=RUNNING))
+    agent = await (await swarm.node("w1")).connect()
+    entries = swarm.proposer.entries
+    await agent.report({"t1": TaskState.TASK_STATE_PREPARING, "gone": RUNNING})
+    await agent.report({"t1": RUNNING})
+    assert swarm.proposer.entries == entries
+    await agent.report({"t1": RUNNING}, "healthy")
+    assert swarm.store.tasks.get("t1").status.message == "healthy"
+    await agent.report({"t1": SHUTDOWN})
+    await agent.report({"t1": RUNNING})
+    await agent.report({"t1": SHUTDOWN}, "again")
+    status = swarm.store.tasks.get("t1").status
+    assert (status.state, status.message) == (SHUTDOWN, "")
+
+
+async def test_only_its_own_tasks_and_only_states_of_a_worker(swarm: Swarm) -> None:
+    await swarm.create(task("t1", "w1"), task("t2", "w2"))
+    agent = await (await swarm.node("w1")).connect()
+    with pytest.raises(PermissionDenied, match="task t2 is not on node w1"):
+        await agent.report({"t1": RUNNING, "t2": RUNNING})
+    with pytest.raises(InvalidArgument, match="state of task t1 'ORPHANED': workers report ACCEPTED to REJECTED"):
+        await agent.report({"t1": TaskState.TASK_STATE_ORPHANED})
+    assert swarm.store.tasks.get("t1").status.state < RUNNING
+
+
+async def test_many_reports_are_few_commits(swarm: Swarm) -> None:
+    await swarm.create(*(task(f"t{n}", "w1") for n in range(250)))
+    agent = await (await swarm.node("w1")).connect()
+    entries = swarm.proposer.entries
+    await agent.report({f"t{n}": RUNNING for n in range(250)})
+    assert swarm.proposer.entries == entries + 2
+    swarm.proposer.open.clear()
+    reports = [asyncio.create_task(agent.report({f"t{n}": SHUTDOWN})) for n in range(20)]
+    swarm.proposer.open.set()
+    await asyncio.gather(*reports)
+    assert {swarm.store.tasks.get(f"t{n}").status.state for n in range(20)} == {SHUTDOWN}
+
+
+async def test_a_report_that_consensus_refuses_fails(swarm: Swarm) -> None:
+    await swarm.create(task("t1", "w1"))
+    agent = await (await swarm.node("w1")).connect()
+    swarm.proposer.refuses = True
+    with pytest.raises(Unavailable, match="no quorum"):
+        await agent.report({"t1": RUNNING})
+    swarm.proposer.refuses = False
+    await agent.report({"t1": RUNNING})
+    assert swarm.store.tasks.get("t1").status.state == RUNNING
+
+
+async def test_long_texts_are_cut(swarm: Swarm) -> None:
+    await swarm.create(task("t1", "w1"))
+    agent = await (await swarm.node("w1")).connect()
+    update = UpdateTaskStatusRequest.Update(task_id="t1")
+    update.status.state = TaskState.TASK_STATE_REJECTED
+    update.status.error = "x" * 3_000_000
+    await agent.send([update])
+    assert len(swarm.store.tasks.get("t1").status.error) == 4096
+
+
+async def test_what_had_to_leave_its_node_is_rejected_once_it_has_stopped(swarm: Swarm) -> None:
+    leaving = task("t1", "w1", state=RUNNING)
+    leaving.evicted = "assigned node no longer meets constraints"
+    await swarm.create(leaving)
+    agent = await (await swarm.node("w1")).connect()
+    await agent.report({"t1": SHUTDOWN}, "shutdown")
+    status = swarm.store.tasks.get("t1").status
+    assert (status.state, status.error) == (TaskState.TASK_STATE_REJECTED, leaving.evicted)
+
+
+async def test_on_a_stream_heartbeats_go_past_a_commit_and_errors_end_nothing(swarm: Swarm) -> None:
+    await swarm.create(task("t1", "w1"), task("t2", "w2"))
+    agent = await (await swarm.node("w1")).connect()
+    heartbeat = HeartbeatRequest(session_id=agent.session_id)
+    status = UpdateTaskStatusRequest(session_id=agent.session_id)
+    update = status.updates.add(task_id="t1")
+    update.status.state = RUNNING
+    stream = agent.stub.Reports(wait_for_ready=True)
+    swarm.proposer.open.clear()
+    await stream.write(WorkerReport(number=1, status=status))
+    await swarm.proposer.held_up.wait()
+    await stream.write(WorkerReport(number=2, heartbeat=heartbeat))
+    answer = await stream.read()
+    assert (answer.number, answer.code) == (2, 0)
+    assert answer.heartbeat.period.ToTimedelta().total_seconds() >= 27
+    swarm.proposer.open.set()
+    assert (await stream.read()).number == 1
+    assert swarm.store.tasks.get("t1").status.state == RUNNING
+    update.task_id = "t2"
+    await stream.write(WorkerReport(number=3, status=status))
+    with pytest.raises(PermissionDenied, match="task t2 is not on node w1"):
+        raise error_of((answer := await stream.read()).code, answer.message)
+    heartbeat.session_id = "another"
+    for report, refusal in (
+        (WorkerReport(number=4), InvalidArgument),
+        (WorkerReport(number=5, heartbeat=heartbeat), FailedPrecondition),
+    ):
+        await stream.write(report)
+        answer = await stream.read()
+        assert answer.number == report.number
+        assert isinstance(error_of(answer.code, answer.message), refusal)
+    stream.cancel()

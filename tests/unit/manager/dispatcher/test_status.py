@@ -1,0 +1,73 @@
+"""When the task states that workers report are committed. On virtual time."""
+
+import asyncio
+
+import pytest
+
+from flota.manager.dispatcher.assignments import Assignments
+from flota.manager.dispatcher.status import StatusWriter, Update
+from flota.manager.store import LocalProposer, Store, Transaction
+from flota.manager.time_slicing import do_at_once
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import TaskStatus
+from tests.simulation.virtual_time import VirtualClock, run
+from tests.unit.manager.dispatcher.swarm import RUNNING, task
+
+
+async def commits_for(tasks: int) -> int:
+    """How many commits it takes to note that all of these tasks run, of which one starts every 10 ms."""
+    store = Store()
+    LocalProposer(store)
+
+    def create(transaction: Transaction) -> None:
+        for number in range(tasks):
+            transaction.create(task(f"t{number}", "w1"))
+
+    await store.update(create)
+    before = store.index
+    writer = StatusWriter(store, VirtualClock(), "m1", lambda: sum(one.status.state < RUNNING for one in store.tasks))
+    writing = asyncio.create_task(writer.run())
+    reports = []
+    for number in range(tasks):
+        update = Update(task_id=f"t{number}", status=TaskStatus(state=RUNNING))
+        reports.append(asyncio.create_task(writer.submit("w1", [update])))
+        await asyncio.sleep(0.01)
+    await asyncio.gather(*reports)
+    writing.cancel()
+    assert all(one.status.state == RUNNING for one in store.tasks)
+    return store.index - before
+
+
+@pytest.mark.parametrize(("tasks", "least", "most"), [(5, 5, 5), (100, 5, 12)])
+def test_many_tasks_that_start_share_commits_and_few_do_not_wait(tasks: int, least: int, most: int) -> None:
+    assert least <= run(commits_for(tasks)) <= most
+
+
+def test_tasks_that_start_or_stop_are_counted() -> None:
+    store = Store()
+    assignments = Assignments(store, lambda nodes, keys, urgency: None)
+    do_at_once(assignments.begin())
+
+    async def story() -> list[int]:
+        LocalProposer(store)
+        counts = []
+        with store.watch("task") as changes:
+            for write in (
+                lambda tx: (tx.create(task("t1", "w1")), tx.create(task("t2", "w1"))),
+                lambda tx: tx.update(_with_state(tx, "t1", RUNNING)),
+                lambda tx: tx.update(_with_state(tx, "t2", RUNNING)),
+                lambda tx: tx.remove(tx.tasks.get("t2")),
+            ):
+                await store.update(write)
+                assignments.note(changes.drain())
+                counts.append(assignments.unready)
+        return counts
+
+    assert run(story()) == [2, 1, 0, 0]
+
+
+def _with_state(transaction: Transaction, id: str, state: int) -> Task:
+    changed = Task()
+    changed.CopyFrom(transaction.tasks.get(id))
+    changed.status.state = state
+    return changed

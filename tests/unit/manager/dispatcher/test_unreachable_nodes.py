@@ -1,0 +1,96 @@
+"""A machine that loses power in a big cluster, where heartbeats are rare: its connection stays, and is silent."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import grpc.aio
+import pytest
+
+from flota.base.idle_times import IdleTimes
+from flota.manager.dispatcher.liveness import presence
+from flota.manager.dispatcher.liveness.unreachable_nodes import UnreachableNodes
+from flota.rpc.channels import node_channel
+from flota.rpc.errors import PermissionDenied
+from flota.v1.dispatcher_pb2 import TellSilentNodesRequest
+from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, READY, Swarm
+
+
+class Wire:
+    """Between a worker and the manager. `cut`: nothing comes through any longer, and nothing is closed."""
+
+    def __init__(self, to: str) -> None:
+        self._host, _, self._port = to.rpartition(":")
+        self._open = True
+        self._pumps: list[asyncio.Task[None]] = []
+        self._ends: list[asyncio.StreamWriter] = []
+
+    def cut(self) -> None:
+        for pump in self._pumps:
+            pump.cancel()
+
+    async def connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        there, back = await asyncio.open_connection(self._host, int(self._port))
+        self._ends += [writer, back]
+        for source, sink in ((reader, back), (there, writer)):
+            self._pumps.append(asyncio.create_task(self._pump(source, sink)))
+
+    async def _pump(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+        while data := await source.read(1 << 16):
+            sink.write(data)
+
+    @asynccontextmanager
+    async def up(self) -> AsyncIterator[str]:
+        server = await asyncio.start_server(self.connected, "127.0.0.1", 0)
+        try:
+            yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        finally:
+            self.cut()
+            await asyncio.gather(*self._pumps, return_exceptions=True)
+            for end in self._ends:
+                end.close()
+            server.close()
+
+
+async def test_it_is_found_long_before_its_heartbeats_run_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A heartbeat in some minutes, as if there were very many nodes.
+    monkeypatch.setattr(presence, "SPACING", 300)
+    async with Swarm(tmp_path, period=1).serving() as swarm:
+        await swarm.node("w1")
+        other = await (await swarm.node("w2")).connect()
+        wire = Wire(swarm.address)
+        async with wire.up() as address:
+            await swarm.agent("w1", address).connect()
+            assert await other.heartbeat() > 100
+            wire.cut()
+            await swarm.until(lambda: swarm.state("w1") == DOWN)
+            assert swarm.store.nodes.get("w1").status.message == "its heartbeats failed to come"
+            # The other one says nothing either, but its end of the connection answers gRPC's pings.
+            assert swarm.state("w2") == READY
+
+
+async def test_a_follower_tells_the_leader_of_its_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(presence, "SPACING", 300)
+    monkeypatch.setattr(presence, "_ON_ITS_WAY", 60)
+    monkeypatch.setattr(IdleTimes, "seconds", lambda self, peer: 5.0 if peer == "ipv4:10.0.0.1:1" else 0.1)
+    async with Swarm(tmp_path, period=1).serving() as swarm:
+        for name in ("w1", "w2"):
+            await (await swarm.node(name)).connect()
+        async with node_channel(swarm.identity("m2", MANAGER), swarm.address) as to_leader:
+
+            async def leader() -> grpc.aio.Channel:
+                return to_leader
+
+            follower = UnreachableNodes(leader, lambda node_id, seconds: pytest.fail("it does not lead"))
+            follower._awake -= 60
+            telling = asyncio.create_task(follower.run())
+            follower.poll("w1", "ipv4:10.0.0.1:1")
+            follower.poll("w2", "ipv4:10.0.0.2:1")
+            await swarm.until(lambda: swarm.state("w1") == DOWN)
+            assert swarm.state("w2") == READY
+            telling.cancel()
+        # It is for managers to say.
+        worker = swarm.agent("w2")
+        with pytest.raises(PermissionDenied, match="a worker may not call"):
+            await worker.call(worker.stub.TellSilentNodes(TellSilentNodesRequest(), wait_for_ready=True))

@@ -1,0 +1,112 @@
+"""The problems that follow from the conditions that nodes report."""
+
+import time
+from copy import deepcopy
+
+import pytest
+
+from flota.base.conditions import Code
+from flota.manager.problems.evaluator import Evaluator
+from flota.manager.problems.model import Undecided, View
+from flota.v1.objects_pb2 import Node, NodeCondition
+from flota.v1.types_pb2 import NodePressure, NodeState
+from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.problems.support import found
+
+
+class Swarm(Cluster):
+    async def report(self, hostname, *conditions, state=NodeState.NODE_STATE_READY):
+        node = Node.FromString(self.node(hostname).SerializeToString())
+        node.status.state = state
+        node.description.conditions.extend(NodeCondition(code=c, subject=s, cause=why) for c, s, why in conditions)
+        await self.put(node)
+
+    async def loses(self, hostname, *others):
+        await self.report(hostname, *((Code.PATH_LOSS, self.node(other).id, "why") for other in others))
+
+    async def said(self):
+        return sorted((one.code, one.text) for one in await found(self.store, time.time(), *Code))
+
+
+@pytest.fixture
+async def swarm():
+    made = Swarm()
+    await made.begin()
+    for name in ("w1", "w2", "w3"):
+        await made.add_node(name)
+    return made
+
+
+async def test_what_fills_a_disk_is_named_only_while_the_disk_is_full(swarm):
+    await swarm.report("w1", (Code.DISK_FULL, "volume data", "9GiB"))
+    assert await swarm.said() == []
+    node = deepcopy(swarm.node("w1"))
+    node.description.pressures.append(NodePressure.NODE_PRESSURE_DISK)
+    await swarm.put(node)
+    text = "the disk of node w1 is nearly full: it gets no new tasks; volume data takes 9GiB"
+    assert await swarm.said() == [("node-disk-full", text)]
+
+
+@pytest.mark.parametrize("code", [code for code in Code if code != Code.DISK_FULL])
+async def test_every_condition_has_a_problem_with_its_code(swarm, code):
+    await swarm.report("w1", (code, swarm.node("w2").id, "the {cause}"))
+    [(listed, text)] = await swarm.said()
+    assert listed == code
+    assert "w1" in text
+    assert "the {cause}" in text
+
+
+async def test_conditions_of_one_code_are_one_problem(swarm):
+    await swarm.report("w1", *((Code.NETWORK_NOT_APPLIED, f"network {name}", "busy") for name in "abcd"))
+    assert await swarm.said() == [
+        ("network-not-applied", "node w1: cannot apply network a: busy; cannot apply network b: busy; and 2 more")
+    ]
+
+
+async def test_another_failing_component_begins_a_new_episode(swarm):
+    episodes = []
+    for subject in ("the dashboard", "saving the manager's snapshot"):
+        await swarm.report("w1", (Code.COMPONENT_FAILING, subject, "why"))
+        episodes += [one.episode for one in await found(swarm.store, time.time(), Code.COMPONENT_FAILING)]
+    first, second = episodes
+    assert first != second
+
+
+async def test_a_code_of_a_newer_release_is_still_shown(swarm):
+    await swarm.report("w1", ("fan-stopped", "fan 2", "0 rpm"))
+    assert await swarm.said() == [("node-component-failing", "node w1: fan 2 (fan-stopped) keeps failing: 0 rpm")]
+
+
+async def test_a_node_that_is_down_has_neither_conditions_nor_lossy_paths(swarm):
+    await swarm.loses("w1", "w2")
+    await swarm.loses("w2", "w3")
+    await swarm.report("w2", (Code.TASK_STUCK, "t", "why"), state=NodeState.NODE_STATE_DOWN)
+    assert await swarm.said() == []
+
+
+async def test_a_path_that_both_ends_report_is_one_problem(swarm):
+    await swarm.loses("w2", "w1")
+    await swarm.loses("w1", "w2")
+    assert await swarm.said() == [("data-path-loss", "traffic between node w1 and w2 is lost: why")]
+
+
+async def test_a_node_that_nobody_reaches_is_one_problem(swarm):
+    for name in ("m1", "w1", "w2"):
+        await swarm.loses(name, "w3")
+    assert await swarm.said() == [("data-path-loss", "traffic between node w3 and m1, w1, w2 is lost: why")]
+
+
+async def test_a_lossy_path_is_undecided_while_one_of_its_nodes_registers_again(swarm):
+    await swarm.loses("w1", "w2")
+    [problem] = await found(swarm.store, time.time(), Code.PATH_LOSS)
+    await swarm.report("w2", state=NodeState.NODE_STATE_UNKNOWN)
+    await (evaluator := Evaluator()).evaluate(View(swarm.store, time.time()))
+    assert evaluator.findings()[problem.id] == Undecided(problem.id)
+
+
+async def test_a_hanging_proxy_is_not_also_a_port_that_loses_traffic(swarm):
+    await swarm.report("w1", (Code.BALANCER_LOSS, "port 80 of the reverse proxy", "lost"))
+    assert [code for code, _ in await swarm.said()] == ["load-balancer-loss"]
+    await swarm.report("w1", (Code.PROXY_DOWN, "4321", "no answer"))
+    [problem] = await found(swarm.store, time.time(), *Code)
+    assert (problem.code, problem.fix) == ("proxy-down", "on w1: kill -KILL 4321")

@@ -1,0 +1,37 @@
+"""What a node makes of what it is told: routes that name lists of users and pages."""
+
+from typing import Any
+
+from flota.reverse_proxy.model import Model, Target
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
+from flota.v1.objects_pb2 import Config, Secret
+from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
+from flota.v1.routes_pb2 import HttpRoute
+
+HASH = "$5$salt$0123456789012345678901234567890123456789012"
+JOE, JIM = f"joe:{HASH}", f"jim:{HASH}"
+
+
+def told(model: Model, **item: Any) -> Target:
+    model.apply([AssignmentChange(**item)], complete=False)
+    return model.state().targets[0]
+
+
+def named(thing: Any, name: str, purpose: str, data: bytes) -> Any:
+    thing.spec.annotations.name, thing.spec.data = name, data
+    thing.spec.annotations.labels[PURPOSE] = purpose
+    return thing
+
+
+def test_users_of_a_secret_come_in_and_nobody_does_without_it() -> None:
+    model = Model()
+    route = HttpRoute(host="a.example.com", users_secret="staff", error_page="oops")
+    service = NetworkService(network_id="n", service_id="s", routes=[route])
+    assert [user.partition(":")[0] for user in told(model, service=service).route.users] == ["nobody"]
+    staff = named(Secret(id="1"), "staff", USERS, f"# staff\n{JOE}\n{JIM}\njack:plain\n".encode())
+    assert list(told(model, secret=staff).route.users) == [JOE, JIM]
+    page = told(model, config=named(Config(id="2"), "oops", PAGE, b"<h1>"))
+    assert page.page == b"<h1>"
+    model.apply([AssignmentChange(action=AssignmentChange.ACTION_REMOVE, secret=Secret(id="1"))], complete=False)
+    assert [user.partition(":")[0] for user in model.state().targets[0].route.users] == ["nobody"]
+    assert not route.users, "what was told stays as it was"

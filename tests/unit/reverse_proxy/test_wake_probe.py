@@ -1,0 +1,35 @@
+"""Whether programs listen where routes lead."""
+
+import asyncio
+import socket
+from collections.abc import Callable
+
+from flota.reverse_proxy.wake_probe import Endpoint, Probes
+
+
+async def test_a_program_that_starts_late_is_noticed() -> None:
+    attempts = asyncio.Queue[None]()
+    news = asyncio.Event()
+
+    async def inside(make: Callable[[], socket.socket]) -> socket.socket:
+        attempts.put_nowait(None)
+        return make()
+
+    async def heard() -> None:
+        await asyncio.wait_for(news.wait(), 30)
+        news.clear()
+
+    with socket.socket() as program:
+        program.bind(("127.0.0.1", 0))
+        late, other = Endpoint("t1", "127.0.0.1", program.getsockname()[1]), Endpoint("t2", "127.0.0.1", 1)
+        polls = Probes(inside, news.set)
+        polls.watch([late])
+        for _ in range(2):
+            await asyncio.wait_for(attempts.get(), 30)
+        assert polls.listening == set()
+        program.listen()
+        await heard()
+        assert polls.listening == {late}
+        polls.watch([other])
+        assert polls.listening == set()
+        polls.close()

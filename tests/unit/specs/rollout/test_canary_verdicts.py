@@ -1,0 +1,102 @@
+"""When a canary counts as worse, and which requests the front door counts for it."""
+
+import math
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from bench.canaries import CANARIES, rejected_share
+from flota.reverse_proxy.model import Target
+from flota.reverse_proxy.traffic import Traffic, counters
+from flota.specs.rollout.canaries import fault_of
+from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
+from flota.v1.routes_pb2 import HttpRoute
+
+
+def gate(new, old) -> Gate:
+    canary, baseline = (RequestCounts(requests=n, errors=errors, seconds=n * time) for n, errors, time in (new, old))
+    return Gate(canary=canary, baseline=baseline)
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "fault"),
+    [
+        ((412, 58, 0), (4000, 4, 0), "5xx: 14.1 % against 0.1 % in 412 requests"),
+        ((400, 80, 0), (4000, 790, 0), ""),
+        ((10, 2, 0), (100, 0, 0), ""),
+        ((100_000, 900, 0), (900_000, 0, 0), ""),
+        ((20, 20, 0), (0, 0, 0), "5xx: 100 % against 0 % in 20 requests"),
+        ((200, 0, 0.25), (900, 0, 0.1), "latency: 250 ms against 100 ms in 200 requests"),
+        ((200, 0, 0.009), (900, 0, 0.001), ""),
+    ],
+)
+def test_a_canary_is_worse_only_by_more_than_chance_and_more_than_is_allowed(new, old, fault):
+    assert fault_of(gate(new, old), CanaryConfig(), at_end=True) == fault
+
+
+def test_a_version_as_flaky_as_the_old_one_is_rarely_blamed():
+    random, blamed = Random(1), 0
+    for _ in range(100):
+        new = old = 0
+        for poll in range(1, 31):
+            new, old = (sum(random.random() < 0.05 for _ in range(n)) + had for n, had in ((10, new), (90, old)))
+            if fault_of(gate((10 * poll, new, 0), (90 * poll, old, 0)), CanaryConfig(), at_end=poll == 30):
+                blamed += 1
+                break
+    assert blamed <= 3
+
+
+def test_the_door_counts_from_when_it_measures_and_across_its_processes():
+    route, traffic = HttpRoute(host="web.test"), Traffic(Path(), int)
+    traffic.take([Target("web", route, {}, "id", measured=True, canaries=frozenset({"new"}))])
+
+    def count(process, **servers):
+        header = (
+            "# pxname,svname,stot,hrsp_1xx,hrsp_2xx,hrsp_3xx,hrsp_4xx,hrsp_5xx,hrsp_other,wretr,wredis,econ,eresp,rtime"
+        )
+        rows = (
+            f"{Target('web', route, {}).backend},{id},{ok + bad},,{ok},,,{bad},,,,,,20"
+            for id, (ok, bad) in servers.items()
+        )
+        found = traffic.count(process, "\n".join([header, *rows]))
+        return [(one.baseline.requests, one.canary.requests, one.canary.errors) for one in found]
+
+    assert count(1, old=(5000, 70)) == []
+    assert count(1, old=(5090, 70), new=(8, 2)) == [(90, 10, 2)]
+    assert count(2, old=(9, 0), new=(0, 1)) == [(9, 1, 1)]
+    assert count(2, old=(9, 0), new=(0, 1)) == []
+
+
+def test_errors_are_5xx_failed_connections_and_retries_but_not_4xx():
+    header = (
+        "# pxname,svname,stot,hrsp_1xx,hrsp_2xx,hrsp_3xx,hrsp_4xx,hrsp_5xx,hrsp_other,wretr,wredis,econ,eresp,rtime"
+    )
+    ((_, found),) = counters(f"{header}\nweb,task,331,0,200,0,100,1,0,2,4,8,16,0", ["web"])
+    assert (found.arrived, found.requests, found.errors) == (325, 331, 31)
+
+
+def timed(new, old) -> Gate:
+    """A gate from two histograms of milliseconds."""
+    histograms = ({int(8 * math.log2(ms)): count for ms, count in one.items()} for one in (new, old))
+    canary, baseline = (RequestCounts(requests=sum(one.values()), latencies=one) for one in histograms)
+    return Gate(canary=canary, baseline=baseline)
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "fault"),
+    [
+        ({3: 149, 30_000: 1}, {3: 150}, ""),
+        ({9: 200}, {1: 900}, ""),
+        ({170: 200}, {100: 900}, ""),
+        ({250: 200}, {100: 900}, "latency: 245 ms against 103 ms in 200 requests"),
+        ({100: 170, 5000: 30}, {100: 900}, "latency over 206 ms: 15 % against 0 % in 200 requests"),
+    ],
+)
+def test_latency_is_judged_by_its_distribution_and_not_by_one_slow_request(new, old, fault):
+    assert fault_of(timed(new, old), CanaryConfig(), at_end=True) == fault
+
+
+@pytest.mark.parametrize(("name", "share"), [("identical", 0), ("twice the latency", 1), ("5 % more errors", 1)])
+def test_simulated_canaries_with_heavy_tailed_latencies_get_the_right_verdict(name, share):
+    assert rejected_share(CANARIES[name], rate=100, runs=40) == pytest.approx(share, abs=0.03)

@@ -1,0 +1,326 @@
+"""Lines on their way to collectors, which are real servers on loopback (collectors.py), away and back."""
+
+import asyncio
+import socket
+import ssl
+import time
+from collections.abc import AsyncIterator, Callable
+from glob import glob
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Driver
+from flota.worker.logs import chain
+from flota.worker.logs.shipping import destination, shipper
+from flota.worker.logs.shipping.log_config import Order, order_of
+from flota.worker.logs.shipping.reading import LONGEST, Spool
+from flota.worker.logs.shipping.shipper import Shipper
+from tests.cluster.images.authority import Authority
+from tests.unit.worker.logs import collectors
+from tests.unit.worker.logs.collectors import Collector
+from tests.unit.worker.logs.conmon import BEGIN, Conmon
+
+Text = Callable[[Any], str]
+# Each protocol over each of its ways: the collector, the driver's options for its port, where a line's text is.
+WAYS: dict[str, tuple[Callable[[], Collector], str, dict[str, str], Text]] = {
+    "syslog-tcp": (collectors.SyslogStream, "syslog", {"syslog-address": "tcp://127.0.0.1:PORT"}, lambda m: m[4]),
+    "syslog-udp": (
+        collectors.SyslogDatagrams,
+        "syslog",
+        {"syslog-address": "udp://127.0.0.1:PORT", "syslog-format": "rfc5424"},
+        lambda m: m[4],
+    ),
+    "gelf-tcp": (
+        collectors.GelfStream,
+        "gelf",
+        {"gelf-address": "tcp://127.0.0.1:PORT"},
+        lambda m: m["short_message"],
+    ),
+    "gelf-udp": (
+        collectors.GelfDatagrams,
+        "gelf",
+        {"gelf-address": "udp://127.0.0.1:PORT"},
+        lambda m: m["short_message"],
+    ),
+    "fluentd": (collectors.Fluentd, "fluentd", {"fluentd-address": "127.0.0.1:PORT"}, lambda m: m[2]["log"]),
+    "fluentd-ack": (
+        collectors.Fluentd,
+        "fluentd",
+        {"fluentd-address": "tcp://127.0.0.1:PORT", "fluentd-request-ack": "true"},
+        lambda m: m[2]["log"],
+    ),
+    "loki": (collectors.Loki, "loki", {"loki-url": "http://127.0.0.1:PORT/loki/api/v1/push"}, lambda m: m[2]),
+}
+
+
+def order(driver: str, **options: str) -> Order:
+    task = Task(id="t1", service_id="s1", slot=2)
+    task.service_annotations.name = "shop_web"
+    task.spec.container.image = "nginx:1"
+    task.spec.container.env.extend(["COLOUR=red", "SECRET=x"])
+    task.spec.container.labels.update({"team": "a", "com.docker.stack.namespace": "shop"})
+    task.log_driver.CopyFrom(Driver(name=driver, options=options))
+    made = order_of(task, "sha256:" + "ab" * 32, ["PATH=/bin"], {"maker": "m"}, "nginx -g", "node1")
+    assert made is not None
+    return made
+
+
+class Node:
+    """A shipper, and containers that speak as conmon writes it."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.shipper = Shipper(directory / "shipping", directory / "tasks")
+        self.exits: dict[str, asyncio.Future[None]] = {}
+
+    def log(self, name: str) -> Path:
+        return self.directory / "tasks" / name / "log"
+
+    async def container(self, name: str, order: Order) -> Conmon:
+        await self.shipper.begin(name, order)
+        conmon = Conmon(self.log(name))
+        self.follow(name)
+        return conmon
+
+    def follow(self, name: str) -> None:
+        self.exits[name] = asyncio.get_running_loop().create_future()
+        self.shipper.follow(name, self.log(name), self.exits[name])
+
+    async def again(self) -> None:
+        """Another worker takes over; containers run on."""
+        await self.shipper.stop()
+        self.shipper = Shipper(self.directory / "shipping", self.directory / "tasks")
+        await self.shipper.start()
+        for name in self.exits:
+            self.follow(name)
+
+    async def until_nothing_waits(self) -> None:
+        async with asyncio.timeout(60):
+            # Another thread removes them; unlike Path.glob, this bears a directory that goes meanwhile.
+            while glob("*/log*", root_dir=self.directory / "shipping"):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    monkeypatch.setattr(destination, "_FIRST_PAUSE", 0.01)
+    monkeypatch.setattr(destination, "_MAX_PAUSE", 0.05)
+    made = Node(tmp_path)
+    await made.shipper.start()
+    yield made
+    await made.shipper.stop()
+
+
+async def until(collector: Collector, count: int) -> list[Any]:
+    return await asyncio.to_thread(collector.until, count)
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_away_and_back(way: str, node: Node) -> None:
+    make, driver, options, text = WAYS[way]
+    collector = make()
+    given = {name: value.replace("PORT", str(collector.port)) for name, value in options.items()}
+    texts = [f"line {number} ü" for number in range(1200)]
+    # It is away from the start.
+    conmon = await node.container("one", order(driver, **given))
+    conmon.write(*texts[:300])
+    await asyncio.to_thread(collector.open)
+    await until(collector, 300)
+    await asyncio.to_thread(collector.close)
+    conmon.write(*texts[300:600])
+    await node.again()
+    conmon.write(*texts[600:900])
+    await asyncio.to_thread(collector.open)
+    await until(collector, 900)
+    # A worker that comes later knows what has arrived.
+    await node.again()
+    conmon.write(*texts[900:])
+    await until(collector, 1200)
+    node.exits["one"].set_result(None)
+    await node.shipper.detach("one", node.log("one"))
+    await node.until_nothing_waits()
+    assert [text(message) for message in collector.got] == texts
+    await asyncio.to_thread(collector.close)
+
+
+async def test_what_a_container_said_last_arrives_after_it_has_gone(node: Node) -> None:
+    collector = collectors.Fluentd()
+    conmon = await node.container("one", order("fluentd", **{"fluentd-address": f"127.0.0.1:{collector.port}"}))
+    conmon.write("a")
+    chain.arrange(conmon.path, 3)
+    conmon.rotate()
+    conmon.write("b")
+    conmon.write("no end", mark="P")
+    node.exits.pop("one").set_result(None)
+    await node.shipper.detach("one", node.log("one"))
+    assert not node.log("one").exists()
+    await node.again()
+    await asyncio.to_thread(collector.open)
+    assert [record["log"] for _, _, record in await until(collector, 3)] == ["a", "b", "no end"]
+    await node.until_nothing_waits()
+    await node.shipper.begin("died-while-it-went", order("gelf", **{"gelf-address": "tcp://127.0.0.1:1"}))
+    await node.again()
+    assert list((node.directory / "shipping").iterdir()) == []
+    await asyncio.to_thread(collector.close)
+
+
+async def test_a_defect_loses_nothing(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    collector = collectors.GelfStream()
+    await asyncio.to_thread(collector.open)
+    take, calls = destination.Gelf.take, []
+
+    async def fails_once(self: Any, parts: Any) -> None:
+        calls.append(parts)
+        if len(calls) == 1:
+            raise ValueError("a defect")
+        await take(self, parts)
+
+    monkeypatch.setattr(destination.Gelf, "take", fails_once)
+    conmon = await node.container("one", order("gelf", **{"gelf-address": f"tcp://127.0.0.1:{collector.port}"}))
+    conmon.write("a", "b")
+    assert [message["short_message"] for message in await until(collector, 2)] == ["a", "b"]
+    await asyncio.to_thread(collector.close)
+
+
+async def test_too_much_that_nobody_takes_goes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shipper, "MAX_LEFT", 3000)
+    for name in ("one", "two"):
+        conmon = await node.container(name, order("gelf", **{"gelf-address": "tcp://127.0.0.1:1"}))
+        conmon.write("x" * 1500)
+        await node.shipper.detach(name, node.log(name))
+    assert [path.name for path in (node.directory / "shipping").iterdir()] == ["two"]
+
+
+async def test_two_containers_share_a_connection(node: Node) -> None:
+    collector = collectors.SyslogStream()
+    await asyncio.to_thread(collector.open)
+    address = {"syslog-address": f"tcp://127.0.0.1:{collector.port}"}
+    one = await node.container("one", order("syslog", tag="one", **address))
+    two = await node.container("two", order("syslog", tag="two/{{.Name}}", **address))
+    one.write("a")
+    two.write("b")
+    assert {(message[3], message[4]) for message in await until(collector, 2)} == {
+        ("one", "a"),
+        ("two/shop_web.2.t1", "b"),
+    }
+    await asyncio.to_thread(collector.close)
+
+
+async def test_syslog_over_tls_counts_octets(node: Node, tmp_path: Path) -> None:
+    authority = Authority(tmp_path / "authority", "localhost")
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(authority.certificate_file, authority.key_file)
+    collector = collectors.SyslogStream(context)
+    await asyncio.to_thread(collector.open)
+    options = {
+        "syslog-address": f"tcp+tls://localhost:{collector.port}",
+        "syslog-tls-ca-cert": str(authority.certificate_file),
+        "syslog-format": "rfc5424micro",
+        "syslog-facility": "local3",
+        "tag": "web",
+    }
+    conmon = await node.container("one", order("syslog", **options))
+    conmon.write("well")
+    conmon.write("badly", stream="stderr")
+    assert await until(collector, 2) == [
+        (19 * 8 + 6, "2026-01-01T00:00:00.000000Z", "node1", "web", "well"),
+        (19 * 8 + 3, "2026-01-01T00:00:00.001000Z", "node1", "web", "badly"),
+    ]
+    await asyncio.to_thread(collector.close)
+
+
+@pytest.mark.parametrize(
+    ("form", "moment", "host"),
+    [
+        ("", "Jan  1 00:00:00", ""),
+        ("rfc3164", "Jan  1 00:00:00", "node1"),
+        ("rfc5424", "2026-01-01T00:00:00Z", "node1"),
+    ],
+)
+async def test_the_syslog_of_this_machine(
+    form: str, moment: str, host: str, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TZ", "UTC")
+    time.tzset()
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
+        daemon.bind(str(node.directory / "dev-log"))
+        daemon.settimeout(30)
+        options = {"syslog-address": f"unixgram://{node.directory}/dev-log", "syslog-format": form, "tag": "web"}
+        conmon = await node.container("one", order("syslog", **options))
+        conmon.write("well")
+        message = await asyncio.to_thread(daemon.recv, 1000)
+    assert collectors.syslog_message(message.rstrip(b"\n")) == (3 * 8 + 6, moment, host, "web", "well")
+
+
+async def test_gelf_says_what_dockers_driver_says(node: Node) -> None:
+    collector = collectors.GelfDatagrams()
+    await asyncio.to_thread(collector.open)
+    options = {
+        "gelf-address": f"udp://127.0.0.1:{collector.port}",
+        "env": "COLOUR,NONE",
+        "labels-regex": "^(team|maker)$",
+    }
+    conmon = await node.container("one", order("gelf", **options, **{"gelf-compression-type": "none"}))
+    # Larger than a datagram: it comes in chunks.
+    conmon.write("y" * 9000, stream="stderr")
+    (message,) = await until(collector, 1)
+    assert message.pop("short_message") == "y" * 9000
+    container_id = message.pop("_container_id")
+    assert message.pop("_created")
+    assert message == {
+        "version": "1.1", "host": "node1", "timestamp": BEGIN / 1e9, "level": 3, "_container_name": "shop_web.2.t1",
+        "_image_id": "sha256:" + "ab" * 32, "_image_name": "nginx:1", "_command": "nginx -g",
+        "_tag": container_id[:12], "_COLOUR": "red", "_team": "a", "_maker": "m",
+    }  # fmt: skip
+    await asyncio.to_thread(collector.close)
+
+
+async def test_fluentd_and_loki_know_whose_a_line_is(node: Node) -> None:
+    fluentd, loki = collectors.Fluentd(), collectors.Loki()
+    await asyncio.to_thread(fluentd.open)
+    await asyncio.to_thread(loki.open)
+    options = {"fluentd-address": f"tcp://127.0.0.1:{fluentd.port}", "fluentd-sub-second-precision": "true"}
+    one = await node.container("one", order("fluentd", tag="docker.{{.Name}}", labels="team", **options))
+    one.write("", "a")
+    (_, message) = await until(fluentd, 2)
+    assert message[:2] == ("docker.shop_web.2.t1", BEGIN / 1e9 + 0.001)
+    assert {key: message[2][key] for key in ("container_name", "source", "log", "team")} == {
+        "container_name": "/shop_web.2.t1", "source": "stdout", "log": "a", "team": "a",
+    }  # fmt: skip
+    url = f"http://127.0.0.1:{loki.port}/loki/api/v1/push"
+    two = await node.container("two", order("loki", **{"loki-url": url, "env": "COLOUR"}))
+    two.write("b", stream="stderr")
+    assert await until(loki, 1) == [
+        (
+            {
+                "container_name": "shop_web.2.t1", "swarm_service": "shop_web", "swarm_stack": "shop", "host": "node1",
+                "COLOUR": "red", "source": "stderr",
+            },
+            BEGIN,
+            "b",
+        )
+    ]  # fmt: skip
+    await asyncio.to_thread(fluentd.close)
+    await asyncio.to_thread(loki.close)
+
+
+def test_parts_of_lines_are_put_together(tmp_path: Path) -> None:
+    conmon = Conmon(tmp_path / "log")
+    conmon.write("par", mark="P")
+    conmon.write("other", stream="stderr")
+    spool = Spool(conmon.path, tmp_path)
+    assert spool.lines(ended=False) == [(BEGIN + 1_000_000, True, b"other")]
+    assert spool.lines(ended=False) is None
+    spool.save()
+    spool.close()
+    conmon.write("tial")
+    conmon.write("z" * 9000, "z" * 9000, mark="P")
+    later = Spool(conmon.path, tmp_path)
+    assert later.lines(ended=False) == [(BEGIN, False, b"partial"), (BEGIN + 3_000_000, False, b"z" * LONGEST)]
+    assert later.lines(ended=True) == [(BEGIN + 3_000_000, False, b"z" * (18000 - LONGEST))]
+    assert later.lines(ended=True) is None
+    assert later.finished
+    later.close()

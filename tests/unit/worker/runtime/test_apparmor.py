@@ -1,0 +1,79 @@
+"""The profile that containers have by default: who gets it, and what it allows, as Debian's parser reads it."""
+
+import re
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from flota.worker.runtime import apparmor
+from tests.needs import TOOLS, require
+from tests.unit.worker.runtime.bundles import MACHINE, configuration, container
+
+PARSER = TOOLS["apparmor_parser"]
+# Bits of a rule for files: parser/parser.h and the kernel's apparmor/include/file.h.
+EXECUTE, WRITE, READ, LINK, LOCK = 1, 2, 4, 16, 32
+
+
+@pytest.mark.parametrize(
+    ("wanted", "loaded", "has"),
+    [
+        ("", True, "flota-default"),
+        ("docker-default", True, "flota-default"),
+        ("unconfined", True, None),
+        ("mine", True, "mine"),
+        ("", False, None),
+        ("mine", False, "mine"),
+    ],
+)
+def test_who_has_which_profile(wanted: str, loaded: bool, has: str | None) -> None:
+    machine = replace(MACHINE, apparmor=True, apparmor_profile=loaded)
+    process = configuration(container(command=["x"], apparmor=wanted), machine)["process"]
+    assert process.get("apparmorProfile") == has
+
+
+@pytest.fixture(scope="module")
+def rules() -> list[tuple[re.Pattern[str], int, bool]]:
+    """Expression for a path, what it is about, whether that is refused."""
+    require("apparmor_parser")
+    command = [PARSER, "--skip-kernel-load", "--skip-cache", "--config-file=/dev/null", "--dump=rule-exprs"]
+    done = subprocess.run(command, input=apparmor.profile(), capture_output=True, text=True, errors="replace")
+    assert done.returncode == 0, done.stderr[-2000:]
+    found = re.findall(r"^rule: (/.*?)  ->  .*?( deny)? \(0x([0-9a-f]+)/", done.stdout + done.stderr, re.MULTILINE)
+    return [(re.compile(path), int(bits, 16), bool(deny)) for path, deny, bits in found]
+
+
+@pytest.mark.parametrize(
+    ("path", "allowed", "refused"),
+    [
+        *((path, WRITE | READ | EXECUTE | LINK | LOCK, 0) for path in ("/bin/sh", "/p", "/proca", "/srv/a", "/system")),
+        ("/proc/1/oom_score_adj", WRITE | READ, 0),
+        ("/proc/sys/kernel/shmmax", WRITE | READ, 0),
+        ("/sys/fs/cgroup/a/cgroup.procs", WRITE | READ, 0),
+        ("/proc/sys/kernel/core_pattern", READ, WRITE),
+        ("/proc/sys/vm/drop_caches", READ, WRITE),
+        ("/proc/bus/pci/00", READ, WRITE),
+        ("/proc/uptime", READ, WRITE),
+        ("/proc/sysrq-trigger", 0, READ | WRITE),
+        ("/proc/kcore", 0, READ | WRITE),
+        ("/sys/kernel/uevent_helper", READ, WRITE),
+        ("/sys/fs/bpf/x", READ, WRITE),
+        ("/sys/firmware/efi/vars", 0, READ | WRITE),
+        ("/sys/kernel/security/apparmor/.load", 0, READ | WRITE),
+        ("/sys/devices/virtual/powercap/intel-rapl/energy_uj", 0, READ | WRITE),
+    ],
+)
+def test_what_may_be_done_with_files(
+    rules: list[tuple[re.Pattern[str], int, bool]], path: str, allowed: int, refused: int
+) -> None:
+    may = may_not = 0
+    for expression, bits, deny in rules:
+        if expression.fullmatch(path):
+            may, may_not = (may, may_not | bits) if deny else (may | bits, may_not)
+    assert may & ~may_not & (allowed | refused) == allowed
+
+
+def test_mounts_are_refused_and_signals_come_from_the_node() -> None:
+    text = apparmor.profile("flotad")
+    assert not re.search(r"^ *(re)?mount\b", text, re.MULTILINE)
+    assert 'signal (receive) peer="flotad",' in text

@@ -1,0 +1,61 @@
+"""Which containers share what was looked up in a root, and which do not."""
+
+import errno
+from dataclasses import replace
+
+import pytest
+
+from flota.worker.runtime import mounts
+from flota.worker.runtime.bundle import HostMount
+from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.image_lookups import ImageLookups
+from tests.unit.worker.runtime.bundles import GROUP, PASSWD, container
+
+
+@pytest.fixture
+def root(tmp_path):
+    for name, text in {"etc/passwd": PASSWD, "etc/group": GROUP, "bin/app": "#!/bin/sh\n", "bin/sh": ""}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
+    return tmp_path
+
+
+def test_only_replicas_share_an_account(root):
+    lookups, web = ImageLookups(), container(user="web")
+    assert lookups.account(web, root).uid == 33
+    (root / "etc/passwd").write_text(PASSWD.replace("33", "44"))
+    assert lookups.account(replace(web, again=True), root).uid == 44
+    assert lookups.account(replace(web, layers=("other",)), root).uid == 44
+    assert lookups.account(container(user="root"), root).uid == 0
+    assert 100 in lookups.account(container(user="web", groups=["users"]), root).groups
+    assert lookups.account(web, root).uid == 33
+
+
+@pytest.mark.parametrize(
+    ("good", "mounted", "bad"),
+    [
+        ({"command": ["app"]}, [], {"command": ["other"]}),
+        ({"command": ["app"]}, [], {"command": ["app"], "env": ["PATH=/opt"]}),
+        ({"command": ["./app"], "dir": "/bin"}, [], {"command": ["./app"]}),
+        ({"command": ["/opt/app"]}, [HostMount("/opt", "bind", "/opt", ())], {"command": ["/opt/app"]}),
+    ],
+)
+def test_a_program_that_was_found_says_nothing_about_other_specs(root, good, mounted, bad):
+    lookups = ImageLookups()
+    lookups.check_program(container(**good), root, mounted)
+    for _ in range(2):
+        with pytest.raises(BadContainer, match="is not in the image"):
+            lookups.check_program(container(**bad), root, [])
+
+
+def test_a_file_that_could_not_be_opened_is_not_taken_for_missing(root, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    lookups = ImageLookups()
+    with monkeypatch.context() as patch:
+        patch.setattr(mounts, "open_inside", refuse)
+        with pytest.raises(OSError, match="Too many"):
+            lookups.account(container(user="33"), root)
+    assert lookups.account(container(user="33"), root).gid == 33

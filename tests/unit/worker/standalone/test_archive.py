@@ -1,0 +1,105 @@
+"""Files copied in and out of a container: nothing of the container's is loaded or opened for it. Needs root."""
+
+import io
+import json
+import os
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.unit.worker.images.making import tar
+
+pytestmark = pytest.mark.needs("root")
+
+PROGRAM = "flota.worker.standalone.archive"
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    made = tmp_path / "root"
+    (made / "etc").mkdir(parents=True)
+    (made / "etc/passwd").write_text("container:x:0:0::/:/bin/sh\n")
+    (made / "etc/group").write_text("container:x:0:\n")
+    (made / "link").symlink_to("etc")
+    (made / "hard").hardlink_to(made / "etc/passwd")
+    return made
+
+
+def run(root: Path, *arguments: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run([sys.executable, "-P", "-m", PROGRAM, str(root), *arguments], input=data, capture_output=True)
+
+
+@pytest.mark.parametrize("work", ["read", "export", "layer"])
+def test_names_of_users_are_not_looked_up_in_the_container(root: Path, work: str) -> None:
+    done = run(root, work, "/")
+    assert done.returncode == 0, done.stderr
+    data = done.stdout.partition(b"\n")[2] if work == "read" else done.stdout
+    with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+        entries = archive.getmembers()
+        assert {os.path.normpath(entry.name) for entry in entries} - {"."} == {
+            "etc",
+            "etc/passwd",
+            "etc/group",
+            "link",
+            "hard",
+        }
+        assert {(entry.uname, entry.gname) for entry in entries} == {("", "")}
+
+
+@pytest.mark.parametrize(("path", "top"), [("/etc", "etc"), ("/etc/", "etc"), ("/etc/.", "."), ("/", ".")])
+def test_a_path_that_ends_with_a_dot_means_what_is_in_it(root: Path, path: str, top: str) -> None:
+    """`docker cp web:/etc/. here`"""
+    told, _, data = run(root, "read", path).stdout.partition(b"\n")
+    assert json.loads(told)["name"] == (top if path != "/" else "/")
+    with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+        names = archive.getnames()
+    assert names[0] == top
+    assert all(name.startswith(top) for name in names)
+
+
+def test_no_module_comes_from_the_container(root: Path) -> None:
+    library = Path(os.__file__).parent
+    there = root / library.relative_to("/")
+    there.mkdir(parents=True)
+    (there / "colorsys.py").write_text("print('loaded')")
+    code = f"from flota.worker.chroot import enter; enter({str(root)!r}); import colorsys"
+    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
+    assert "loaded" not in done.stdout
+    assert "No module named 'colorsys'" in done.stderr
+
+
+def test_a_file_takes_the_place_of_a_device_a_pipe_or_a_link(root: Path) -> None:
+    os.mknod(root / "disk", 0o60600, os.makedev(7, 250))
+    os.mkfifo(root / "pipe")
+    names = ("disk", "pipe", "to-passwd", "new")
+    (root / "to-passwd").symlink_to("etc/passwd")
+    done = run(root, "write", "/", data=tar([(name, name.encode()) for name in names]))
+    assert done.returncode == 0, done.stderr
+    for name in names:
+        assert not (root / name).is_symlink()
+        assert (root / name).read_text() == name
+    assert "container" in (root / "etc/passwd").read_text()
+
+
+def test_what_is_written_belongs_to_who_is_named(root: Path) -> None:
+    (root / "etc/passwd").write_text("web:x:1000:33::/:/bin/sh\n")
+    for owner, expected in (("web", (1000, 33)), ("7:8", (7, 8)), ("", (5, 6))):
+        member = tarfile.TarInfo("file")
+        member.uid, member.gid = 5, 6
+        done = run(root, "write", "/", *([f"owner={owner}"] if owner else []), data=tar([member]))
+        assert done.returncode == 0, done.stderr
+        found = (root / "file").stat()
+        assert (found.st_uid, found.st_gid) == expected
+    refused = run(root, "write", "/", "owner=nobody", data=tar([("file", b"")]))
+    assert (refused.returncode, refused.stderr) == (3, b"user 'nobody' is not in the image's /etc/passwd\n")
+
+
+def test_a_huge_header_is_refused(root: Path) -> None:
+    large = tarfile.TarInfo("file")
+    large.pax_headers = {"comment": "x" * (2 << 20)}
+    done = run(root, "write", "/", data=tar([large]))
+    assert done.returncode == 3
+    assert b"the header of an entry is larger than 1 MiB" in done.stderr

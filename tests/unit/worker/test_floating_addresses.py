@@ -1,0 +1,130 @@
+"""A node holds what managers grant it, as long as they do, and says when it has given something up."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Any
+
+import grpc.aio
+import pytest
+
+from flota.v1.dispatcher_pb2 import RenewAddressesRequest, RenewAddressesResponse, SessionMessage
+from flota.v1.dispatcher_pb2_grpc import FloatingAddressesServicer, add_FloatingAddressesServicer_to_server
+from flota.v1.objects_pb2 import FloatingAddress
+from flota.v1.types_pb2 import Peer
+from flota.worker import floating_addresses
+from flota.worker.floating_addresses import AddressHolder
+
+A = FloatingAddress(address="10.0.0.9/24", node_id="n1", grant=1)
+
+
+class News:
+    """Something happened, on any thread."""
+
+    def __init__(self) -> None:
+        self._loop, self._event = asyncio.get_running_loop(), asyncio.Event()
+
+    def tell(self) -> None:
+        self._loop.call_soon_threadsafe(self._event.set)
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        async with asyncio.timeout(30):
+            while not condition():
+                await self._event.wait()
+                self._event.clear()
+
+
+class Manager(FloatingAddressesServicer):
+    """Grants what a test wants it to."""
+
+    def __init__(self, news: News) -> None:
+        self.news = news
+        self.held: list[FloatingAddress] = []
+        self.released: list[FloatingAddress] = []
+
+    async def RenewAddresses(self, request: RenewAddressesRequest, context: Any) -> RenewAddressesResponse:
+        self.released += request.released
+        self.news.tell()
+        return RenewAddressesResponse(held=self.held)
+
+
+class Kernel:
+    """Interfaces that are none."""
+
+    def __init__(self, news: News) -> None:
+        self.news = news
+        self.has: list[str] = []
+        self.announced: list[str] = []
+
+    def subnets(self) -> list[str]:
+        return ["10.0.0.0/24"]
+
+    def hold(self, held: Iterable[str]) -> dict[str, str]:
+        self.has = list(held)
+        self.news.tell()
+        return dict.fromkeys(self.has, "eth0")
+
+    def announce(self, address: str, interface: str) -> None:
+        self.announced.append(address)
+        self.news.tell()
+
+
+@pytest.fixture
+async def manager() -> AsyncIterator[tuple[Manager, str, grpc.aio.Server]]:
+    one, server = Manager(News()), grpc.aio.server()
+    add_FloatingAddressesServicer_to_server(one, server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    yield one, f"127.0.0.1:{port}", server
+    await server.stop(None)
+
+
+@pytest.fixture
+def kernel(manager: tuple[Manager, str, grpc.aio.Server], monkeypatch: pytest.MonkeyPatch) -> Kernel:
+    """In the place of everything that touches this machine's interfaces."""
+    fake = Kernel(manager[0].news)
+    monkeypatch.setattr(floating_addresses, "kernel", fake)
+    monkeypatch.setattr(floating_addresses, "announce", fake.announce)
+    monkeypatch.setattr(floating_addresses, "node_channel", lambda _, address: grpc.aio.insecure_channel(address))
+    return fake
+
+
+async def test_a_node_follows_the_managers(manager: tuple[Manager, str, grpc.aio.Server], kernel: Kernel) -> None:
+    leader, address, server = manager
+    holder = AddressHolder(None, lambda: None)  # type: ignore[arg-type]
+    running = asyncio.create_task(holder.run())
+    leader.held = [A]
+    holder.on_message(SessionMessage(floating_addresses=[A], managers=[Peer(address=address)]))
+    await leader.news.until(lambda: kernel.has == [A.address])
+    await leader.news.until(lambda: kernel.announced)
+
+    leader.held = []
+    await leader.news.until(lambda: leader.released == [A])
+    assert kernel.has == []
+
+    leader.held = [A]
+    await leader.news.until(lambda: kernel.has == [A.address])
+    leader.released.clear()
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+    assert (kernel.has, leader.released) == ([], [A])
+
+    running = asyncio.create_task(holder.run())
+    await leader.news.until(lambda: kernel.has == [A.address])
+    await server.stop(None)
+    await leader.news.until(lambda: kernel.has == [])
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+async def test_a_successor_asks_although_it_has_none(
+    manager: tuple[Manager, str, grpc.aio.Server], kernel: Kernel
+) -> None:
+    leader, address, _ = manager
+    holder = AddressHolder(None, lambda: None)  # type: ignore[arg-type]
+    running = asyncio.create_task(holder.run())
+    holder.on_message(SessionMessage(succeeds_to_floating_addresses=True, managers=[Peer(address=address)]))
+    # Its session says nothing more: the leader was lost.
+    leader.held = [A]
+    await leader.news.until(lambda: kernel.has == [A.address])
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)

@@ -1,0 +1,198 @@
+"""The differ and the applier, on real directories."""
+
+import mmap
+import os
+import stat
+import struct
+from contextlib import closing, suppress
+from random import Random
+
+import pytest
+
+from flota.worker.volumes.transfer import attributes, differ, frames, journal, system, tree
+from flota.worker.volumes.transfer.applier import Applier
+from flota.worker.volumes.transfer.frames import Change
+from flota.worker.volumes.transfer.index import BLOCK, CHUNK, Index
+from flota.worker.volumes.transfer.tree import TransferError
+from tests.unit.worker.volumes.transfer.trees import Mirror, account, disturb, write_at
+
+
+@pytest.fixture(autouse=True)
+def _no_syncs(monkeypatch, request):
+    """They would wait for whatever else writes to this disk."""
+    if "mapped" not in request.node.name:
+        monkeypatch.setattr(system, "sync_file_system", lambda descriptor: None)
+        monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+
+
+@pytest.fixture
+def source(tmp_path):
+    (tmp_path / "source").mkdir()
+    return tmp_path / "source"
+
+
+@pytest.fixture
+def mirror(source, tmp_path):
+    return Mirror(source, tmp_path / "copy")
+
+
+@pytest.mark.needs("root")
+def test_owners_modes_links_and_extended_attributes_arrive(source, mirror):
+    (source / "inner").mkdir()
+    (source / "inner/plain").write_text("made before its directory had a default ACL")
+    acl = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 1234, 4, 5, -1, 0x10, 5, -1, 0x20, 0, -1)
+    os.setxattr(source / "inner", "system.posix_acl_default", acl)
+    program = source / os.fsdecode(b"prog\xff\nram")
+    program.write_text("x")
+    os.chown(program, 70, 71)
+    program.chmod(0o6750)
+    os.setxattr(program, "security.capability", struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0))
+    os.setxattr(program, "user.empty", b"")
+    os.link(program, source / "inner/again")
+    (source / "link").symlink_to("/nowhere")
+    os.lchown(source / "link", 5, 6)
+    os.mkfifo(source / "fifo")
+    os.mknod(source / "socket", stat.S_IFSOCK | 0o600)
+    os.chown(source, 999, 998)
+    source.chmod(0o1700)
+    mirror.run()
+    assert account(mirror.copy) == account(source)
+    (source / "inner/plain").rename(source / "inner/renamed")
+    os.removexattr(program, "user.empty")
+    mirror.run()
+    assert account(mirror.copy) == account(source)
+
+
+def test_holes_stay_holes_and_written_zeros_keep_their_space(source, mirror):
+    write_at(source / "sparse", 1 << 40, b"end")
+    write_at(source / "sparse", 5 * BLOCK, b"middle")
+    (source / "zeros").write_bytes(bytes(CHUNK + 5))
+    assert mirror.run() < 2 * CHUNK
+    for name in ("sparse", "zeros"):
+        here, there = (source / name).stat(), (mirror.copy / name).stat()
+        assert there.st_size == here.st_size
+        assert abs(there.st_blocks - here.st_blocks) <= 8
+    (source / "sparse").unlink()
+    (mirror.copy / "sparse").unlink()
+
+
+def test_only_changed_blocks_are_sent_also_by_a_new_session(source, mirror):
+    (source / "table").write_bytes(Random(1).randbytes(3 * CHUNK))
+    assert mirror.run() == 3 * CHUNK
+    before = (source / "table").stat()
+    write_at(source / "table", CHUNK + 100, b"changed")
+    os.utime(source / "table", ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert mirror.run() == BLOCK
+    write_at(source / "table", 7, b"changed")
+    assert Mirror(source, mirror.copy).run() == BLOCK
+    assert account(mirror.copy) == account(source)
+
+
+def test_a_file_is_skipped_only_if_its_time_is_from_before_a_sync(source, mirror, monkeypatch):
+    (source / "file").write_text("one")
+    opened, pin = [], tree.pin
+    monkeypatch.setattr(system, "is_in_memory", lambda descriptor: False)
+
+    def reads(settle):
+        opened.clear()
+        with monkeypatch.context() as patch:
+            patch.setattr(tree, "pin", lambda parent, name: opened.append(name) or pin(parent, name))
+            list(mirror.differ.changes(settle))
+        return "file" in opened
+
+    monkeypatch.setattr(differ, "_MARGIN_NS", 60 * 10**9)
+    assert [reads(True), reads(True)] == [True, True]
+    monkeypatch.setattr(differ, "_MARGIN_NS", 0)
+    assert [reads(False), reads(True), reads(False)] == [True, True, False]
+
+
+def test_a_store_into_a_mapped_page_that_was_dirty_is_found(source, mirror, monkeypatch):
+    monkeypatch.setattr(differ, "_MARGIN_NS", 0)
+    (source / "file").write_bytes(bytes(4096))
+    with (source / "file").open("r+b") as file, mmap.mmap(file.fileno(), 4096) as page:
+        page[0] = 1
+        mirror.run(settle=True)
+        page[0] = 2
+        mirror.run()
+    assert (mirror.copy / "file").read_bytes()[0] == 2
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_still_pass_gives_the_source_whatever_happened_in_earlier_ones(source, mirror, seed):
+    rng = Random(seed)
+    for _ in range(8):
+        for _ in range(12):
+            disturb(source, rng)
+        mirror.run(between=lambda change: rng.random() < 0.3 and disturb(source, rng))
+        if rng.random() < 0.3:
+            mirror = Mirror(source, mirror.copy)
+        mirror.run()
+        assert account(mirror.copy) == account(source)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_staged_pass_that_was_interrupted_anywhere_is_finished(source, tmp_path, seed):
+    rng, directory = Random(seed), tmp_path / "volume"
+    directory.mkdir()
+    mirror = Mirror(source, directory / "_data")
+    for serial in range(1, 6):
+        for _ in range(20):
+            disturb(source, rng)
+        changes = list(mirror.differ.changes(False))
+        journal.stage(directory, 3, [*changes, Change(frames.END, "", serial)])
+        with closing(Applier(mirror.copy, Index())) as applier:
+            for change in changes[: rng.randrange(len(changes) + 1)]:
+                applier.apply(change)
+        journal.replay(directory)
+        assert account(mirror.copy) == account(source)
+        assert journal.state(directory) == (3, serial)
+
+
+@pytest.mark.parametrize("swapped", ["directory", "directory/file"])
+def test_a_name_that_becomes_a_link_during_a_pass_leads_nowhere(source, mirror, tmp_path, monkeypatch, swapped):
+    for root, text in ((source, "own"), (tmp_path / "outside", "secret")):
+        (root / "directory").mkdir(parents=True)
+        (root / "directory/file").write_text(text)
+    real_stat = os.stat
+
+    def stat_and_swap(name, **options):
+        status = real_stat(name, **options)
+        if name == swapped.rpartition("/")[2] and "dir_fd" in options:
+            monkeypatch.setattr(os, "stat", real_stat)
+            (source / swapped).rename(tmp_path / "away")
+            (source / swapped).symlink_to(tmp_path / "outside" / swapped)
+        return status
+
+    monkeypatch.setattr(os, "stat", stat_and_swap)
+    assert mirror.run() == 0
+    mirror.run()
+    assert (mirror.copy / swapped).is_symlink()
+
+
+@pytest.mark.parametrize("path", ["../outside/file", "link/file", "link/../file", "..", "a//file", "/file", "."])
+def test_no_change_reaches_outside_the_copy(tmp_path, path):
+    for name in ("outside", "copy"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "outside/file").write_text("kept")
+    (tmp_path / "copy/link").symlink_to(tmp_path / "outside")
+    before, packed = account(tmp_path / "outside"), attributes.read(tmp_path, (tmp_path / "outside/file").stat())
+    for change in (
+        Change(frames.CREATE, path, 0, packed),
+        Change(frames.PATCH, path, 0, packed),
+        Change(frames.PATCH, "link", 0, packed),
+        Change(frames.PUT, "stolen", 0, attributes.hard_link(path)),
+    ):
+        with closing(Applier(tmp_path / "copy", Index())) as applier, pytest.raises(TransferError):
+            applier.apply(change)
+    with closing(Applier(tmp_path / "copy", Index())) as applier, suppress(TransferError):
+        applier.apply(Change(frames.REMOVE, path))
+    assert account(tmp_path / "outside") == before
+
+
+def test_directories_nested_too_deep_are_refused(source, mirror, monkeypatch):
+    monkeypatch.setattr(tree, "DEEPEST", 3)
+    (source / "1/2/3").mkdir(parents=True)
+    mirror.run()
+    (source / "1/2/3/4").mkdir()
+    with pytest.raises(TransferError, match="nested more than 3 deep"):
+        mirror.run()

@@ -1,0 +1,295 @@
+"""The parts of a worker that exist only in a cluster: identity, session, front door, floating addresses.
+
+Containers, networks and images are the machine's (process.py): they are there before it joins and after it has left.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from random import SystemRandom
+
+from flota.base import conditions
+from flota.base.background import cancel, essential, lasting
+from flota.base.conditions import Code
+from flota.overlay import Network
+from flota.reverse_proxy.controller import ReverseProxy
+from flota.rpc.auth.identity import Identity
+from flota.specs.networks.packet_filters import can_filter
+from flota.specs.node_memory import system_reserve
+from flota.v1.network_devices import reported
+from flota.v1.objects_pb2 import NodeDescription, NodeReach
+from flota.v1.process_pb2 import WorkerConfig
+from flota.v1.task_states import is_replica
+from flota.v1.types_pb2 import NodeRole, TaskState, TaskStatus
+from flota.worker import metrics
+from flota.worker.agent.description import Description, describe
+from flota.worker.agent.link import BulkCompanion
+from flota.worker.agent.listener_certificates import watch_listeners
+from flota.worker.agent.managers import Managers
+from flota.worker.agent.membership import Membership, SessionMessages, Taker
+from flota.worker.agent.node_pressure import Gauge
+from flota.worker.agent.reporter import Reporter
+from flota.worker.calls.reboots import installs_packages, is_reboot_required
+from flota.worker.floating_addresses import AddressHolder
+from flota.worker.images.peer_transfer import serving
+from flota.worker.images.peer_transfer.fetching import OtherNodes
+from flota.worker.images.store import ImageStore
+from flota.worker.load_reports import LoadReporter
+from flota.worker.local_failure_detection import Autonomy
+from flota.worker.logs import LogPublisher, TaskLog
+from flota.worker.logs.archive import Archive
+from flota.worker.logs.entries import AccessParser
+from flota.worker.runtime import cdi
+from flota.worker.runtime.runtime import Runtime
+from flota.worker.saved_conditions import SavedConditions
+from flota.worker.saved_networks import SavedNetworks
+from flota.worker.standalone.bridges import Bridges
+from flota.worker.tasks.tasks import Tasks
+from flota.worker.volumes.calls import all_described
+from flota.worker.volumes.leases import LeaseLink, Leases
+
+# proc(5); names after two lines of headings, each with a colon.
+_DEVICES = Path("/proc/self/net/dev")
+_IMAGE_SERVER, _MANAGER_PORT = "serving images to other nodes", "the manager's port"
+
+
+class Enrolment:
+    """See the module's docstring. Once per membership: `start` it, and `stop` it."""
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        network: Network,
+        tasks: Tasks,
+        images: ImageStore,
+        takers: Iterable[Taker],
+        words: SessionMessages,
+        answering: BulkCompanion,
+        logs: Callable[[], Iterator[TaskLog]],
+        log_archive: Archive,
+        runtime: Runtime,
+        shutting_down: Callable[[], bool],
+        leases: Leases,
+        bridges: Bridges,
+    ) -> None:
+        """`network` and `takers` get the managers' assignments first, then `tasks`, which depend on them.
+
+        Raises OSError, ValueError when the identity cannot be read.
+        """
+        run, state = Path(config.run_directory), Path(config.state_directory)
+        self._config = config
+        self._network = network
+        self._images = images
+        self._runtime = runtime
+        self._shutting_down = shutting_down
+        self._bridges = bridges
+        self._session_messages = words
+        self.identity = Identity(Path(config.identity_directory))
+        # This node's, as managers have them.
+        self.labels: dict[str, str] = {}
+        self.is_manager = self.identity.role == NodeRole.NODE_ROLE_MANAGER
+        self._reporter = Reporter()
+        self._log_archive = log_archive
+        self._logs = LogPublisher(logs, log_archive, self._access_logs)
+        self._gauge = Gauge(state, lambda: tasks.running, containers_memory=runtime.memory.left_and_limit)
+        self._gauge.poll()
+        managers = Managers(config.managers, SystemRandom(), config.join_addresses)
+        self._door = ReverseProxy(
+            run / "door",
+            network.ingress,
+            lambda: self.description.refresh_soon(),
+            state / "door",
+            self.identity.directory,
+            managers.known,
+        )
+        self.traffic = self._door.traffic
+        self._door.on_logs_change = self._logs.changed
+        self._addresses = AddressHolder(self.identity, lambda: self.description.refresh_soon())
+        self._saved_conditions = SavedConditions(run)
+        previous = self._saved_conditions.load()
+        conditions.carry_over(previous.conditions)
+        network.listeners.restore(previous.silent_ports, previous.closed_published_ports)
+        self.description = Description(self._describe, self._gauge, self._is_outdated)
+        self.autonomy = Autonomy(
+            config.node_id or self.identity.node_id,
+            network,
+            self._door.apply,
+            SavedNetworks(run),
+            self._reporter,
+            lambda: self.session.connected,
+        )
+        for task in tasks.all():
+            self.autonomy.observed(task.id, tasks.status(task.id) or task.status)
+        self._renew_leases = partial(LeaseLink(self.identity, managers.known).run, leases)
+        load = LoadReporter(self._door.traffic, runtime.usage_now)
+        self.session: Membership = Membership(
+            self.identity,
+            managers,
+            self.description,
+            (self.autonomy, *takers, tasks, load),
+            self._reporter,
+            words,
+            (self._logs.run, self._door.sleepers.run, load.run),
+            answering,
+            self._in_force,
+        )
+        self._listeners: dict[str, tuple[str, int]] = {}
+        self._watch_listeners = partial(watch_listeners, self.identity.directory, self._listeners)
+        self._check_ports = partial(network.listeners.run, partial(_serving, tasks), self.description.refresh_soon)
+        self._stack = AsyncExitStack()
+
+    async def start(self) -> None:
+        """Start the membership."""
+        stack = self._stack
+        await self.describe_addresses()
+        self._network.encryption.keys_changed = self._runtime.volumes.changed = self.description.refresh_soon
+        self._network.wan.reach_changed = self.description.refresh_soon
+        shared = self._images.shared
+        host = self._network.listen_address
+        port = await serving.serve(shared, self.identity, host, self.session.image_access, stack)
+        if port:
+            self._listeners["the port for images"] = host, port
+        else:
+            conditions.report(Code.COMPONENT_FAILING, _IMAGE_SERVER, "other programs use all of its ports")
+            stack.callback(conditions.clear, Code.COMPONENT_FAILING, _IMAGE_SERVER)
+        self._images.on_change(lambda: self.description.hold(serving.report(shared, port)))
+        self._images.nodes = OtherNodes(
+            self.identity, self.session.image_holders, self.session.claim_layer, self._network.wan.way_to
+        )
+        self._images.ask_for_needs(self.session.needed_images, self.session.image_users)
+        stack.callback(self._images.leave_cluster)
+        await self._logs.start()
+        stack.push_async_callback(self._logs.stop)
+        self._door.restore()
+        stack.callback(metrics.register(self._door.metrics))
+        stack.callback(self.autonomy.save)
+        stack.callback(conditions.retain, Code.CLOCK_SKEW)
+        running = [
+            essential(self.session.run(), "the session with the managers"),
+            essential(self._dispatch_messages(), "the managers' data about this node"),
+            asyncio.create_task(lasting(self._door.run, "the front door")),
+            asyncio.create_task(lasting(self.autonomy.run, "probes of other nodes' tasks")),
+            asyncio.create_task(lasting(self.autonomy.probe_data_path, "probes of the data path")),
+            asyncio.create_task(lasting(self._check_ports, "checks of the tasks' ports")),
+            asyncio.create_task(lasting(self._door.check_proxy, "checks of the reverse proxy")),
+            asyncio.create_task(lasting(self._watch_listeners, "checks of the listeners' certificates")),
+            asyncio.create_task(lasting(self._addresses.run, "floating addresses")),
+            asyncio.create_task(lasting(self._renew_leases, "leases of tasks")),
+        ]
+        stack.push_async_callback(cancel, *running)
+
+    async def stop(self) -> None:
+        """End the membership. Assigned tasks and networks stay as they are."""
+        self._network.encryption.keys_changed = self._runtime.volumes.changed = lambda: None
+        self._network.wan.reach_changed = lambda: None
+        self._saved_conditions.close()
+        await self._stack.aclose()
+
+    async def describe_addresses(self) -> None:
+        """Describe the node with its present addresses and routes."""
+        await self._addresses.poll()
+        self.description.refresh()
+
+    def report(self, task_id: str, status: TaskStatus) -> None:
+        """Report a task's status to the managers."""
+        self._reporter.put(task_id, status)
+        self.autonomy.observed(task_id, status)
+        self._logs.changed()
+
+    def _access_logs(self) -> Iterator[TaskLog]:
+        """What the front door has written of each service."""
+        path = self._door.access_log.path
+        for service_id, backends in self._door.logged.items():
+            # Stands for a task: this node's part of the service's access log.
+            place = f"{service_id}@{self._config.node_id}"
+            yield TaskLog(place, service_id, path, ended=False, parser=partial(AccessParser, backends))
+
+    def _describe(self) -> NodeDescription:
+        encryption = self._network.encryption
+        description = describe(
+            self._config,
+            self.identity,
+            all_described(self._runtime.volumes),
+            encryption.public_keys,
+            encryption.implementation,
+            self._gauge.pressures,
+            self._shutting_down(),
+            self._door.trouble,
+            self._addresses.subnets,
+            cdi.offered(self._runtime.described_devices.read()),
+            self._network.listeners.closed_routed,
+            _network_devices(),
+            door_faults=self._door.faults,
+            address_ranges=self._addresses.ranges,
+            reach=self._reach(),
+            bridge_subnets=self._bridges.held(),
+            closed_published_ports=self._network.listeners.closed_published,
+            removed_volumes=self._runtime.volumes.identities.removed,
+        )
+        description.enforces_policy = self._network.enforces_policy
+        description.reboot_required, description.installs_packages = is_reboot_required(), installs_packages()
+        description.system_reserve_bytes = system_reserve(
+            description.resources.memory_bytes, is_manager=self.is_manager
+        )
+        self._saved_conditions.save(description)
+        return description
+
+    def _reach(self) -> NodeReach:
+        return self._network.wan.reach([*self._config.managers, *self._config.join_addresses])
+
+    def _is_outdated(self) -> bool:
+        told = self.description.current
+        if (is_reboot_required(), installs_packages()) != (told.reboot_required, told.installs_packages):
+            return True
+        if conditions.listed() != list(told.conditions):
+            return True
+        if self._reach() != told.reach or self._bridges.held() != list(told.bridge_subnets):
+            return True
+        return self._runtime.volumes.directory_changed() or self._has_other_devices()
+
+    def _has_other_devices(self) -> bool:
+        """Whether the machine has others than it was described with."""
+        return self._runtime.described_devices.changed() or (
+            _network_devices() != list(self.description.current.network_devices)
+        )
+
+    async def _dispatch_messages(self) -> None:
+        """Take the managers' data about this node: labels, confirmed keys, floating addresses, registries."""
+        async for message in self._session_messages.all():
+            # The same mapping: templates are filled in with what is there by then.
+            self.labels.clear()
+            self.labels.update(message.node.spec.annotations.labels)
+            if message.node.id and self.is_manager != (message.node.role == NodeRole.NODE_ROLE_MANAGER):
+                self.is_manager = not self.is_manager
+                self.description.refresh_soon()
+            self._network.encryption.confirmed(message.node.description.tunnel_keys)
+            self._addresses.on_message(message)
+            self._images.use_registries(message.registry_mirrors, message.insecure_registries)
+            self._bridges.offer(message.local_subnets)
+            if message.node.id:
+                self._log_archive.configure(message)
+            self._listeners.pop(_MANAGER_PORT, None)
+            host, _, port = message.node.manager_status.address.rpartition(":")
+            if port.isdecimal():
+                self._listeners[_MANAGER_PORT] = host.strip("[]"), int(port)
+
+    async def _in_force(self) -> None:
+        """Returns when neither the kernel nor the front door sends connections to what was withdrawn."""
+        await asyncio.gather(self._network.withdrawn(), self._door.applied())
+
+
+def _serving(tasks: Tasks) -> Iterator[str]:
+    """The ready replicas of services, except those that may forward a port without listening on it."""
+    for task in tasks.all():
+        status = tasks.status(task.id) or task.status
+        is_ready = status.state == task.desired_state == TaskState.TASK_STATE_RUNNING and not status.unready
+        if is_ready and task.service_id and is_replica(task) and not can_filter(task.spec.container):
+            yield task.id
+
+
+def _network_devices() -> list[str]:
+    # Netlink knows them, too, but lets one wait for 20 ms and more while containers get their interfaces.
+    lines = _DEVICES.read_text(errors="surrogateescape").splitlines()[2:]
+    return reported([line.partition(":")[0].strip() for line in lines])

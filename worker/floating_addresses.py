@@ -1,0 +1,209 @@
+"""The floating addresses that this node holds, each on a lease from the managers.
+
+`Leases` is the rule: an address is held for LEASE after the request for it was sent, and not a moment longer unless the
+next one was granted. `AddressHolder` renews leases, and updates the kernel. It has a separate connection: the session
+notices a lost manager only after seconds, and a lease lasts only one. The managers' side is
+manager/controllers/floating_addresses/.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+import grpc.aio
+import structlog
+
+from flota.base import conditions
+from flota.base.background import TaskGroup
+from flota.base.conditions import Code
+from flota.overlay.errors import KernelRefused
+from flota.overlay.ingress import floating_addresses as kernel
+from flota.overlay.ingress.announcements import announce
+from flota.overlay.kernel.node_ranges import read_ranges
+from flota.rpc.auth.identity import Identity
+from flota.rpc.calls import reply
+from flota.rpc.channels import node_channel
+from flota.rpc.errors import FlotaError
+from flota.v1.dispatcher_pb2 import RenewAddressesRequest, SessionMessage
+from flota.v1.dispatcher_pb2_grpc import FloatingAddressesStub
+from flota.v1.floating_addresses import LEASE, PERIOD
+from flota.v1.objects_pb2 import FloatingAddress
+
+_log = structlog.get_logger("addresses")
+_SUBJECT = "floating addresses"
+_REFUSAL_TTL = 40.0
+# Seconds between a failed request and the next, and the first timeout of a request: then another manager is tried, with
+# a longer timeout.
+_RETRY, _TIMEOUT = 0.1, 0.4
+# Seconds between checks of this node's subnets.
+_POLL_INTERVAL = 10.0
+# A neighbour may ignore an address that moves twice within a second, or miss the announcement.
+_ANNOUNCEMENTS = 5
+
+
+class Leases:
+    """What this node may hold. Pure; times are seconds of one clock that never stands still."""
+
+    def __init__(self) -> None:
+        self._until: dict[str, float] = {}
+        self._grants: dict[str, FloatingAddress] = {}
+        # Addresses that a manager withdrew: it waits for the confirmation.
+        self.withdrawn: list[FloatingAddress] = []
+
+    def granted(self, held: Iterable[FloatingAddress], asked_at: float) -> None:
+        """A manager's answer to a request that was sent at `asked_at`."""
+        known, self._grants = self._grants, {one.address: one for one in held}
+        self._until = dict.fromkeys(self._grants, asked_at + LEASE)
+        self.withdrawn = [one for address, one in known.items() if self._grants.get(address) != one]
+
+    def give_up(self) -> None:
+        """This node will hold none any longer."""
+        self.withdrawn += self._grants.values()
+        self._grants, self._until = {}, {}
+
+    def held(self, now: float) -> list[str]:
+        """Addresses with prefix length."""
+        return [address for address, until in self._until.items() if now < until]
+
+    def ends_at(self) -> float | None:
+        """When the first lease runs out."""
+        return min(self._until.values(), default=None)
+
+
+class AddressHolder:
+    """`run` it; it is called with new connections and the managers' messages."""
+
+    def __init__(self, identity: Identity, changed: Callable[[], None]) -> None:
+        """`changed`: this node is in other subnets now."""
+        self.subnets: list[str] = []
+        self.ranges: list[str] = []
+        self._identity = identity
+        self._changed = changed
+        self._leases = Leases()
+        self._assigned: list[FloatingAddress] = []
+        # It sends requests even without an address: it may be assigned one while its session is with a lost manager.
+        self._succeeds = False
+        self._managers: list[str] = []
+        self._channel: grpc.aio.Channel | None = None
+        self._timeout = _TIMEOUT
+        self._news = asyncio.Event()
+        self._places: dict[str, str] = {}
+        self._announcements: dict[str, int] = {}
+
+    def on_message(self, message: SessionMessage) -> None:
+        """Take the addresses that the managers assign to this node, and the managers' own addresses."""
+        self._assigned = list(message.floating_addresses)
+        self._succeeds = message.succeeds_to_floating_addresses
+        self._managers = [manager.address for manager in message.managers]
+        self._news.set()
+
+    async def poll(self) -> bool:
+        """See which subnets this node is in, and has routes to; whether they are others than before."""
+        before = self.subnets, self.ranges
+        with suppress(OSError, KernelRefused):
+            self.subnets = await asyncio.to_thread(kernel.subnets)
+        self.ranges = await asyncio.to_thread(read_ranges)
+        return (self.subnets, self.ranges) != before
+
+    async def run(self) -> None:
+        """Runs until cancelled; then this node holds none."""
+        try:
+            await self._follow()
+            async with TaskGroup() as group:
+                group.create_task(self._watch_subnets(), name="floating addresses: subnets")
+                group.create_task(self._keep(), name="floating addresses: leases")
+        finally:
+            await self._stop()
+
+    async def _stop(self) -> None:
+        """Release all addresses and report it, so that another node need not wait for the lease to expire."""
+        self._leases.give_up()
+        with suppress(OSError, KernelRefused):
+            self._places = kernel.hold(())
+            if self._released():
+                await self._renew()
+        await self._disconnect()
+
+    async def _watch_subnets(self) -> None:
+        while True:
+            if await self.poll():
+                self._changed()
+            await asyncio.sleep(_POLL_INTERVAL)
+
+    async def _keep(self) -> None:
+        while True:
+            self._news.clear()
+            if not (self._assigned or self._places or self._succeeds):
+                await self._disconnect()
+                await self._news.wait()
+                continue
+            pause = PERIOD if await self._renew() else _RETRY
+            await self._follow()
+            if self._released():
+                # The managers wait for the confirmation.
+                continue
+            now, ends = _now(), self._leases.ends_at()
+            if ends is not None and now < ends:
+                pause = min(pause, ends - now)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause):
+                    await self._news.wait()
+
+    def _released(self) -> list[FloatingAddress]:
+        """What was withdrawn, and has left the kernel."""
+        return [one for one in self._leases.withdrawn if one.address not in self._places]
+
+    async def _renew(self) -> bool:
+        """Ask for more time, but not beyond the end of a lease. Whether a manager answered."""
+        if self._channel is None:
+            if not self._managers:
+                return False
+            # The next request goes to another manager.
+            self._managers.append(self._managers.pop(0))
+            self._channel = node_channel(self._identity, self._managers[-1])
+        now = _now()
+        ends = self._leases.ends_at()
+        limit = self._timeout if ends is None or ends <= now else min(self._timeout, ends - now)
+        request = RenewAddressesRequest(released=self._released())
+        try:
+            answer = await reply(FloatingAddressesStub(self._channel).RenewAddresses(request, timeout=limit))
+        except FlotaError as error:
+            _log.debug("renewing leases of floating addresses failed", reason=str(error))
+            self._timeout = min(self._timeout * 2, LEASE)
+            await self._disconnect()
+            return False
+        self._timeout = _TIMEOUT
+        self._leases.granted(answer.held, now)
+        return True
+
+    async def _disconnect(self) -> None:
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            await channel.close()
+
+    async def _follow(self) -> None:
+        """Make the kernel's addresses match the leases."""
+        held = self._leases.held(_now())
+        try:
+            places = await asyncio.to_thread(kernel.hold, held)
+            for address, interface in places.items():
+                if self._places.get(address) != interface:
+                    _log.info("this node holds a floating address", address=address, interface=interface)
+                    self._announcements[address] = _ANNOUNCEMENTS
+                if self._announcements.get(address, 0):
+                    self._announcements[address] -= 1
+                    await asyncio.to_thread(announce, address, interface)
+        except (OSError, KernelRefused) as error:
+            _log.warning("cannot update floating addresses on interfaces", reason=str(error))
+            conditions.report(Code.NETWORK_NOT_APPLIED, _SUBJECT, str(error), ttl=_REFUSAL_TTL)
+            return
+        conditions.clear(Code.NETWORK_NOT_APPLIED, _SUBJECT)
+        for address in self._places.keys() - places.keys():
+            _log.info("this node released a floating address", address=address)
+        self._places = places
+
+
+def _now() -> float:
+    """A clock that also counts while the machine is suspended, as the managers' clocks do."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -1,0 +1,178 @@
+"""Fetches a layer from the nodes that the leader names, which pass it on while it arrives there; else from its origin.
+
+A node that fails, or sends something else, is passed over, and the next one continues where it stopped. A slow one may
+only be waiting for a slow origin, which all nodes together would make slower still: so the origin is tried for a
+moment, and the node is left only if that was clearly faster.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Protocol
+
+import grpc
+import grpc.aio
+import structlog
+
+from flota.base.background import cancel
+from flota.rpc.errors import FlotaError, Unavailable, error_from
+from flota.v1.images_pb2 import ClaimLayerRequest, RelayLayerRequest
+from flota.worker.images.incoming_layer import ArrivingLayer
+from flota.worker.images.peer_transfer.fetching import Holder, OtherNodes
+from flota.worker.images.registry.partial_blobs import Blob, PartialBlobs
+
+if TYPE_CHECKING:
+    from flota.worker.images.registry.fetching import Note
+
+_log = structlog.get_logger("images")
+# Nodes are slow if all layers of an image together come at fewer bytes a second; and bytes that count as nothing.
+_SLOW, _NOTHING = 1 << 20, 64 << 10
+# Seconds over which a node's speed is measured. They double whenever the origin was no faster; a node that sends
+# nothing for the last is left.
+_FIRST_WINDOW, _MAX_IDLE_TIME = 8.0, 60.0
+# Seconds for which the origin is tried, and how many times as fast it has to be.
+_TRIAL, _FASTER = 2.0, 2.0
+
+
+class Origin(Protocol):
+    """Where an image is: a registry's repository, or the nodes that have all of it."""
+
+    async def layer(self, partial_blobs: PartialBlobs, digest: str, size: int, note: "Note") -> None:
+        """Fetch and verify a layer that the caller holds."""
+        ...
+
+
+class Relay:
+    """For one image: `reference` is its full name, `manifests` lead from the digest in that to its layers."""
+
+    def __init__(
+        self,
+        nodes: OtherNodes,
+        origin: Origin,
+        partial_blobs: PartialBlobs,
+        reference: str,
+        image_id: str,
+        manifests: Sequence[bytes],
+    ) -> None:
+        self._nodes = nodes
+        self._origin = origin
+        self._partial_blobs = partial_blobs
+        self._reference = reference
+        self._image_id = image_id
+        self._manifests = manifests
+        self._peers = nodes.peers()
+        # Nodes that were unreachable, slow or wrong with one layer are not asked for the next.
+        self._left: set[str] = set()
+        self._received = 0
+
+    async def aclose(self) -> None:
+        """Close the connections."""
+        await self._peers.aclose()
+
+    async def fetch(self, layer: ArrivingLayer, note: "Note") -> None:
+        """Fetch and verify the layer if another node serves it. Raises OSError."""
+        claim = ClaimLayerRequest(reference=self._reference, image_id=self._image_id, digest=layer.packed.digest)
+        for source in await self._nodes.claim(claim):
+            if source.node_id in self._left:
+                continue
+            try:
+                await self._from(source, layer, note)
+                return
+            except (grpc.aio.AioRpcError, Unavailable) as error:
+                why = error_from(error) if isinstance(error, grpc.aio.AioRpcError) else error
+                if isinstance(why, Unavailable):
+                    self._left.add(source.node_id)
+                _log.info("passing over a node", layer=layer.packed.digest, node=source.node_id, reason=str(why))
+
+    async def _from(self, source: Holder, layer: ArrivingLayer, note: "Note") -> None:
+        """Raises AioRpcError, Unavailable, OSError."""
+        window = _FIRST_WINDOW
+        while (gained := await self._while_fast(source, layer, note, window)) is not None:
+            before = _size(layer.packed)
+            failed = not await self._try_origin(layer, note)
+            if layer.is_verified:
+                return
+            tried = _size(layer.packed) - before
+            # An origin that cannot resume has begun anew.
+            is_faster = tried < 0 or (tried >= _NOTHING and tried / _TRIAL > _FASTER * gained / window)
+            if is_faster or (gained < _NOTHING and (failed or window >= _MAX_IDLE_TIME)):
+                raise Unavailable(f"it sent {gained} bytes in {window:g} s")
+            window *= 2
+
+    async def _while_fast(self, source: Holder, layer: ArrivingLayer, note: "Note", window: float) -> int | None:
+        """Read from the node; None if the layer is verified, else the bytes of the window in which it was slow."""
+        received = 0
+
+        def count(size: int) -> None:
+            nonlocal received
+            received += size
+            self._received += size
+
+        reading = asyncio.create_task(self._read(source, layer, note, count), name="layer from a node")
+        try:
+            while True:
+                received, before = 0, self._received
+                await asyncio.wait([reading], timeout=window)
+                if reading.done():
+                    reading.result()
+                    return None
+                if self._received - before < _SLOW * window or received < _NOTHING:
+                    return received
+        finally:
+            await cancel(reading)
+
+    async def _try_origin(self, layer: ArrivingLayer, note: "Note") -> bool:
+        """Fetch from the origin for a moment; whether it did not fail."""
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_TRIAL):
+                    await self._origin.layer(self._partial_blobs, layer.packed.digest, layer.size, note)
+                layer.fill(layer.packed)
+        except FlotaError:
+            return False
+        return True
+
+    async def _read(self, source: Holder, layer: ArrivingLayer, note: "Note", count: Callable[[int], None]) -> None:
+        request = RelayLayerRequest(
+            reference=self._reference,
+            digest=layer.packed.digest,
+            manifests=self._manifests,
+            offset=_size(layer.packed),
+            plain_offset=_size(layer.tar),
+        )
+        call = self._peers.stub(source).RelayLayer(request)
+        try:
+            parts = aiter(call)
+            first = await anext(parts, None)
+            if first is None:
+                raise Unavailable("it sent nothing")
+            blob = layer.tar if first.plain else layer.packed
+            largest = layer.size if blob is layer.packed else layer.largest_tar
+            async with self._partial_blobs.writing(blob.digest) as part:
+                layer.fill(blob)
+                try:
+                    while part.digest != blob.digest and part.size < largest:
+                        if (answer := await anext(parts, None)) is None:
+                            break
+                        data = answer.data
+                        await part.add(data[: largest - part.size])
+                        count(len(data))
+                        # The size of a plain tar is not known.
+                        note(min(part.size, layer.size), "")
+                except grpc.aio.AioRpcError as error:
+                    if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
+                        await part.empty()
+                    raise
+                if part.digest != blob.digest:
+                    await part.empty()
+                    raise Unavailable("what it sent is damaged")
+                self._partial_blobs.prove(blob.digest)
+        finally:
+            call.cancel()
+
+
+def _size(blob: Blob) -> int:
+    try:
+        return blob.path.stat().st_size
+    except FileNotFoundError:
+        return 0

@@ -1,0 +1,287 @@
+"""Serves this node's images to other nodes: configurations, and layers as they arrive or as their plain tars.
+
+Managers decide whether a node may have an image. Concurrent reads and bandwidth are limited, because this node has
+other work to do; a refused node asks another one, or retries.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, aclosing, suppress
+from typing import Any
+
+import structlog
+
+from flota.base.background import to_the_end
+from flota.base.own_memory import reusing_large_blocks
+from flota.rpc.auth.callers import Trust, current_caller
+from flota.rpc.auth.identity import Identity
+from flota.rpc.errors import FailedPrecondition, PermissionDenied, ResourceExhausted
+from flota.rpc.servers import node_server
+from flota.specs.image_ownership import BUILT_FOR
+from flota.v1 import images_pb2_grpc
+from flota.v1.image_references import ImageReference
+from flota.v1.images_pb2 import (
+    GetHeldImageRequest,
+    GetHeldImageResponse,
+    GetImageAccessRequest,
+    HeldImage,
+    HeldImages,
+    LayerPart,
+    ReadLayerRequest,
+    RelayedPart,
+    RelayLayerRequest,
+)
+from flota.v1.node_ports import IMAGE_PORT
+from flota.worker.images.archives import Manifest
+from flota.worker.images.catalogue import parse_name
+from flota.worker.images.errors import BadImage, ImageNotFound, Withdrawn, as_api_errors
+from flota.worker.images.incoming_layer import POLL, ArrivingLayer
+from flota.worker.images.index import ImageRecord
+from flota.worker.images.index_store import IndexStore
+from flota.worker.images.layers import Layers
+from flota.worker.images.metrics import GIVEN
+from flota.worker.images.peer_transfer.offers import Offers, Wanted
+from flota.worker.images.saving import Images, parts
+
+_log = structlog.get_logger("images")
+# Docker's swarm mode uses this port between nodes; the next ones are tried if it is taken.
+PORT, _PORTS = IMAGE_PORT, 8
+# Stored layers read at the same time, and bytes a second of all of them together.
+_AT_ONCE = 8
+_RATE = 128 << 20
+# Arriving layers passed on at the same time; their own speed limits them.
+_RELAYED_AT_ONCE = 32
+_PART = 1 << 20
+_GRACE = 0.5
+_BUSY = "this node gives images to as many as it can at the moment"
+# Seconds for which a manager's permission is cached.
+_ALLOWED = 30.0
+# Asks managers whether a node may have an image. Raises FlotaError.
+Access = Callable[[GetImageAccessRequest], Awaitable[bool]]
+
+
+class SharedImages:
+    """Reads the images in `index`; `saving` recreates the tars of their layers."""
+
+    def __init__(self, index: IndexStore, layers: Layers, saving: Images, offers: Offers) -> None:
+        self.offers = offers
+        self._index = index
+        self._layers = layers
+        self._saving = saving
+        self._threads = ThreadPoolExecutor(_AT_ONCE, "giving")
+
+    async def stop(self) -> None:
+        """Wait until no layer is being read."""
+        # A thread in the middle of a layer needs the event loop to finish.
+        await asyncio.get_running_loop().run_in_executor(None, self._threads.shutdown)
+
+    def held(self) -> list[HeldImage]:
+        """All images that can be served."""
+        catalogue = self._index.catalogue
+        found = []
+        for image_id, record in catalogue.index.images.items():
+            if not record.removed and all(catalogue.index.layers[one].has_recipe for one in record.layers):
+                known = catalogue.describe(image_id)
+                digests = record.manifests if record.pulled else ()
+                tags = sorted(unregistered_tags(image_id, record))
+                held = HeldImage(id=image_id, tags=tags, platform=known.platform, digests=digests)
+                held.copied, held.built_for = record.is_copy(image_id), known.labels.get(BUILT_FOR, "")
+                for tag in () if held.copied else record.named.keys() & tags:
+                    held.named_at[tag].FromMicroseconds(int(record.named[tag] * 1e6))
+                held.pulled_tags.extend(sorted(record.tags.difference(tags)))
+                if known.HasField("created_at"):
+                    held.created_at.CopyFrom(known.created_at)
+                found.append(held)
+        return found
+
+    def describe(self, image_id: str) -> GetHeldImageResponse:
+        """Raises ImageNotFound, Internal (it is damaged)."""
+        index = self._index.catalogue.index
+        if image_id not in index.images:
+            raise ImageNotFound(f"no such image: {image_id}")
+        record = index.images[image_id]
+        return GetHeldImageResponse(
+            configuration=self._index.configuration(image_id),
+            layer_sizes=[index.layers[one].tar_size for one in record.layers],
+            manifests=[self._index.manifest(one) for one in record.manifests if record.pulled],
+        )
+
+    def has(self, image_id: str, diff_id: str) -> bool:
+        """Whether the image has this layer."""
+        index = self._index.catalogue.index
+        record = index.images.get(image_id)
+        return record is not None and any(index.layers[one].diff_id == diff_id for one in record.layers)
+
+    async def stored(self, wanted: Wanted) -> str:
+        """The diff id of a layer of this node's images that may be given; empty if there is none."""
+        catalogue = self._index.catalogue
+        index = catalogue.index
+
+        def find() -> str:
+            for image_id, record in index.images.items():
+                names = map(ImageReference.parse, (*record.tags, *record.digests))
+                # A copy has the name that a task asked for, so the registry in that name says nothing about its origin.
+                matches = wanted.name.__eq__ if catalogue.is_private(image_id) else wanted.may_come_from
+                if wanted.name.digest != image_id and not any(map(matches, names)):
+                    continue
+                layers = [index.layers[one] for one in record.layers]
+                digests = [layer.diff_id for layer in layers]
+                if wanted.digest not in digests and record.pulled and record.manifest:
+                    with suppress(BadImage):
+                        digests = Manifest(self._index.manifest(record.manifest), record.manifest).layers
+                for digest, layer in zip(digests, layers, strict=False):
+                    if digest == wanted.digest and layer.has_recipe:
+                        return layer.diff_id
+            return ""
+
+        # An index is never changed, only replaced.
+        return await asyncio.to_thread(find)
+
+    async def layer(self, diff_id: str, offset: int) -> AsyncGenerator[bytes, None]:
+        """A layer's plain tar from `offset` on. Raises ImageNotFound, FailedPrecondition (it cannot be made again)."""
+        layers = self._index.catalogue.index.layers
+        chain_id = next((one for one, layer in layers.items() if layer.diff_id == diff_id and layer.has_recipe), None)
+        if chain_id is None:
+            raise ImageNotFound(f"no such layer: {diff_id}")
+        layer = layers[chain_id]
+        with self._layers.pinned([chain_id]), as_api_errors(), reusing_large_blocks():
+            # The caller may disconnect in the middle.
+            async with aclosing(
+                parts(lambda write: self._saving.layer(layer, write, offset), self._threads)
+            ) as reading:
+                async for part in reading:
+                    yield part
+
+
+class NodeImages(images_pb2_grpc.NodeImagesServicer):
+    """The gRPC service that other nodes call. `rate` is in bytes a second."""
+
+    def __init__(self, giving: SharedImages, access: Access, rate: float = _RATE, at_once: int = _AT_ONCE) -> None:
+        self._fetches = giving
+        self._access = access
+        # Node and image → when the cached permission expires.
+        self._allowed: dict[tuple[str, str, str], float] = {}
+        self._rate = rate
+        self._places = at_once
+        self._relay_places = _RELAYED_AT_ONCE
+        # When the data sent so far would be through at that rate.
+        self._busy_until = 0.0
+
+    async def GetHeldImage(self, request: GetHeldImageRequest, context: Any) -> GetHeldImageResponse:
+        """Raises PermissionDenied, ImageNotFound, Internal, and what `access` raises."""
+        await self._check(image_id=request.id)
+        return self._fetches.describe(request.id)
+
+    async def ReadLayer(self, request: ReadLayerRequest, context: Any) -> AsyncGenerator[LayerPart, None]:
+        """Raises like GetHeldImage, and FailedPrecondition, ResourceExhausted (busy with other nodes)."""
+        await self._check(image_id=request.image_id)
+        if not self._fetches.has(request.image_id, request.diff_id):
+            raise ImageNotFound(f"image {request.image_id} has no layer {request.diff_id} here")
+        async with aclosing(self._stored(request.diff_id, request.offset)) as reading:
+            async for part in reading:
+                yield LayerPart(data=part)
+
+    async def RelayLayer(self, request: RelayLayerRequest, context: Any) -> AsyncGenerator[RelayedPart, None]:
+        """Raises like ReadLayer, and Withdrawn (this node has given the layer up)."""
+        await self._check(reference=request.reference)
+        wanted = Wanted.of(parse_name(request.reference), request.digest, request.manifests)
+        if (layer := self._fetches.offers.find(wanted)) is not None:
+            await layer.begun()
+            is_plain = layer.blob is not layer.packed
+            reading = self._arriving(layer, request.plain_offset if is_plain else request.offset)
+        elif diff_id := await self._fetches.stored(wanted):
+            is_plain, reading = True, self._stored(diff_id, request.plain_offset)
+        else:
+            raise ImageNotFound(f"image {request.reference} has no layer {request.digest} here")
+        async with aclosing(reading):
+            yield RelayedPart(plain=is_plain)
+            async for part in reading:
+                yield RelayedPart(data=part)
+
+    async def _stored(self, diff_id: str, offset: int) -> AsyncGenerator[bytes, None]:
+        if not self._places:
+            raise ResourceExhausted(_BUSY)
+        self._places -= 1
+        try:
+            async with aclosing(self._fetches.layer(diff_id, offset)) as reading:
+                async for part in reading:
+                    await self._pause(len(part))
+                    yield part
+                    GIVEN.inc(len(part))
+        finally:
+            self._places += 1
+
+    async def _arriving(self, layer: ArrivingLayer, offset: int) -> AsyncGenerator[bytes, None]:
+        if not self._relay_places:
+            raise ResourceExhausted(_BUSY)
+        self._relay_places -= 1
+        try:
+            with layer.following(offset) as follower, as_api_errors(), reusing_large_blocks():
+                # The file must not be closed under the thread.
+                while (part := await to_the_end(asyncio.to_thread(follower.poll, _PART))) != b"":
+                    if part is not None:
+                        yield part
+                        GIVEN.inc(len(part))
+                    if (part is None or len(part) < _PART) and not layer.ended:
+                        await asyncio.sleep(POLL)
+        except Withdrawn as error:
+            raise (FailedPrecondition if error.damaged else ImageNotFound)(str(error)) from None
+        finally:
+            self._relay_places += 1
+
+    async def _check(self, *, image_id: str = "", reference: str = "") -> None:
+        """Ask managers whether the caller may have the image: a removed node's certificate stays valid for weeks."""
+        caller, now = current_caller().node_id, asyncio.get_running_loop().time()
+        if self._allowed.get((caller, image_id, reference), 0.0) > now:
+            return
+        if not await self._access(GetImageAccessRequest(node_id=caller, image_id=image_id, reference=reference)):
+            raise PermissionDenied(f"node {caller} needs no image {image_id or reference}")
+        self._allowed = {one: until for one, until in self._allowed.items() if until > now}
+        self._allowed[caller, image_id, reference] = now + _ALLOWED
+
+    async def _pause(self, size: int) -> None:
+        now = asyncio.get_running_loop().time()
+        wait = self._busy_until - now
+        self._busy_until = max(now, self._busy_until) + size / self._rate
+        if wait > 0:
+            await asyncio.sleep(wait)
+
+
+async def serve(giving: SharedImages, identity: Identity, host: str, access: Access, stack: AsyncExitStack) -> int:
+    """Serve images to other nodes at `host` until `stack` closes; the port, or 0 if all ports are taken."""
+    shown = Trust(identity.root_pem)
+
+    def trust() -> Trust:
+        # The same object while the root is unchanged, so that certificates already checked are not checked again.
+        nonlocal shown
+        if identity.root_pem != shown.root_pem:
+            shown = Trust(identity.root_pem)
+        return shown
+
+    for port in range(PORT, PORT + _PORTS):
+        try:
+            server = node_server(identity, trust, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+        except OSError as error:
+            _log.debug("no images are given there", port=port, reason=str(error))
+            continue
+        images_pb2_grpc.add_NodeImagesServicer_to_server(NodeImages(giving, access), server)
+        await server.start()
+        stack.push_async_callback(server.stop, _GRACE)
+        return port
+    _log.warning("not serving images to other nodes: its ports are in use", first=PORT, last=PORT + _PORTS - 1)
+    return 0
+
+
+def report(giving: SharedImages, port: int) -> HeldImages:
+    """The report to managers of the images that this node serves."""
+    return HeldImages(port=port, images=giving.held() if port else ())
+
+
+def unregistered_tags(image_id: str, record: ImageRecord) -> set[str]:
+    """The tags of an image that did not come from a registry."""
+    if not record.pulled:
+        return set(record.tags)
+    # An image from another node has its id where others have a registry's digest.
+    named = {name for name, _, digest in (one.partition("@") for one in record.digests) if digest != image_id}
+    return {tag for tag in record.tags if ImageReference.parse(tag).name not in named}
