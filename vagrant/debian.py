@@ -29,7 +29,7 @@ KEPT = 6
 # The releases from which machines are upgraded: pip installed the first, the second came as a package.
 FIRST, SECOND = "a050446", "8374647"
 # The version to which machines are upgraded.
-NEXT = "0.3.0+next"
+NEXT = "0.4.0+next"
 
 
 class Wrong(Exception):

@@ -67,7 +67,7 @@ async def test_who_understands_less_is_no_new_manager() -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "level"), [("0.1.0", 3), ("0.2.0", 4), ("0.2.0+1", 4), ("0.3.0", 5), ("0.10.0", 5)]
+    ("version", "level"), [("0.1.0", 3), ("0.2.0", 4), ("0.2.0+1", 4), ("0.3.0", 5), ("0.10.0", LEVEL)]
 )
 def test_a_node_supports_the_features_of_its_release(version, level):
     node = Node()
