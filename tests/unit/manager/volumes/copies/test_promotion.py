@@ -7,7 +7,7 @@ import pytest
 from flota.manager.clock import timestamp
 from flota.manager.volumes.copies import plan, promotion
 from flota.rpc.errors import FailedPrecondition
-from tests.unit.manager.volumes import DOWN, NOW, READY, Volumes
+from tests.unit.manager.volumes.swarm import DOWN, NOW, READY, Volumes
 
 
 async def lost(mount: str = "copies=3,lease=20s,on-loss=copy") -> Volumes:

@@ -4,7 +4,7 @@ from flota.manager.orchestrator.reaper import may_go
 from flota.manager.volumes.leases.rules import Grants, is_free_for
 from flota.specs.volumes.copies import margin
 from flota.v1.types_pb2 import TaskState
-from tests.unit.manager.volumes import Volumes
+from tests.unit.manager.volumes.swarm import Volumes
 
 MOUNT = "copies=3,lease=20s"
 

@@ -10,7 +10,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
 from flota.v1.types_pb2 import TaskState
-from tests.unit.manager.volumes import NOW, Volumes
+from tests.unit.manager.volumes.swarm import NOW, Volumes
 
 
 async def begin(swarm: Volumes, group=None, target: str = "b") -> None:
