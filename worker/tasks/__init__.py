@@ -1,1 +1,1 @@
-"""Task controllers: each runs one task from ACCEPTED to its end; the journal keeps its state across restarts."""
+"""Task controllers: each runs one task from ACCEPTED until it ends. The journal keeps their state across restarts."""

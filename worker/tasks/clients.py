@@ -1,10 +1,10 @@
-"""The clients that are attached to a one-off task: the first one starts its program, and without any it is ended."""
+"""Tracks the clients attached to a one-off task. The first client starts its program; a task without clients stops."""
 
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-# Seconds without a client after which the task is ended. A client outlasts a change of leader within that time.
+# Seconds without a client after which the task is stopped. A client reconnects after a failover within this time.
 ABANDONED_AFTER = 60.0
 
 
@@ -12,7 +12,7 @@ class Clients:
     """Between `watch` and `close`, `abandoned` is called when no client has been attached for ABANDONED_AFTER."""
 
     def __init__(self, abandoned: Callable[[], None]) -> None:
-        # Set once the program need not wait any longer.
+        # Set when the first client attaches, which lets the program start.
         self.arrived = asyncio.Event()
         # Set when the task has failed although its program has not ended.
         self.stuck = asyncio.Event()
@@ -22,19 +22,19 @@ class Clients:
         self._timer: asyncio.TimerHandle | None = None
 
     def watch(self) -> None:
-        """Clients can attach from now on."""
+        """Start the timeout for clients to attach."""
         if not self._is_watched:
             self._is_watched = True
             self._restart_timer()
 
     def close(self) -> None:
-        """The task has ended, or the worker stops."""
+        """Cancel the timeout, because the task has ended or the worker stops."""
         self._is_watched = False
         self._restart_timer()
 
     @contextmanager
     def attached(self) -> Iterator[bool]:
-        """One client, for the length of the block. Gives whether the program has waited for it."""
+        """Count one attached client during the block. Yields whether it is the first one."""
         is_first = not self.arrived.is_set()
         self.arrived.set()
         self._count += 1

@@ -36,7 +36,7 @@ class ConfigRenewal:
 
     @asynccontextmanager
     async def enabled(self) -> AsyncIterator[None]:
-        """Renew configs while the block lasts, which is while the container runs."""
+        """Renew configs during the block, which lasts while the container runs."""
         self._enabled = True
         self.check()
         try:

@@ -1,4 +1,4 @@
-"""Controls one task on its node, from its assignment until everything of it is removed.
+"""Controls one task on its node, from its assignment until it is completely removed.
 
     live (TRANSITIONS, step by step) ──► finish: off the network, report, clean up ──► wait to be removed ──► discard
       └─ told to end: the current step is cancelled ──► stop: signal, grace period, SIGKILL ─┘
@@ -73,17 +73,17 @@ from flota.worker.tasks.teardown import STUCK, Teardown
 
 _log = structlog.get_logger("tasks")
 
-# Seconds between retries after a temporary fault, and how many tries there are before the task fails: the managers may
-# then place another one elsewhere.
+# Seconds between retries after a temporary error, and the number of attempts before the task fails. The managers can
+# then schedule a replacement on another node.
 _PAUSE = 1.0
 _ATTEMPTS = 10
-# The pause when a registry asks for a longer one.
+# Upper limit in seconds for a registry's Retry-After.
 _MAX_PAUSE = 20.0
-# Seconds between attempts of a task that waits for a volume's storage. Their number has no limit.
+# Seconds between attempts of a task that waits for a volume's storage. It retries indefinitely.
 _STORAGE_POLL_INTERVAL = 5.0
 # Seconds between checks of a predecessor that has not ended.
 _POLL_INTERVAL = 0.05
-# Faults with a message for users; those that a retry will not mend, with the exceptions that it may.
+# Errors with a message for users; the permanent ones among them; and the subclasses of those that are worth a retry.
 _FAULTS = (ContainerError, OverlayError, FlotaError)
 _PERMANENT = (BadContainer, BadAddress, FlotaError)
 _TRANSIENT = (Unavailable, DeadlineExceeded, ResourceExhausted)
@@ -94,7 +94,7 @@ _REMOVE = TaskState.TASK_STATE_REMOVE
 
 
 class Controller:
-    """See the module's docstring. `run` it; `assign` and `remove` set the desired state."""
+    """Drives one task through its states. Await `run`; `assign` and `remove` set the desired state."""
 
     def __init__(
         self,
@@ -108,10 +108,10 @@ class Controller:
         predecessor: "Callable[[Controller], Controller | None]" = lambda controller: None,
         sync_status: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`status`, `prepared` and `found`: the task's state and container from an earlier worker.
+        """`status`, `prepared` and `found` are the task's state and container from an earlier worker.
 
-        `predecessor` gives a task whose program has to end before this one's is started. `sync_status` makes the
-        observed status survive a power loss.
+        `predecessor` returns a task whose program must exit before this one starts. `sync_status` makes the observed
+        status survive a power loss.
         """
         self.task = task
         self.status = status or TaskStatus(state=max(task.status.state, ASSIGNED))
@@ -122,22 +122,23 @@ class Controller:
         self._observed = observed
         self._predecessor = predecessor
         self._sync_status = sync_status
-        # Seconds; 0 = it needs none.
+        # Duration of the task's volume lease in seconds; 0 if it needs none.
         self._lease = lease_of(task.spec.container.mounts) if task.service_id else 0.0
         self._launched = found is not None and (
             found.phase == Phase.RUNNING or (found.phase == Phase.ENDED and self.status.state >= STARTING)
         )
-        # Its program ended under no worker: the managers must not be told that it goes on.
+        # The program exited while no worker ran, so the task must not be confirmed as running.
         self.found_ended = found is not None and found.phase == Phase.ENDED and self._launched
         self._teardown = Teardown(task.id, parts, has_resources=found is not None)
         # The container ended before its program was started: it must be removed and created again.
         self._needs_recreation = found is not None and found.phase == Phase.ENDED and not self._launched
         there = found is not None and not self._needs_recreation
         self._stage = resume(self.status.state, container=there, started=self._launched)
-        # The containers of its `pre_start` steps that have yet to run.
+        # The containers of the `pre_start` steps that have not run yet.
         self._steps: list[Container] = []
         if self._stage == READY and steps_of(task):
-            # An earlier worker's steps are gone. They run again, unless they may have begun and must not run twice.
+            # The earlier worker's step containers were removed. Rerun the steps, unless they may have started and must
+            # not run twice.
             self._needs_recreation = True
             self._stage = None if self.status.state >= STARTING and _runs_at_most_once(task) else PREPARING
         self._pid = found.pid if found is not None else 0
@@ -145,9 +146,9 @@ class Controller:
         self._changed = asyncio.Event()
         self._configs = ConfigRenewal(lambda: self.task, parts)
         self._ends = self._has_end()
-        # How the program ended, while it is not restarted yet.
+        # The outcome of the program's last run, while it waits for a restart in place.
         self._crash: Outcome | None = None
-        # Why the node has killed its program; empty if it has not.
+        # Why the node killed the program; empty if it did not.
         self.eviction = ""
         self._restarts = LocalRestarts(task, self.status, wall_time())
         self.clients = Clients(self._abandon) if task.one_off.attached else None
@@ -155,43 +156,43 @@ class Controller:
             self.clients.arrived.set()
         self._end_reason = ""
         self._removed = asyncio.Event()
-        # Set when the container is removed, except for what is kept of it.
+        # Set when the container is removed. Its log may still exist.
         self.cleared = asyncio.Event()
         # The asyncio task that runs the steps, while it may be cancelled.
         self._stepping: asyncio.Task[Any] | None = None
 
     @property
     def id(self) -> str:
-        """The task's id, and its container's."""
+        """The id of the task and of its container."""
         return self.task.id
 
     @property
     def needs_managers(self) -> bool:
-        """Whether it must wait for the managers after a restart: it needs secrets and networks from them."""
+        """Whether the task can only continue after a worker restart once the managers send its secrets and networks."""
         return self._stage is not None and self._stage <= PREPARING
 
     @property
     def runs(self) -> bool:
-        """Whether its program runs, as far as observed."""
+        """Whether the task's program is known to be running."""
         return self._launched and self._crash is None and not is_over(self.status.state)
 
     @property
     def may_write(self) -> bool:
-        """Whether its program runs, or a step of its `pre_start`."""
+        """Whether the task's program, or one of its `pre_start` steps, is running."""
         return self.runs or (not is_over(self.status.state) and self._parts.containers.is_alive(self.id + STEP_SUFFIX))
 
     @property
     def ends(self) -> bool:
-        """Whether it is to stop, or has."""
+        """Whether the task is stopping or has stopped."""
         return self._ends
 
     @property
     def health(self) -> ContainerHealth | None:
-        """Results of its health checks; None without one, and before its program was started. Do not change them."""
+        """The health check results, read-only. None without a health check, and before the program starts."""
         return self._readiness.health.found if self._readiness.health is not None else None
 
     def assign(self, task: Task) -> None:
-        """Take over the task as the managers have it now."""
+        """Apply the managers' current version of the task."""
         self.task = task
         if self._has_end():
             self.end()
@@ -199,12 +200,12 @@ class Controller:
         self._configs.check()
 
     def remove(self) -> None:
-        """The managers have removed the task: end it if it runs, and remove everything of it."""
+        """Stop the task and remove all its resources, because the managers deleted it."""
         self._removed.set()
         self.end()
 
     def end(self) -> None:
-        """End the task as if the managers had asked for it."""
+        """Stop the task as if the managers had asked for it."""
         if not self._ends:
             self._ends = True
             if self._stepping is not None:
@@ -215,18 +216,18 @@ class Controller:
         self.end()
 
     async def kill(self) -> None:
-        """End the task without its grace period."""
+        """Stop the task without its grace period."""
         self._teardown.skip_grace_period = True
         self.end()
         await self._parts.containers.signal(self.id, signal.SIGKILL)
 
     async def evict(self, reason: str) -> None:
-        """Kill its program, which would go on writing during a grace period. The task fails with `reason`."""
+        """Kill the program at once, as it could keep writing during a grace period. The task fails with `reason`."""
         self.eviction = reason
         await self._parts.containers.signal(self.id, signal.SIGKILL)
 
     async def unless_it_hangs(self, wait: Coroutine[Any, Any, object]) -> None:
-        """Await `wait`, but no longer than until a step that ends the task is overdue."""
+        """Await `wait`, but return early if a teardown step is overdue."""
         waits = [asyncio.create_task(one) for one in (wait, self._teardown.hangs.wait())]
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -234,7 +235,9 @@ class Controller:
             await cancel(*waits)
 
     async def run(self) -> None:
-        """Returns when everything of the task is removed. Cancelled: the worker stops, the container runs on."""
+        """Run the task until it is removed completely. Cancellation means that the worker stops; the container keeps
+        running.
+        """
         if not is_over(self.status.state):
             outcome = await self._run_with_lease()
             if self._teardown.is_stuck:
@@ -255,7 +258,7 @@ class Controller:
         self.cleared.set()
         await self._removed.wait()
 
-    # The steps.
+    # Steps of the state machine.
 
     async def _run_with_lease(self) -> Outcome:
         leases = self._parts.leases if self._lease else None
@@ -280,7 +283,7 @@ class Controller:
                 return await self._restart_without_managers(await self._follow_transitions(self._stage))
         except asyncio.CancelledError:
             assert self._stepping is not None
-            # Cancelled a second time: the worker stops as well.
+            # A second cancellation means that the worker is stopping too.
             if not self._ends or self._stepping.uncancel():
                 raise
         finally:
@@ -291,13 +294,13 @@ class Controller:
             return self._crash
         exit = await self._stop()
         if self._teardown.had_ended and exit is not None and exit.code == 0 and self.task.HasField("job_iteration"):
-            # As SHUTDOWN the job would run again.
+            # Reporting SHUTDOWN would make the job run again.
             return outcome_of(exit)
         reason = "" if self._parts.again else self._end_reason or self._teardown.kill_reason
         return Outcome(SHUTDOWN, "shutdown", reason, exit)
 
     async def _restart_without_managers(self, outcome: Outcome) -> Outcome:
-        """Restart the program for as long as its policy says so and no manager answers; how it ended at last."""
+        """Restart the program while its policy allows and no manager answers. Return its last outcome."""
         now = asyncio.get_running_loop().time
         while self.status.state == RUNNING and not self._parts.again and not self._lease:
             if self._teardown.is_stuck:
@@ -346,7 +349,7 @@ class Controller:
                 self._observe(stage, step.message, warning)
 
     async def _attempt(self, step: Step) -> Outcome | None:
-        """Do the work of a step, with retries; an outcome if it ended the task."""
+        """Do the work of a step, with retries. Return an outcome if the task has ended."""
         failed = partial(Outcome, step.failure, _state_name(step.failure))
         for attempts in count(1):
             pause = _PAUSE
@@ -399,7 +402,7 @@ class Controller:
             self._observe(STARTING, "waiting for its lease")
             await self._parts.leases.acquire(self.id, self._lease)
         if not self._launched and self._sync_status is not None and _runs_at_most_once(self.task):
-            # The managers may never hear of the start. After a power loss they would then assign the task again.
+            # The managers may never receive this status, and would assign the task again after a power loss.
             await self._sync_status()
         if not self._launched and (outcome := await self._pre_start()) is not None:
             return outcome
@@ -409,7 +412,7 @@ class Controller:
                 self._pid = (await self._parts.containers.launch(self.id)).pid
             except ContainerError as error:
                 return Outcome(FAILED, "failed", str(error))
-        # Under an earlier worker the hooks may have ended already.
+        # The hooks may have finished under an earlier worker.
         if self.status.message != _AWAITS_HEALTH and (outcome := await self._post_start()) is not None:
             return outcome
         check = check_of(self.prepared)
@@ -421,7 +424,7 @@ class Controller:
         except Unhealthy as error:
             if not self._parts.again:
                 raise
-            # A container without a service runs on while unhealthy, as in Docker.
+            # A standalone container keeps running while unhealthy, as in Docker.
             self._observe(RUNNING, "running, but not ready", str(error), unready=True)
             return None
         return outcome_of(exit) if exit is not None else None
@@ -443,7 +446,7 @@ class Controller:
         try:
             await run_commands("post_start", self.task, self._parts.containers, POST_START_TIMEOUT)
         except HookFailed as error:
-            # If the program has ended, its own exit is reported.
+            # If the program has exited, report its exit instead of the hook's failure.
             if self._parts.containers.is_alive(self.id):
                 return Outcome(FAILED, "failed", str(error), await self._stop())
         return None
@@ -455,7 +458,7 @@ class Controller:
     # Ending the task.
 
     def _has_end(self) -> bool:
-        """Whether the managers want it to stop, or regard it as over."""
+        """Whether the managers want the task to stop, or have recorded it as ended."""
         return self.task.desired_state in ENDINGS or is_over(self.task.status.state)
 
     async def _stop(self) -> Exit | None:

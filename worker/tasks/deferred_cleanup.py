@@ -1,18 +1,18 @@
-"""Tasks of a node that end at the same time: the files of those that have ended are deleted after that.
+"""Defers deleting the files of ended tasks while other tasks of the node are still stopping.
 
-Others wait until a task has ended (its address and its slot are given to another one), but nobody for its files.
+Replacement tasks wait for a task's address and slot, so stopping has priority. Nothing waits for the files.
 """
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-# Seconds for which a task's files stay at most because others are ending.
+# Most seconds by which the deletion of a task's files is deferred.
 LONGEST = 1.0
 
 
 class Endings:
-    """One for all tasks of a node."""
+    """Counts the tasks of a node that are stopping."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -21,7 +21,7 @@ class Endings:
 
     @contextmanager
     def one(self) -> Iterator[None]:
-        """A task is ending while the block lasts."""
+        """Count a task as stopping during the block."""
         self._count += 1
         self._none.clear()
         try:
@@ -32,7 +32,7 @@ class Endings:
                 self._none.set()
 
     async def over(self) -> None:
-        """Returns when no task is ending, or after LONGEST."""
+        """Wait until no task is stopping, for at most LONGEST."""
         if not self._count:
             return
         with suppress(TimeoutError):

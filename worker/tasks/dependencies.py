@@ -22,7 +22,7 @@ from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.template import NodeFacts
 from flota.worker.volumes.leases import Leases
 
-# Tasks that are being attached to their networks at the same time: on the node, and of one stack.
+# Limits on concurrent network attachments: per node, and per stack.
 _MAX_ATTACHMENTS, _MAX_STACK_ATTACHMENTS = 128, 32
 
 
@@ -31,12 +31,12 @@ class Image(Protocol):
 
     @property
     def id(self) -> str:
-        """sha256:… of its configuration."""
+        """The digest of the image's configuration (sha256:…)."""
         ...
 
     @property
     def config(self) -> ImageConfig:
-        """Its configuration: the defaults of its containers."""
+        """The image's configuration, which has the defaults for containers."""
         ...
 
     @property
@@ -46,22 +46,22 @@ class Image(Protocol):
 
     @property
     def references(self) -> tuple[str, ...]:
-        """Its NAME:TAG and NAME@DIGEST on this node."""
+        """The image's NAME:TAG and NAME@DIGEST references on this node."""
         ...
 
 
 class Images(Protocol):
-    """worker/images."""
+    """The image store (worker/images)."""
 
     async def provide(self, reference: str, credentials: Callable[[], Awaitable[str]] = ...) -> Image:
-        """This node's image, else the registry's, pulled with `credentials`.
+        """Return the local image, or pull it with `credentials`.
 
         Raises ImageNotFound or another FlotaError.
         """
         ...
 
     async def refresh(self, reference: str, credentials: Callable[[], Awaitable[str]] = ...) -> str:
-        """Replace this node's image of a tag by the registry's newer one; a warning if that fails."""
+        """Pull a tag again if the registry has a newer image. Return a warning if that fails."""
         ...
 
     def here(self, reference: str) -> str:
@@ -69,7 +69,7 @@ class Images(Protocol):
         ...
 
     def hold(self, user: str, *image_ids: str) -> None:
-        """Let `user` reference these images, and no others: they are not removed."""
+        """Set the images that `user` references, which protects them from removal."""
         ...
 
     def release(self, user: str) -> None:
@@ -78,7 +78,7 @@ class Images(Protocol):
 
 
 class Containers(Protocol):
-    """worker/runtime."""
+    """The container runtime (worker/runtime)."""
 
     def warm_up(self) -> None: ...
     async def create(self, container: Container) -> None: ...
@@ -96,7 +96,7 @@ class Containers(Protocol):
 
 
 class Networks(Protocol):
-    """overlay."""
+    """The node's networks (overlay)."""
 
     async def attach(self, task: Task) -> Sandbox: ...
     async def close(self, task_id: str) -> None: ...
@@ -104,7 +104,7 @@ class Networks(Protocol):
 
 
 class Dialer(Protocol):
-    """overlay, for HTTP and TCP health checks."""
+    """Opens connections inside a task's network namespace, for HTTP and TCP health checks."""
 
     @property
     def listen_address(self) -> str: ...
@@ -132,24 +132,24 @@ class TaskDependencies:
     networks: Networks
     payloads: SecretFiles
     node: NodeFacts
-    # Registry credentials for a task's image from the managers' credential helpers; "" = none. Raises nothing.
+    # Returns registry credentials for a task's image from the managers' credential helpers, or "". Never raises.
     credentials: Callable[[str], Awaitable[str]] = _no_credentials
-    # Whether an ended container may be started again (worker/standalone): it keeps its files, and its references to its
-    # image and volumes.
+    # Whether an exited container can be started again (worker/standalone). It then keeps its files and its references
+    # to images and volumes.
     again: bool = False
     # Whether a program's input stays open when an attached client leaves.
     keeps_input: bool = False
-    # Of a container without a service.
+    # Host options of a standalone container.
     options: HostOptions | None = None
-    # Whether the managers will deal with a crashed task, or none answers within so many seconds
+    # Returns whether the managers will replace a crashed task; False if none answers within the given seconds
     # (worker/local_failure_detection.py).
     managers_take_over: Callable[[str, TaskStatus, float], Awaitable[bool]] = _never_restarted_here
-    # Keeps the log of a task whose files are about to be deleted. Raises nothing.
+    # Archives the log of a task whose files are about to be deleted. Never raises.
     archive_log: Callable[[Task, TaskStatus], Awaitable[None]] = _no_archive
     endings: Endings = field(default_factory=Endings)
     # The overlay serves attachments in their order of arrival, so a stack's backlog has to wait here.
     attachments: FairLimiter = field(default_factory=lambda: FairLimiter(_MAX_ATTACHMENTS, _MAX_STACK_ATTACHMENTS))
-    # None for containers without a service.
+    # None for standalone containers.
     leases: Leases | None = None
     # None where no task has an HTTP or TCP health check.
     dialer: Dialer | None = None

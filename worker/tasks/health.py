@@ -23,18 +23,18 @@ _INTERVAL = _TIMEOUT = 30.0
 _START_INTERVAL = 5.0
 _RETRIES = 3
 _SHELL = ("/bin/sh", "-c")
-# Most characters of a check's output in an error, and most bytes in the results that are kept.
+# Limits on a check's output: characters in an error message, and bytes in a stored result.
 _MAX_OUTPUT = 512
 _MAX_KEPT_OUTPUT = 4096
 _KEPT = 5
 _NOT_RUN = -1
 
-# Makes one check; raises TimeoutError, ContainerError, WorkerShortage.
+# Runs one check. Raises TimeoutError, ContainerError, WorkerShortage.
 Execute = Callable[["Check"], Awaitable[Completed]]
 
 
 class WorkerShortage(Exception):
-    """The worker lacks the resources for a check, which says nothing about the task."""
+    """The worker lacks the resources to run a check. This does not count as a failure of the task."""
 
 
 class Unhealthy(Exception):
@@ -111,7 +111,7 @@ class Health:
     def __init__(
         self, check: Check, execute: Execute, state: "ContainerHealth.State.ValueType" = ContainerHealth.STATE_STARTING
     ) -> None:
-        """`state` is the last one under an earlier worker."""
+        """`state` is the last health state that an earlier worker reported."""
         # The results so far; callers copy them before passing them on.
         self.found = ContainerHealth(state=state)
         self._check = check
@@ -155,7 +155,7 @@ class Health:
         return False
 
     async def _failure(self) -> str | None:
-        """Run the command once; the reason if it failed."""
+        """Run the check once. Return the reason if it failed."""
         failure = await self._checked()
         metrics.HEALTH_CHECKS.inc()
         if failure is not None:

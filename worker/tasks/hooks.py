@@ -35,7 +35,7 @@ class HookFailed(ContainerError):
 
 
 def _serves(task: Task) -> bool:
-    """One-off tasks run another program than the one that the hooks are for."""
+    """Whether the task runs the service's own program. Hooks do not apply to one-off tasks."""
     return is_replica(task) or is_canary(task)
 
 
@@ -74,12 +74,13 @@ async def run_steps(task_id: str, steps: Sequence[Container], containers: Contai
 async def _run_step(task_id: str, step: Container, containers: Containers) -> str:
     try:
         await containers.create(step)
-        # It writes to the task's volumes, so it has to end with the lease even if the worker is dead.
+        # The step writes to the task's volumes, so it must be killed when the lease expires, even if the worker is
+        # dead.
         await containers.share_lease(task_id, step.id)
         await containers.launch(step.id)
         exit = await _while_it_lives(task_id, containers, containers.wait(step.id))
     except BaseException:
-        # An error must not replace a cancellation. The task's teardown deals with a step that is left.
+        # An error must not replace a cancellation. The task's teardown removes a leftover step.
         with suppress(ContainerError):
             await to_the_end(_remove_step(task_id, step.id, containers))
         raise
@@ -105,7 +106,7 @@ async def remove_steps(found: Mapping[str, ContainerState], containers: Containe
         except ContainerError as error:
             _log.warning("cannot remove the container of a step", container=id, reason=str(error))
 
-    # At the same time, because each step that is stuck takes a timeout.
+    # Remove them concurrently, because each stuck step takes a full timeout.
     await asyncio.gather(*(remove(id) for id in found if id.endswith(STEP_SUFFIX)))
     return others
 
@@ -131,7 +132,7 @@ async def run_commands(kind: str, task: Task, containers: Containers, limit: flo
 
 
 async def _while_it_lives(task_id: str, containers: Containers, work: Coroutine[Any, Any, T]) -> T:
-    """Await `work`, but not beyond the end of the task's container, which a lost lease kills. Raises ContainerError."""
+    """Await `work` until the task's container exits, as it does when a lease expires. Raises ContainerError."""
     working, end = asyncio.create_task(work), asyncio.create_task(containers.wait(task_id))
     try:
         await asyncio.wait([working, end], return_when=asyncio.FIRST_COMPLETED)

@@ -73,7 +73,7 @@ class Journal:
             self._file = -1
 
     def assigned(self, task: Task) -> None:
-        """Record the task as the managers want it now."""
+        """Record the managers' current version of the task."""
         self._append(TaskRecord(task_id=task.id, task=task))
 
     def observed(self, task_id: str, status: TaskStatus, prepared: PreparedTask | None = None) -> None:

@@ -11,8 +11,8 @@ from flota.v1 import log_drivers
 from flota.v1.types_pb2 import Driver
 from flota.worker.runtime.container import BadContainer, Log
 
-# Default limits, bytes of a file and number of files: a program that logs for ever must not fill its node's disk, and
-# its last lines are always kept.
+# Default limits: bytes per file, and number of files. They keep a verbose program from filling the node's disk, and
+# always retain its last lines.
 _DEFAULT = (50 << 20, 2)
 # The same for the driver `local`, and for local copies of logs that are sent elsewhere, as in Docker.
 _LOCAL = (20 << 20, 5)
@@ -38,8 +38,7 @@ def log_of(driver: Driver) -> Log:
         size, files = _LOCAL if driver.name == log_drivers.LOCAL else _DEFAULT
         wanted, number = options.get("max-size", "").strip(), options.get("max-file", "").strip()
     if wanted:
-        # One file unless `max-file` is given, as in Docker: our default number would multiply the size that the user
-        # set.
+        # As in Docker, keep one file unless `max-file` is given. Our default would multiply the size that the user set.
         several = driver.name == log_drivers.LOCAL or driver.name in log_drivers.REMOTE
         size, files = log_drivers.size("max-size", wanted), files if several else 1
         files = log_drivers.count("max-file", number) if number else files

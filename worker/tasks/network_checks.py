@@ -22,16 +22,16 @@ _INFORMATIONAL = re.compile(rb"HTTP/\d\.\d 1\d\d .*?\r\n\r\n", re.DOTALL)
 _MAX_BYTES = 64 << 10
 # Seconds for which the rest of a response is read: closing with unread data resets the connection, which servers log.
 _DRAIN_TIMEOUT = 0.1
-# A timeout is counted in ticks of at most so many seconds.
+# A timeout is counted in ticks of at most this many seconds.
 _TICK = 0.25
-# The worker lacks these, not the task.
+# Errors that mean that the worker is short of resources. They are not failures of the task.
 _OWN_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
 
 
 async def check_over_network(check: Check, task: Task, dialer: Dialer) -> Completed:
-    """Make one check. Raises TimeoutError.
+    """Run one check. Raises TimeoutError.
 
-    A tick counts once however late it ends, so a worker that stalls does not fail a task that has answered meanwhile.
+    A late tick still counts as one, so a stalled worker does not fail a task that answered in time.
     """
     tick = min(_TICK, check.timeout / 4)
     checking = asyncio.create_task(_check(check, task, dialer), name=f"health check of {task.id}")

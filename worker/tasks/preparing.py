@@ -23,7 +23,7 @@ from flota.worker.volumes.hidden_mounts import hidden_volumes
 
 
 async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int, Path] | None = None) -> PreparedTask:
-    """As `prepare_with_steps`, for a container that starts without its steps."""
+    """Like `prepare_with_steps`, for a container without `pre_start` steps."""
     return (await prepare_with_steps(task, parts, (), volume_data))[0]
 
 
@@ -51,7 +51,7 @@ async def prepare_with_steps(
 
     async def provide(reference: str) -> Image:
         login = credentials if same_registry(reference, container.image) else no_credentials
-        # A container that starts again keeps its image.
+        # A restarted standalone container keeps its image.
         if not parts.again and "@" not in reference:
             warnings.append(await parts.images.refresh(reference, login))
         image = await parts.images.provide(reference, login)
@@ -74,7 +74,7 @@ async def prepare_with_steps(
     log = log_of(task.log_driver)
     order = _order(wanted, image.id, image.config, parts.node.hostname)
     if task.one_off.target_id:
-        # The runtime gives it the namespace of its target.
+        # The runtime puts a debug task into the network namespace of its target.
         sandbox = Sandbox(None, "", ())
     else:
         async with parts.attachments.slot():
@@ -91,7 +91,7 @@ async def prepare_with_steps(
         order,
         parts.again,
         {name: one.layers for name, one in mounted.items()},
-        # A client that lost its connection returns to its terminal.
+        # Keep the input open, so that a disconnected client can reattach to the terminal.
         parts.keeps_input or (task.one_off.attached and container.tty),
         parts.options,
         volume_data or {},

@@ -1,7 +1,7 @@
-"""When a node restarts a task by itself, because no manager answers that could replace it. Pure.
+"""The rules by which a node restarts a task in place while no manager answers. Pure.
 
-The task keeps its id and addresses, so other nodes find it again; it gets a new container, as a successor would.
-Attempts and short runs continue from those of the task's slot. Times are Unix seconds.
+The task keeps its id and addresses, so other nodes still reach it. Like a replacement task, it gets a new container,
+and inherits its slot's counts of attempts and short runs. Times are Unix seconds.
 """
 
 from flota.specs.services.restart_policy import delay_after, short_runs_after
@@ -10,12 +10,12 @@ from flota.v1.task_states import is_sent_as_set_aside
 from flota.v1.types_pb2 import RestartPolicy, TaskStatus
 from flota.worker.tasks.state_machine import COMPLETE, ENDINGS, Outcome
 
-# Seconds that managers always get: an election takes less.
+# Minimum restart delay in seconds. It is longer than an election, so that a failover causes no local restart.
 _LEAST_DELAY = 2.0
 
 
 class LocalRestarts:
-    """Those of one task. `status` is what an earlier worker recorded."""
+    """The local restarts of one task. `status` is the status that an earlier worker recorded."""
 
     def __init__(self, task: Task, status: TaskStatus, now: float) -> None:
         self._times = [now] * status.container.local_restarts
@@ -26,7 +26,7 @@ class LocalRestarts:
         return len(self._times)
 
     def ended(self, task: Task, status: TaskStatus, outcome: Outcome, now: float) -> float | None:
-        """The program has ended: seconds after which to restart it; None if the policy says never."""
+        """Record an exit. Return the restart delay in seconds, or None if the policy allows no restart."""
         policy, succeeded = task.spec.restart, outcome.state == COMPLETE
         self._first_end = self._first_end or (outcome.exit.at if outcome.exit is not None else 0.0) or now
         if task.desired_state in ENDINGS or policy.condition == RestartPolicy.CONDITION_NONE:

@@ -38,7 +38,7 @@ class SecretFiles:
                     known[kind][item.id] = item
 
     def secret(self, task: Task, target: str, render: Render | None = None) -> bytes:
-        """The secret that the task has under the name `target`; with `render`, expanded if it is a template.
+        """Return the task's secret named `target`. With `render`, a templated secret is expanded.
 
         Raises BadContainer, ContainerError.
         """
@@ -50,7 +50,7 @@ class SecretFiles:
         return _content("secret", one.secret_name, spec.data, spec.template_driver, render) if render else spec.data
 
     def config(self, task: Task, target: str) -> bytes:
-        """The config that the task has under the name `target`. Raises BadContainer, ContainerError."""
+        """Return the task's config named `target`. Raises BadContainer, ContainerError."""
         references = task.spec.container.configs
         index = find_file(target, [(each.file.name, each.config_name) for each in references], "/")
         if index is not None:
@@ -58,9 +58,9 @@ class SecretFiles:
         raise BadContainer(f"a template asks for config {target!r}, which the service does not have")
 
     def files(self, task: Task, render: Render) -> tuple[PlacedFile, ...]:
-        """A task's secrets and configs; `render` expands templates, from name and text.
+        """Return a task's secrets and configs as files. `render(name, text)` expands templates.
 
-        Raises BadContainer, and ContainerError while one of them has not arrived yet.
+        Raises BadContainer, and ContainerError if one of them has not arrived yet.
         """
         result = []
         for one in task.spec.container.secrets:

@@ -51,7 +51,7 @@ class Step:
 
     work: Work
     leads_to: State
-    # The status message once it is done.
+    # The status message after the step.
     message: str
     failure: State
     wanted: State = READY
@@ -74,7 +74,7 @@ def is_over(state: State) -> bool:
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a task ended: one of the states beyond RUNNING."""
+    """The final state of a task, with its message and error."""
 
     state: State
     message: str
@@ -89,10 +89,10 @@ def outcome_of(exit: Exit) -> Outcome:
 
 
 def resume(state: State, *, container: bool, started: bool) -> State | None:
-    """The state from which a task, last observed in `state`, continues after a restart of the worker.
+    """Return the state from which a task, last observed in `state`, continues after a restart of the worker.
 
-    `container`: it still exists; `started`: its program was started. None if the task cannot continue: its container is
-    lost.
+    `container` says whether its container still exists, `started` whether its program was started. Returns None if the
+    task cannot continue because the container is lost.
     """
     if is_over(state):
         return state

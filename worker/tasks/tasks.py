@@ -35,8 +35,9 @@ Report = Callable[[str, TaskStatus], None]
 
 
 class Tasks:
-    """See the module's docstring. `report` is called with every status for the managers, `forgotten` with each task
-    that is completely removed."""
+    """The controllers of a node. `report` is called with every status for the managers, and `forgotten` with each task
+    that is completely removed.
+    """
 
     def __init__(
         self,
@@ -51,7 +52,7 @@ class Tasks:
         self._forgotten = forgotten
         self._controllers: dict[str, Controller] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
-        # Containers without a controller so far.
+        # Containers that have no controller yet.
         self._unassigned: dict[str, ContainerState] = {}
         self._closed = False
 
@@ -61,12 +62,12 @@ class Tasks:
         return len(self._controllers)
 
     def get(self, task_id: str) -> Task | None:
-        """A task of this node; an ended one, too, as long as the managers know it."""
+        """Return a task of this node. An ended task is included until the managers delete it."""
         controller = self._controllers.get(task_id)
         return controller.task if controller is not None else None
 
     def all(self) -> list[Task]:
-        """Every task that `get` knows. May be called from another thread."""
+        """All tasks of this node, including ended ones. May be called from another thread."""
         return [controller.task for controller in list(self._controllers.values())]
 
     def status(self, task_id: str) -> TaskStatus | None:
@@ -85,12 +86,12 @@ class Tasks:
         return controller.health if controller is not None else None
 
     def clients(self, task_id: str) -> Clients | None:
-        """The clients of a one-off task that needs one."""
+        """The attached clients of an interactive one-off task."""
         controller = self._controllers.get(task_id)
         return controller.clients if controller is not None else None
 
     def only_reads(self, container_id: str, volume: str) -> bool:
-        """Whether the container is a task's that cannot write to the volume."""
+        """Whether the container belongs to a task that cannot write to the volume."""
         task = self.get(container_id)
         return task is not None and volume not in self._written_volumes(task)
 
@@ -142,9 +143,9 @@ class Tasks:
         self._closed = False
 
     async def remove_all(self, kill: bool) -> int:
-        """End and remove all tasks, for a node that leaves the cluster; no new ones are accepted until `reopen`.
+        """Stop and remove all tasks, for a node that leaves the cluster. No new tasks are accepted until `reopen`.
 
-        Returns how many there were. Tasks that hang are not awaited; they are removed when they can be.
+        Returns the number of tasks. Stuck tasks are not awaited; their removal continues in the background.
         """
         self._closed = True
         self._remove_unassigned()
@@ -166,13 +167,13 @@ class Tasks:
         await controller.cleared.wait()
 
     async def end_all(self) -> None:
-        """Stop every program with its signal and grace period for a shutdown, and report that to managers."""
+        """Stop every program gracefully before the machine shuts down, and report it to the managers."""
         await self._end(lambda task: True)
 
     async def end_writers(self) -> list[Task]:
-        """Likewise those that write to a volume or bind mount; no new tasks are accepted until `reopen`.
+        """Gracefully stop the tasks that write to a volume or bind mount. No new tasks are accepted until `reopen`.
 
-        Returns those that have survived SIGKILL.
+        Returns the tasks that survived SIGKILL.
         """
         self._closed = True
         return await self._end(lambda task: bool(written_mounts(task.spec.container.mounts)))
@@ -187,7 +188,7 @@ class Tasks:
         return [controller.task for controller in ending if self._parts.containers.is_alive(controller.id)]
 
     async def stop(self) -> None:
-        """Stop controlling the containers, because the worker stops. They run on."""
+        """Cancel all controllers, because the worker stops. The containers keep running."""
         self._closed = True
         running = list(self._running.values())
         await cancel(*running)
@@ -206,9 +207,9 @@ class Tasks:
             self._run(controller)
 
     def _report_again(self, assigned: Task) -> None:
-        """Report a status again that the managers lack, perhaps because the manager that got it has failed.
+        """Resend a status that the managers lack, for example because the manager that received it failed.
 
-        Of a task that is sent as set aside they wait for one, changed or not; unless it is about to end.
+        A task that the managers presume lost is confirmed even if its status is unchanged, unless it is stopping.
         """
         controller = self._controllers[assigned.id]
         status = controller.status
@@ -227,10 +228,10 @@ class Tasks:
         )
 
     def _predecessor(self, successor: Controller) -> Controller | None:
-        """A task of the same slot that still runs here although it is not wanted, or that has done the job; or
-        another writer of its volumes that is stopping.
+        """Return a local task that must keep `successor` from starting.
 
-        Without files that both could write to, a task that starts first, or wakes its service, does not wait.
+        That is an unwanted task of the same slot that still runs, one that has completed the same job, or a stopping
+        writer of the same volumes. A start-first or waking task waits only if it has writable mounts.
         """
         task = successor.task
         writes = written_mounts(task.spec.container.mounts)
@@ -243,7 +244,7 @@ class Tasks:
         return self._stopping_writer(task) if writes else None
 
     def _stopping_writer(self, task: Task) -> Controller | None:
-        """A task of any service that was told to stop, and may still write to a volume that `task` writes to."""
+        """Return a stopping task of any service that may still write to a volume that `task` writes to."""
         stopping = [other for other in self._controllers.values() if other.ends and other.may_write]
         volumes = self._written_volumes(task) if stopping else set()
         return next((other for other in stopping if volumes & self._written_volumes(other.task)), None)
@@ -311,6 +312,6 @@ class Tasks:
 def _holds_up(other: Controller, successor: Task) -> bool:
     if other.may_write:
         return other.ends or is_sent_as_set_aside(other.task)
-    # The managers withdraw the successor as soon as they hear of this success.
+    # The managers cancel the replacement task as soon as they receive this success.
     same_run = successor.HasField("job_iteration") and other.task.job_iteration == successor.job_iteration
     return same_run and other.status.state == COMPLETE

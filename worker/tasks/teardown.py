@@ -25,7 +25,7 @@ _DEFAULT_GRACE_PERIOD = 10.0
 _RETRY_INTERVAL = 1.0
 # Seconds after SIGKILL from which a task counts as stuck. Freeing the memory of a large process takes a few.
 KILL_TIMEOUT = 10.0
-# Likewise for detaching a task, and for unmounting and deleting its files. Hundreds of tasks may wait for their turn.
+# The same timeout for detaching a task, and for unmounting and deleting its files. Hundreds of tasks may be queued.
 CLEAN_UP_TIMEOUT = 120.0
 STUCK = "its processes do not end after SIGKILL"
 
@@ -42,17 +42,17 @@ class Teardown:
         self.skip_grace_period = False
         # The task's error if its program was killed at the end of the grace period, or a hook has failed.
         self.kill_reason = ""
-        # The container whose processes are no longer awaited: the task's, or its step's.
+        # The id of the container (the task's or a step's) that survived SIGKILL and is no longer awaited.
         self._stuck_id = ""
         self._has_steps = False
         # Whether the program had ended by itself before `stop` sent a signal.
         self.had_ended = False
-        # Set while a step is overdue. The step goes on, but a node that leaves or shuts down no longer waits for it.
+        # Set while a step is overdue. The step continues, but a node that leaves or shuts down no longer waits for it.
         self.hangs = asyncio.Event()
 
     @property
     def is_stuck(self) -> bool:
-        """Whether it has given up waiting for the processes."""
+        """Whether the task's processes survived SIGKILL and are no longer awaited."""
         return bool(self._stuck_id)
 
     async def stop(self, task: Task, prepared: PreparedTask | None) -> Exit | None:
@@ -88,13 +88,15 @@ class Teardown:
                 return None
 
     async def wait_for_step(self, task: Task) -> None:
-        """A step of `pre_start` that has survived SIGKILL is awaited as the program would be."""
+        """Wait for a `pre_start` step that survived SIGKILL, under the same rules as for the program."""
         self._has_steps = bool(steps_of(task))
         if self._has_steps and self._parts.containers.is_alive(self._id + STEP_SUFFIX):
             await self._wait_after_kill(task, self._id + STEP_SUFFIX)
 
     async def _wait_after_kill(self, task: Task, container_id: str) -> Exit | None:
-        """A process in a system call that hangs survives SIGKILL, and may complete a write at any later time."""
+        """Wait for a killed container. A process in a hung system call survives SIGKILL, and may still complete a
+        write.
+        """
         written = written_mounts(task.spec.container.mounts)
         cause = f"{STUCK}; flota waits for them, because they may write to {written[0].source}" if written else STUCK
         # Only a service's task can be replaced.
@@ -114,7 +116,7 @@ class Teardown:
             self.is_detached = True
 
     async def archive_log(self, task: Task, status: TaskStatus) -> None:
-        """Keep the log beyond the last `clean_up`."""
+        """Move the log to the archive, before the final `clean_up` deletes it."""
         if self.has_resources:
             with self._overdue_after(CLEAN_UP_TIMEOUT):
                 await self._parts.archive_log(task, status)

@@ -24,7 +24,7 @@ from flota.worker.tasks.secret_files import SecretFiles
 
 _MARK = "{{"
 _HIDDEN = "it fails on a value that may be secret, so the reason is not shown"
-# Bytes of NAME=VALUE from which execve fails: the kernel's MAX_ARG_STRLEN.
+# The size of NAME=VALUE in bytes at which execve fails: the kernel's MAX_ARG_STRLEN.
 _TOO_LARGE_VARIABLE = 128 << 10
 
 
@@ -37,7 +37,7 @@ def expanded(task: Task, node: NodeFacts) -> Task:
         # As in Docker: the beginning of the container's id, or the node's hostname on the network host.
         on_host = container.uts == "host" or any(attachment.network_id == HOST for attachment in task.networks)
         container.hostname = node.hostname if on_host else container_id(task.id)[:12]
-    # In a container without a service {{…}} is text, often another program's template.
+    # In a standalone container {{…}} is literal text, often another program's template.
     if not task.service_id or not _has_templates(container):
         return result
     data = template_data(task, node)
@@ -52,7 +52,7 @@ def expanded(task: Task, node: NodeFacts) -> Task:
 
 
 def as_it_runs(task: Task, node: NodeFacts) -> Task:
-    """As `expanded`, for display: a template that cannot be expanded stays as it is, since no task runs with it."""
+    """Like `expanded`, for display. An invalid template is left unexpanded instead of raising an error."""
     try:
         return expanded(task, node)
     except BadContainer:
@@ -62,11 +62,11 @@ def as_it_runs(task: Task, node: NodeFacts) -> Task:
 
 
 def with_secrets(assigned: Task, task: Task, node: NodeFacts, payloads: SecretFiles) -> Task:
-    """`task`, which is `assigned` expanded, with the values of secrets in its variables. Never store or show it.
+    """Return `task`, the expanded form of `assigned`, with secret values in its variables. Never store or show it.
 
-    Raises BadContainer, and ContainerError while a secret has not arrived yet.
+    Raises BadContainer, and ContainerError if a secret has not arrived yet.
     """
-    # In `task`, a label or hostname that was filled in may look like a reference.
+    # Search `assigned`: in `task`, a substituted label or hostname could look like a reference to a secret.
     entries = (entry.partition("=") for entry in assigned.spec.container.env)
     templates = [(index, name, value) for index, (name, _, value) in enumerate(entries) if secrets_in(value)]
     if not templates or not task.service_id:
@@ -104,7 +104,7 @@ def _text(target: str, content: bytes) -> str:
 
 
 def render_payload(what: str, text: str, task: Task, node: NodeFacts, payloads: SecretFiles) -> str:
-    """The content of a secret or config (`what`, for users) for `task`, which is expanded. Raises BadContainer."""
+    """Render a templated secret or config for the expanded `task`. `what` names it in errors. Raises BadContainer."""
 
     def secret(target: str) -> str:
         return payloads.secret(task, target).decode(errors="replace")
@@ -115,7 +115,7 @@ def render_payload(what: str, text: str, task: Task, node: NodeFacts, payloads: 
 def _render_confidential(
     what: str, text: str, task: Task, node: NodeFacts, payloads: SecretFiles, secret: Callable[[str], str]
 ) -> str:
-    """Viewers read a task's error, so it has no details once the template has read a value that may be secret."""
+    """Render a template that may read secrets. Viewers see task errors, so details are hidden once it has read one."""
     variables = dict(entry.partition("=")[::2] for entry in task.spec.container.env)
     values: list[str] = []
 
