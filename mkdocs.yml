@@ -129,6 +129,7 @@ nav:
   - Internals:
       - walk.md
       - architecture.md
+      - internals/packages.md
       - internals/raft.md
       - internals/orchestration.md
       - internals/dispatcher.md
