@@ -5,10 +5,10 @@ from __future__ import annotations
 from flota.client.errors import ClientError
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
-from flota.specs.services.service_tasks import without_one_offs
 from flota.v1.control_pb2 import ListFilters, ListTasksRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
+from flota.v1.task_states import ORCHESTRATED, of_kinds
 
 
 async def wait_for_run(session: Session, service: Service) -> JobRun:
@@ -35,5 +35,5 @@ async def wait_for_run(session: Session, service: Service) -> JobRun:
 async def tasks_of_run(session: Session, service_id: str, run: JobRun) -> list[Task]:
     """Those that are still kept."""
     listed = await session.control.ListTasks(ListTasksRequest(filters=ListFilters(service_ids=[service_id])))
-    tasks = without_one_offs(listed.tasks)
+    tasks = of_kinds(listed.tasks, ORCHESTRATED)
     return [task for task in tasks if run.HasField("started_at") and task.job_iteration.index == run.iteration]

@@ -10,11 +10,11 @@ wait until its predecessor has ended, or its predecessor's node is down.
 from collections.abc import Iterable, Iterator
 
 from flota.manager.allocator.networks import Networks
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.specs.services.replicas import replicas_of
 from flota.v1.network_options import keeps_address
 from flota.v1.objects_pb2 import Service, SlotAddresses, Task
-from flota.v1.task_states import is_replica, is_terminal
+from flota.v1.task_states import REPLICAS, is_terminal
 from flota.v1.types_pb2 import NetworkAttachmentConfig, NodeState
 
 # (slot, network)
@@ -137,7 +137,7 @@ class KeptAddresses:
         ]
 
     def _slots_in_use(self, service: Service) -> Iterator[int]:
-        return (task.slot for task in self._tables.tasks.by("service", service.id) if task.slot and is_replica(task))
+        return (task.slot for task in tasks_of(self._tables, service.id, REPLICAS) if task.slot)
 
 
 def _keeping(service: Service) -> Iterable[NetworkAttachmentConfig]:

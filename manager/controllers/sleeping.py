@@ -13,15 +13,16 @@ import structlog
 
 from flota.manager.clock import Clock, seconds
 from flota.manager.operations.sleep import put_to_sleep, wake
-from flota.manager.store import Event, ReadTables, Store, StoreError
+from flota.manager.store import Event, ReadTables, Store, StoreError, tasks_of
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.specs.services.service_tasks import is_idle, without_one_offs
+from flota.specs.services.service_tasks import is_idle
 from flota.v1.dispatcher_pb2 import ReportRequestsRequest, ReportRequestsResponse
 from flota.v1.dispatcher_pb2_grpc import SleepingServicesServicer
 from flota.v1.objects_pb2 import Service
 from flota.v1.reverse_proxy import report_interval
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import ORCHESTRATED
 from flota.v1.types_pb2 import NodeState, TaskState
 
 _log = structlog.get_logger("sleeping")
@@ -138,7 +139,7 @@ def _running_since(tables: ReadTables, service_id: str, now: float) -> float:
     return max(
         (
             seconds(task.status.applied_at)
-            for task in without_one_offs(tables.tasks.by("service", service_id))
+            for task in tasks_of(tables, service_id, ORCHESTRATED)
             if task.status.state == TaskState.TASK_STATE_RUNNING and task.desired_state <= TaskState.TASK_STATE_COMPLETE
         ),
         default=now,

@@ -31,7 +31,7 @@ def take_place(tx: Transaction, request: AttachNetworkRequest, node_id: str, now
         _check_address(tx, network, address)
     task = Task(id=new_id(), node_id=node_id, desired_state=TaskState.TASK_STATE_RUNNING)
     task.service_annotations.name = request.container_name
-    task.attachment_of = request.container_id
+    task.kind, task.attachment_of = Task.KIND_NETWORK_ATTACHMENT, request.container_id
     attachment = copy.deepcopy(asked)
     attachment.target = network.id
     task.spec.networks.append(attachment)

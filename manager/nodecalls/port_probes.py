@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from flota.manager.dispatcher.networks.peers import is_ready
 from flota.manager.nodecalls.network_probes import holds_trials, is_open, may_probe
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service
 from flota.v1.checks_pb2 import CheckedPort
@@ -12,7 +12,7 @@ from flota.v1.node_ports import IMAGE_PORT, VOLUME_PORTS
 from flota.v1.node_reach import data_path_of
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.reverse_proxy import PORTS, THE_DOOR
-from flota.v1.task_states import is_replica
+from flota.v1.task_states import REPLICAS
 from flota.v1.types_pb2 import NodeTunnels, PortConfig
 
 MAX_PORTS = 100
@@ -66,7 +66,7 @@ def ports_of(tables: ReadTables, node: Node) -> list[CheckedPort]:
 def _published(tables: ReadTables, node_id: str) -> Iterator[tuple[int, int, str, str]]:
     for service in tables.services:
         if ports := _of_mode(service.endpoint.ports, PortConfig.PUBLISH_MODE_INGRESS):
-            replicas = filter(is_replica, tables.tasks.by("service", service.id))
+            replicas = tasks_of(tables, service.id, REPLICAS)
             idle = "" if any(map(is_ready, replicas)) else "no task is ready"
             for rank, port in enumerate(ports):
                 yield rank, port.published_port, service.spec.annotations.name, _obstacle(port) or idle

@@ -5,10 +5,17 @@ from collections.abc import Iterable
 from flota.manager.dispatcher.networks.peers import is_ready
 from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.tasks import is_node_ready
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_replica, is_terminal, short_name, slot_name, task_name
+from flota.v1.task_states import (
+    REPLICAS,
+    is_replica,
+    is_terminal,
+    short_name,
+    slot_name,
+    task_name,
+)
 from flota.v1.types_pb2 import TaskState
 
 _STARTING = TaskState.TASK_STATE_STARTING
@@ -23,7 +30,7 @@ def running_task(tables: ReadTables, wanted: str) -> Task:
         return _running(task)
     service = _service(tables, wanted)
     if service is not None:
-        return _first(list(filter(is_replica, tables.tasks.by("service", service.id))), f"service {wanted}")
+        return _first(tasks_of(tables, service.id, REPLICAS), f"service {wanted}")
     name, _, place = wanted.rpartition(".")
     service = _service(tables, name) if name else None
     if service is not None:

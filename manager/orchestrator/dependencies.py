@@ -8,7 +8,7 @@ alone whatever becomes of what it depends on: restarts and more replicas do not 
 
 from flota.manager.orchestrator.rollout.gate_status import is_at_barrier
 from flota.manager.orchestrator.tasks import is_gone, must_leave
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.specs.ownership import STACK
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
@@ -18,12 +18,11 @@ from flota.specs.services.service_tasks import (
     is_job,
     is_outdated,
     is_scheduled,
-    without_one_offs,
 )
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import is_replica, is_terminal
+from flota.v1.task_states import ORCHESTRATED, is_replica, is_terminal
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
 _JOBS = ("replicated_job", "global_job")
@@ -65,7 +64,7 @@ def stopped_dependency(service: Service, tables: ReadTables) -> str:
 
 def has_begun(service: Service, tables: ReadTables) -> bool:
     """Whether the service has tasks (a job: in its present run)."""
-    tasks = without_one_offs(tables.tasks.by("service", service.id))
+    tasks = tasks_of(tables, service.id, ORCHESTRATED)
     if is_job(service):
         return any(task.job_iteration.index == service.job_status.iteration.index for task in tasks)
     return any(task.desired_state != TaskState.TASK_STATE_REMOVE for task in tasks)

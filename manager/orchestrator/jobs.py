@@ -20,11 +20,12 @@ from flota.manager.orchestrator.slots import (
     reconcile,
 )
 from flota.manager.orchestrator.tasks import must_leave
+from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_one_off, is_terminal
+from flota.v1.task_states import ORCHESTRATED, is_terminal
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 
 
@@ -73,9 +74,7 @@ def decide_global(service: Service, world: World) -> Decision:
 def _slots(service: Service, world: World, decision: Decision, per_node: bool) -> dict[Key, Slot]:
     iteration = service.job_status.iteration.index
     current: list[Task] = []
-    for task in world.tables.tasks.by("service", service.id):
-        if is_one_off(task):
-            continue
+    for task in tasks_of(world.tables, service.id, ORCHESTRATED):
         if task.job_iteration.index == iteration:
             current.append(task)
         elif not is_scheduled(service):

@@ -33,11 +33,10 @@ from flota.specs.services.service_tasks import (
     is_outdated,
     is_scheduled,
     place_of,
-    without_one_offs,
 )
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
+from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, of_kinds
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 _MODES = {
@@ -68,7 +67,7 @@ def decide(service_id: str, world: World) -> Decision:
     if mode_of(service.spec) == UNKNOWN_MODE:
         # A newer leader's: its tasks stay as they are until there is one again.
         return Decision()
-    decision = _decide_replicas(service, without_one_offs(tasks), world)
+    decision = _decide_replicas(service, of_kinds(tasks, ORCHESTRATED), world)
     one_offs.tidy(service, world, decision)
     return decision
 

@@ -9,8 +9,9 @@ from collections.abc import Iterable
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.slots import Decision, World, drop
 from flota.manager.orchestrator.tasks import may_run
+from flota.manager.store import tasks_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_one_off, is_terminal, slot_name
+from flota.v1.task_states import ONE_OFFS, is_one_off, is_terminal, slot_name
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 
 # Seconds that a task waits for a node. A command that starts hours later would surprise its user.
@@ -19,7 +20,7 @@ PLACEMENT_TIMEOUT = 60.0
 
 def tidy(service: Service, world: World, decision: Decision) -> None:
     """Make history of the service's one-off tasks that are over, or cannot go on."""
-    for task in filter(is_one_off, world.tables.tasks.by("service", service.id)):
+    for task in tasks_of(world.tables, service.id, ONE_OFFS):
         if task.desired_state <= TaskState.TASK_STATE_COMPLETE and (why := _why_over(task, world, decision)):
             decision.groups += drop(service, [task], TaskState.TASK_STATE_SHUTDOWN, world, why)
 

@@ -10,11 +10,11 @@ from flota.manager.orchestrator import jobs
 from flota.manager.orchestrator.reaper import limit_for
 from flota.manager.orchestrator.restart import may_start_at
 from flota.manager.orchestrator.slots import Decision, World, drop
+from flota.manager.store import tasks_of
 from flota.specs.schedules import RETRIES, label_replicas, run_name
-from flota.specs.services.service_tasks import without_one_offs
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
-from flota.v1.task_states import is_one_off
+from flota.v1.task_states import ORCHESTRATED, is_one_off
 from flota.v1.types_pb2 import TaskState
 
 # In the environment of a run's tasks: a retry has the same value, so a program can tell what it has done already.
@@ -28,7 +28,7 @@ def decide(service: Service, world: World) -> Decision:
     status = service.schedule_status
     if not status.HasField("active"):
         return Decision()
-    tasks = without_one_offs(world.tables.tasks.by("service", service.id))
+    tasks = tasks_of(world.tables, service.id, ORCHESTRATED)
     has_begun = any(task.job_iteration.index == status.active.iteration for task in tasks)
     # Runs never overlap, whatever slots and nodes their tasks have.
     if not has_begun and (at := may_start_at(Task(), tasks, world.node, world.tables.waits_restart_at)) > world.now:

@@ -8,11 +8,11 @@ no restart (configs, constraints that the node fulfils) reach a task in place.
 from collections.abc import Iterable
 
 from flota.manager.orchestrator.tasks import serves
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.specs.constraints import service_fits, task_fits
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_replica
+from flota.v1.task_states import REPLICAS, is_replica
 from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState, UpdateStatus
 
 _GOING_BACK = (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
@@ -72,7 +72,7 @@ def version_for_new_slots(service: Service, tables: ReadTables) -> Service | Non
     """
     if not service.gate.stage:
         return service
-    tasks = (task for task in tables.tasks.by("service", service.id) if is_replica(task))
+    tasks = tasks_of(tables, service.id, REPLICAS)
     old = max(tasks, key=lambda task: (task.spec_version == service.previous_spec_version, serves(task)), default=None)
     return None if old is None or awaits_gate(service, old, tables) else version_for(service, old, tables)
 

@@ -17,7 +17,7 @@ from flota.v1 import log_drivers
 from flota.v1.ids import new_id
 from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_terminal, kind_of_slot
 from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, TaskState
 
 Desired: TypeAlias = "TaskState.ValueType"
@@ -40,6 +40,7 @@ def new_task(
         spec=service.spec.task,
         spec_version=service.spec_version,
         service_id=service.id,
+        kind=kind_of_slot(slot),
         slot=slot,
         node_id=node_id,
         service_annotations=service.spec.annotations,

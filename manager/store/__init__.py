@@ -16,7 +16,7 @@ from flota.manager.store.store import (
     StoreError,
     TransactionTooLarge,
 )
-from flota.manager.store.tables import Reader, ReadTables, Table
+from flota.manager.store.tables import Reader, ReadTables, Table, tasks_of
 from flota.manager.store.transaction import Transaction, View
 from flota.manager.store.watch import Compacted, Event, WatchClosed, Watcher
 
@@ -39,4 +39,5 @@ __all__ = [
     "View",
     "WatchClosed",
     "Watcher",
+    "tasks_of",
 ]

@@ -4,7 +4,7 @@ A table never copies and never changes a message: the writer must not change it 
 it before changing anything (`CopyFrom`). Reads give lists, so that a caller may write while it walks them.
 """
 
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from typing import Generic, Protocol, TypeVar
 
 from flota.manager.store.schema import Kind, StoreObject
@@ -12,6 +12,7 @@ from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
+from flota.v1.task_states import TaskKind, of_kinds
 
 M = TypeVar("M", bound=StoreObject)
 
@@ -156,3 +157,8 @@ class ReadTables(Protocol):
     def stack_runs(self) -> Reader[StackRun]: ...
     @property
     def stack_batches(self) -> Reader[StackBatch]: ...
+
+
+def tasks_of(tables: ReadTables, service_id: str, kinds: Collection[TaskKind]) -> list[Task]:
+    """The service's tasks of these kinds, including ended ones."""
+    return of_kinds(tables.tasks.by("service", service_id), kinds)

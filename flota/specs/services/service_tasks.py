@@ -4,13 +4,13 @@ Decides whether a task still matches its service's spec, and which slots are giv
 replaced.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 from flota.specs.constraints import service_fits
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.task_states import is_one_off, is_replica
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import ConfigChange, ConfigReference, RestartPolicy, TaskState
 
 # The author of the record (`Task.decisions`) of a task that ended with its service (`service stop`).
@@ -100,11 +100,6 @@ def is_job(service: Service) -> bool:
 def is_scheduled(service: Service) -> bool:
     """Whether only a schedule, or `service run`, starts its tasks. With swarm-cronjob's labels it has any mode."""
     return service.HasField("schedule_status")
-
-
-def without_one_offs(tasks: Iterable[Task]) -> list[Task]:
-    """The tasks that show how a service is doing. Those of `flota run` and `flota debug` do not."""
-    return [task for task in tasks if not is_one_off(task)]
 
 
 def place_of(task: Task) -> int | str:

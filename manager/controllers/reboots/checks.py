@@ -8,7 +8,7 @@ from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.tasks import is_node_ready, serves
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.raft.interface import MemberStatus
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.specs.constraints import service_fits
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
@@ -18,7 +18,13 @@ from flota.specs.services.service_tasks import is_idle, is_job
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import NodeReboot
-from flota.v1.task_states import is_one_off, is_replica, is_terminal, is_wanted, slot_name
+from flota.v1.task_states import (
+    REPLICAS,
+    is_one_off,
+    is_terminal,
+    is_wanted,
+    slot_name,
+)
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, RestartPolicy
 from flota.v1.volume_moves import is_unfinished
 
@@ -165,7 +171,7 @@ def yet_to_leave(node: Node, tables: ReadTables) -> list[Task]:
 
 def ready_tasks(service: Service, tables: ReadTables) -> list[Task]:
     """One task of each slot that serves, on a node that answers."""
-    tasks = (task for task in tables.tasks.by("service", service.id) if serves(task) and is_replica(task))
+    tasks = (task for task in tasks_of(tables, service.id, REPLICAS) if serves(task))
     ready = (task for task in tasks if not task.status.unready and is_node_ready(tables.nodes.get(task.node_id)))
     return list({task.slot or task.node_id: task for task in ready}.values())
 

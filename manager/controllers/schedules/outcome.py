@@ -11,13 +11,12 @@ from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.restart import ended_by_itself, why_ended
 from flota.manager.orchestrator.slots import World, by_slot
 from flota.manager.orchestrator.tasks import is_node_ready
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.specs.services.convergence import reason
-from flota.specs.services.service_tasks import without_one_offs
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.task_states import is_presumed_lost, is_terminal
+from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import TaskState
 
 # Seconds for which a run waits for an unreplaced task on an unreachable node, because the task may still be working.
@@ -36,7 +35,7 @@ class Outcome:
 def outcome_of(service: Service, tables: ReadTables, now: float) -> Outcome:
     """A run is over when none of its tasks may still work, and the orchestrator would make no further one."""
     status = service.schedule_status
-    own = without_one_offs(tables.tasks.by("service", service.id))
+    own = tasks_of(tables, service.id, ORCHESTRATED)
     tasks = [task for task in own if task.job_iteration == service.job_status.iteration]
     if (kind := _removed(status.active_spec.task, tables)) and _only_waits(tasks):
         return Outcome(JobRun.STATE_FAILED, f"a {kind} that the run began with was removed")

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from flota.manager.orchestrator.rollout.gate_status import is_new_version
 from flota.manager.orchestrator.update import update_status
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.stack_releases import is_active
@@ -15,7 +15,7 @@ from flota.stacks.records import without_credentials
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import Release
-from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.task_states import REPLICAS, is_replica, is_wanted
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 # A release keeps the specs of removed services up to this size: a Raft entry holds the release twice.
@@ -107,7 +107,7 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
 
 def _is_partly_rolled_back(tables: ReadTables, service: Service) -> bool:
     """Whether replicas still run the version that a rollback replaces."""
-    replicas = (task for task in tables.tasks.by("service", service.id) if is_replica(task) and is_wanted(task))
+    replicas = (task for task in tasks_of(tables, service.id, REPLICAS) if is_wanted(task))
     is_unfinished = service.update_status.state in _UNFINISHED_ROLLBACKS
     return is_unfinished and any(is_outdated(service, task, None) for task in replicas)
 

@@ -8,16 +8,16 @@ from flota.manager.controllers.stacks.members import is_reverted
 from flota.manager.orchestrator.dependencies import stopped_dependency
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.update import update_status
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.hooks import has_release_task
-from flota.specs.services.service_tasks import is_job, is_scheduled, without_one_offs
+from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.services.stability import Stability, Stuck
 from flota.specs.stack_releases import Event
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import Release
-from flota.v1.task_states import is_release
+from flota.v1.task_states import ORCHESTRATED, is_release
 from flota.v1.types_pb2 import TaskState
 
 # Seconds without progress, beyond an update's own delays, after which a newer commit may supersede a release.
@@ -141,7 +141,7 @@ class Judge:
         is_one_time_job = is_job(service) and not is_scheduled(service)
         if not is_one_time_job and not has_release_task(service.spec):
             return False
-        tasks = without_one_offs(self._tables.tasks.by("service", service.id))
+        tasks = tasks_of(self._tables, service.id, ORCHESTRATED)
         return any(_is_on_a_node(task) and (is_one_time_job or is_release(task)) for task in tasks)
 
     def _is_stuck(self, now: float) -> bool:

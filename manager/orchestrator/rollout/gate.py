@@ -10,9 +10,10 @@ from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.stalls import stall_for_others
 from flota.manager.orchestrator.update.verdicts import is_overdue
+from flota.manager.store import tasks_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.task_states import REPLICAS, is_wanted
 
 
 def decide(service: Service, world: World, decision: Decision) -> None:
@@ -56,5 +57,5 @@ def _advance(service: Service, world: World, decision: Decision) -> Service:
 
 def _unless_new(service: Service, world: World) -> Service:
     """A new service has no update once its gate is open: its first tasks are created as usual."""
-    has_tasks = any(is_replica(task) and is_wanted(task) for task in world.tables.tasks.by("service", service.id))
+    has_tasks = any(is_wanted(task) for task in tasks_of(world.tables, service.id, REPLICAS))
     return service if gate_status.is_closed(service) or has_tasks else update_status.without_tasks(service, world.now)

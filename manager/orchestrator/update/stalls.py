@@ -10,11 +10,12 @@ from flota.manager.orchestrator.tasks import is_node_ready, serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import WAITED, is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
+from flota.manager.store import tasks_of
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
-from flota.specs.services.service_tasks import without_one_offs
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Node, Service
+from flota.v1.task_states import ORCHESTRATED
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
 
@@ -77,7 +78,7 @@ def _last_progress(service: Service, world: World, with_jobs: bool) -> float:
             continue
         if other.waits_for:
             last = max(last, _last_progress(other, world, with_jobs))
-        for task in without_one_offs(world.tables.tasks.by("service", other.id)):
+        for task in tasks_of(world.tables, other.id, ORCHESTRATED):
             if (
                 task.status.state == TaskState.TASK_STATE_RUNNING
                 and task.desired_state <= TaskState.TASK_STATE_COMPLETE

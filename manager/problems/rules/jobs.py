@@ -5,12 +5,13 @@ from collections.abc import Sequence
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.tasks import has_no_room
 from flota.manager.problems.model import WARNING, Code, Findings, View, each_service
+from flota.manager.store import tasks_of
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.services.convergence import reason
-from flota.specs.services.service_tasks import given_up, is_job, is_scheduled, without_one_offs
+from flota.specs.services.service_tasks import given_up, is_job, is_scheduled
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import ORCHESTRATED, is_terminal
 from flota.v1.types_pb2 import TaskState
 
 # Seconds after which a run that causes later ones to be skipped counts as hanging.
@@ -35,7 +36,7 @@ JOB_FAILED = Code(
 def failed_jobs(view: View, service: Service) -> Findings:
     if not is_job(service) or service.spec.stopped:
         return
-    name, tasks = service.spec.annotations.name, without_one_offs(view.store.tasks.by("service", service.id))
+    name, tasks = service.spec.annotations.name, tasks_of(view.store, service.id, ORCHESTRATED)
     if why := _why_unplaced(service, tasks, view.now):
         yield JOB_FAILED.problem(service, f"job {name} cannot start: {why}", f"flota service explain {name}")
         return

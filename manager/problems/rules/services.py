@@ -10,6 +10,7 @@ from flota.manager.orchestrator.tasks import serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_service
+from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
 from flota.specs.services.convergence import reason
 from flota.specs.services.service_tasks import (
@@ -19,12 +20,11 @@ from flota.specs.services.service_tasks import (
     is_job,
     is_outdated,
     place_of,
-    without_one_offs,
 )
 from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import is_presumed_lost, is_replica, is_wanted
+from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_wanted
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # A slot is in a crash loop after this many crashes, if the runs between them were shorter than _MAX_CRASH_INTERVAL.
@@ -69,7 +69,7 @@ IMAGE_ON_ONE_NODE = Code(
 def replicas(view: View, service: Service) -> Findings:
     if is_job(service) or is_idle(service):
         return
-    tasks = without_one_offs(view.store.tasks.by("service", service.id))
+    tasks = tasks_of(view.store, service.id, ORCHESTRATED)
     status = status_of(service, tasks, view.store.nodes.get)
     unready = sum(task.status.unready and _is_running(view, task) for task in tasks)
     ready, wanted = status.running_tasks - unready, status.desired_tasks

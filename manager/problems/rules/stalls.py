@@ -18,15 +18,16 @@ from flota.manager.problems.model import (
     utc,
     whole_swarm,
 )
+from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.services.convergence import reason
-from flota.specs.services.service_tasks import is_job, without_one_offs
+from flota.specs.services.service_tasks import is_job
 from flota.specs.stack_releases import is_active
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import Release
-from flota.v1.task_states import is_release, is_terminal, is_wanted
+from flota.v1.task_states import ORCHESTRATED, is_release, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateStatus
 from flota.v1.volume_moves import is_moving
 
@@ -105,7 +106,7 @@ async def stalled_deploys(view: View) -> AsyncFindings:
 
 def _last_progress(view: View, service: Service) -> float:
     """When the service or one of its tasks last changed; infinite while it does work that takes its own time."""
-    status, tasks = service.update_status, without_one_offs(view.store.tasks.by("service", service.id))
+    status, tasks = service.update_status, tasks_of(view.store, service.id, ORCHESTRATED)
     is_canary_step = is_under_way(service) and service.gate.stage and service.gate.HasField("counted_since")
     if is_canary_step or any(_is_working(service, task) for task in tasks):
         return math.inf

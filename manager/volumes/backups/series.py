@@ -4,7 +4,7 @@ import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, tasks_of
 from flota.manager.volumes.homes import last_run, mounting, own_home
 from flota.manager.volumes.lineages import reported
 from flota.rpc.errors import FailedPrecondition, NotFound
@@ -16,7 +16,7 @@ from flota.specs.volumes.writers import is_only_writer
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan
-from flota.v1.task_states import is_replica
+from flota.v1.task_states import REPLICAS, is_replica
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
 _SHARES = ("nfs", "nfs4", "cifs", "smb3")
@@ -68,7 +68,7 @@ def planned(tables: ReadTables) -> dict[str, Series]:
 
 def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTables) -> Iterator[Series]:
     """A volume that no task has created yet has none."""
-    tasks = list(filter(is_replica, tables.tasks.by("service", service.id)))
+    tasks = tasks_of(tables, service.id, REPLICAS)
     wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
     blank = Task(service_id=service.id, service_annotations=service.spec.annotations)
     slots = _slots(service, tasks, tables) if ".Task.Slot" in mount.source else {""}

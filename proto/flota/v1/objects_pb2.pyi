@@ -1337,6 +1337,37 @@ class Task(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Task._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: Task._Kind.ValueType  # 0
+        KIND_REPLICA: Task._Kind.ValueType  # 1
+        """One of the tasks that a service or a job asks for."""
+        KIND_RELEASE_COMMAND: Task._Kind.ValueType  # 2
+        KIND_CANARY: Task._Kind.ValueType  # 3
+        KIND_RUN: Task._Kind.ValueType  # 4
+        """A task of `flota run`."""
+        KIND_DEBUG: Task._Kind.ValueType  # 5
+        """A task of `flota debug`."""
+        KIND_NETWORK_ATTACHMENT: Task._Kind.ValueType  # 6
+        """Runs nothing, and holds the network addresses of a container that belongs to no service."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: Task.Kind.ValueType  # 0
+    KIND_REPLICA: Task.Kind.ValueType  # 1
+    """One of the tasks that a service or a job asks for."""
+    KIND_RELEASE_COMMAND: Task.Kind.ValueType  # 2
+    KIND_CANARY: Task.Kind.ValueType  # 3
+    KIND_RUN: Task.Kind.ValueType  # 4
+    """A task of `flota run`."""
+    KIND_DEBUG: Task.Kind.ValueType  # 5
+    """A task of `flota debug`."""
+    KIND_NETWORK_ATTACHMENT: Task.Kind.ValueType  # 6
+    """Runs nothing, and holds the network addresses of a container that belongs to no service."""
+
     @_typing.final
     class ExpectedVolumesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
@@ -1426,6 +1457,7 @@ class Task(_message.Message):
     RUNS_SERVICE_STEPS_FIELD_NUMBER: _builtins.int
     RUNS_ONLY_STEPS_FIELD_NUMBER: _builtins.int
     ONE_OFF_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service_id: _builtins.str
     slot: _builtins.int
@@ -1468,6 +1500,8 @@ class Task(_message.Message):
     """It also runs the steps of pre_start that run once for its service."""
     runs_only_steps: _builtins.bool
     """It is complete after its steps of pre_start: its program is never started."""
+    kind: Global___Task.Kind.ValueType
+    """Unset in tasks that an older release created. Read it with `kind_of` (task_states.py)."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1609,10 +1643,11 @@ class Task(_message.Message):
         runs_service_steps: _builtins.bool = ...,
         runs_only_steps: _builtins.bool = ...,
         one_off: Global___OneOff | None = ...,
+        kind: Global___Task.Kind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "backup_searches", b"backup_searches", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "backup_searches", b"backup_searches", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "kind", b"kind", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,9 @@ States are a Lamport-like order: a task only moves to a larger state. Managers m
 desired state; from there its worker moves it.
 """
 
+from collections.abc import Collection, Iterable
+from typing import TypeAlias
+
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 
@@ -24,25 +27,53 @@ RELEASE_SLOT, CANARY_SLOTS = 2_000_000, 3_000_000
 RUN_SLOTS, DEBUG_SLOTS = 2_100_000, 2_200_000
 _NAMED_SLOTS = ((CANARY_SLOTS, "canary"), (DEBUG_SLOTS, "debug"), (RUN_SLOTS, "run"))
 
+TaskKind: TypeAlias = "Task.Kind.ValueType"
+REPLICAS = frozenset({Task.KIND_REPLICA})
+# The tasks that a user requests with `flota run` or `flota debug`.
+ONE_OFFS = frozenset({Task.KIND_RUN, Task.KIND_DEBUG})
+# The tasks that the orchestrator creates from a service's spec. Only these show how the service is doing.
+ORCHESTRATED = frozenset({Task.KIND_REPLICA, Task.KIND_RELEASE_COMMAND, Task.KIND_CANARY})
+
+
+def kind_of_slot(slot: int) -> TaskKind:
+    """The kind of a service's tasks in a slot."""
+    if slot < RELEASE_SLOT:
+        return Task.KIND_REPLICA
+    if slot > CANARY_SLOTS:
+        return Task.KIND_CANARY
+    if slot > DEBUG_SLOTS:
+        return Task.KIND_DEBUG
+    return Task.KIND_RUN if slot > RUN_SLOTS else Task.KIND_RELEASE_COMMAND
+
+
+def kind_of(task: Task) -> TaskKind:
+    """The task's kind. For a task of an older release it is derived from the slot."""
+    return task.kind or (Task.KIND_NETWORK_ATTACHMENT if task.attachment_of else kind_of_slot(task.slot))
+
+
+def of_kinds(tasks: Iterable[Task], kinds: Collection[TaskKind]) -> list[Task]:
+    """The tasks that have one of these kinds."""
+    return [task for task in tasks if kind_of(task) in kinds]
+
 
 def is_release(task: Task) -> bool:
     """True when the task runs its service's release command."""
-    return task.slot == RELEASE_SLOT
+    return kind_of(task) == Task.KIND_RELEASE_COMMAND
 
 
 def is_canary(task: Task) -> bool:
     """True when the task tries a new version beside the replicas."""
-    return task.slot > CANARY_SLOTS
+    return kind_of(task) == Task.KIND_CANARY
 
 
 def is_one_off(task: Task) -> bool:
     """True when a user has asked for the task with `flota run` or `flota debug`."""
-    return RUN_SLOTS < task.slot < CANARY_SLOTS
+    return kind_of(task) in ONE_OFFS
 
 
 def is_replica(task: Task) -> bool:
-    """True for all tasks but release commands, one-off tasks and canaries."""
-    return task.slot < RELEASE_SLOT
+    """True for a replica, and for a network attachment, which gets DNS names and traffic as a replica does."""
+    return kind_of(task) in (Task.KIND_REPLICA, Task.KIND_NETWORK_ATTACHMENT)
 
 
 def slot_name(slot: int) -> str:
