@@ -202,7 +202,7 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
         for task in sorted(tasks, key=lambda each: natural(display_name(each)))
         if task.id in rests or not is_terminal(task)
     )
-    # One-off tasks have cells, but say nothing about the service's state.
+    # One-off tasks have cells, but do not affect the service's state.
     tasks = [task for task in tasks if not is_one_off(task)]
     serving = {task.id for task in tasks if not is_release(task)}
     running = sum(cell.style in ("ok", "new", "old", "unready") for cell in cells if cell.wanted and cell.id in serving)
@@ -319,7 +319,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
 
 
 def _is_to_run(task: Task) -> bool:
-    """Tasks of jobs have the desired state COMPLETE from the start."""
+    """Whether the task should run. A job's tasks have the desired state COMPLETE from the start."""
     return task.desired_state <= _COMPLETE
 
 
@@ -329,7 +329,6 @@ def _name(nodes: Mapping[str, Node], node_id: str) -> str:
 
 
 def view_node(node: Node, cells: tuple[Cell, ...]) -> NodeView:
-    """The view of a node."""
     state, usage = node.status.state, node.usage
     availability = word(NodeAvailability.Name(node.spec.availability), "NODE_AVAILABILITY_")
     pressures = [word(NodePressure.Name(each), "NODE_PRESSURE_") for each in node.description.pressures]

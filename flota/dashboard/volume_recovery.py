@@ -1,4 +1,4 @@
-"""Restores a volume from a backup, and promotes a copy of it. A page first names the data that will be replaced."""
+"""Restores a volume from a backup, or promotes a volume's copy. A confirmation page names the data to replace."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ def _require_admin(request: web.Request) -> None:
 async def _start(
     request: web.Request, name: str, text: str, work: Callable[[Job], Awaitable[None]]
 ) -> web.StreamResponse:
-    """The page of volumes shows the outcome. Raises ClientError: a new job would cancel the one that runs."""
+    """Start a recovery job and redirect to the volumes page, which shows the outcome.
+
+    Raises ClientError if the volume already has a running job, which a new job would cancel.
+    """
     jobs, key = request.app[JOBS], f"{RECOVERY_JOB}{name}"
     if (job := jobs.of(key)) is not None and job.running:
         raise ClientError(f"nothing was changed: volume {name} is being restored or promoted already")
@@ -37,7 +40,7 @@ async def _start(
 
 @routes.get(_RESTORE)
 async def offer_restore(request: web.Request) -> web.StreamResponse:
-    """The two ways to restore one backup."""
+    """Show the two ways to restore a backup: into a new volume, or in place."""
     _require_admin(request)
     status = find_backups(request)
 
@@ -55,7 +58,10 @@ async def offer_restore(request: web.Request) -> web.StreamResponse:
 
 @routes.post(_RESTORE)
 async def restore(request: web.Request) -> web.StreamResponse:
-    """Into a new volume; or in place, together with the volumes of its set, if the user has typed its name."""
+    """Restore a backup into a new volume, or in place (optionally with the other volumes of its set).
+
+    To restore in place, the user must type the volume's name.
+    """
     _require_admin(request)
     status, name, session = find_backups(request), await field_of(request, "name"), session_of(request)
     in_place = bool(await field_of(request, "in_place"))
@@ -84,7 +90,7 @@ async def restore(request: web.Request) -> web.StreamResponse:
 
 
 async def _promotion(request: web.Request) -> tuple[PromoteVolumeResponse, str]:
-    """What a promotion would do now, and a text that identifies it."""
+    """Return the result of a dry-run promotion, and a string that identifies that result."""
     _require_admin(request)
     call = PromoteVolumeRequest(name=request.match_info["name"], dry_run=True)
     plan = await session_of(request).volume_copies.PromoteVolume(call)
@@ -93,7 +99,7 @@ async def _promotion(request: web.Request) -> tuple[PromoteVolumeResponse, str]:
 
 @routes.get(_PROMOTE)
 async def offer_promotion(request: web.Request) -> web.StreamResponse:
-    """The copy that would take the volume's place."""
+    """Show the copy that a promotion would use."""
 
     async def make() -> Mapping[str, Any]:
         plan, shown = await _promotion(request)

@@ -1,4 +1,4 @@
-"""The sizes of volumes. A node reads all its directories to answer, so it is asked only while a page shows sizes."""
+"""Volume sizes. A node must scan all its volumes to report them, so nodes are polled only while a page shows sizes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _JOB = "volume sizes"
 
 
 class VolumeSizes:
-    """The last answer of each node."""
+    """Caches the volume sizes that each node last reported."""
 
     def __init__(self, cluster: Watched, jobs: Jobs) -> None:
         self._cluster, self._jobs = cluster, jobs
@@ -30,11 +30,11 @@ class VolumeSizes:
         self._asked = -math.inf
 
     def of(self, name: str, node_id: str) -> str:
-        """As text; empty if it is unknown."""
+        """Return the volume's formatted size, or "" if it is unknown."""
         return self._sizes.get(node_id, {}).get(name, "")
 
     def refresh(self) -> None:
-        """Ask again in the background, if the answers are old."""
+        """Refresh the sizes in the background if they are stale."""
         job = self._jobs.of(_JOB)
         if time.monotonic() - self._asked >= _FRESH_SECONDS and not (job is not None and job.running):
             self._asked = time.monotonic()

@@ -1,4 +1,4 @@
-"""Volumes with their homes, copies and moves; backups and their targets."""
+"""The pages for volumes (with their home nodes, copies and moves), backups and backup targets."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _BACKUP_TONES = {"failed": "bad", "overdue": "bad", "running": "busy", "ok": "ok
 _MOVING = (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING)
 _SHOWN_SNAPSHOTS = 200
 _REFUSAL_SECONDS = 1.0
-# The keys of restores and promotions begin with this, and end with the volume's name.
+# The job key of a restore or promotion is this prefix followed by the volume's name.
 RECOVERY_JOB = "volume recovery "
 _SHOWN_JOBS = 3
 
@@ -51,7 +51,7 @@ class BackupRow(NamedTuple):
 
 
 class VolumeRow(NamedTuple):
-    """A volume on one node. `copies` are hostnames, each with the time of its state."""
+    """A volume on one node. `copies` holds the hostname and snapshot time of each copy."""
 
     name: str
     stack: str
@@ -64,7 +64,7 @@ class VolumeRow(NamedTuple):
     backups: list[BackupRow]
     users: list[str]
     node_id: str
-    # Its node is lost, and it has a copy.
+    # True if the volume's node is down or removed, and the volume has a copy.
     can_promote: bool
 
 
@@ -90,12 +90,12 @@ async def volumes(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/resources/backups")
 async def backups(request: web.Request) -> web.StreamResponse:
-    """How the backups stand, and their targets."""
+    """Show the status of all backups, and the backup targets."""
     cluster = request.app[CLUSTER]
 
     async def make() -> Mapping[str, Any]:
         rows = [_backup_row(status, cluster) for status in cluster.storage.backups]
-        # An operator may back up the volumes of the services that are theirs.
+        # An operator may back up the volumes of the stacks that they may change.
         rights, stacks = visitor_of(request).rights, {row.name: row.stack for row in volume_rows(cluster)}
         own = {name for name, stack in stacks.items() if rights.change(stack)}
         shown = {"backups": rows, "targets": cluster.storage.targets, "own": own}
@@ -118,7 +118,7 @@ async def snapshots(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/resources/backups/{id}")
 async def back_up(request: web.Request) -> web.StreamResponse:
-    """Begin a backup; its row shows the outcome."""
+    """Start a backup. The backup's table row shows the outcome."""
     status, session, jobs = find_backups(request), session_of(request), request.app[JOBS]
     key = f"backup {status.id}"
     if status.running or ((job := jobs.of(key)) is not None and job.running):
@@ -128,7 +128,7 @@ async def back_up(request: web.Request) -> web.StreamResponse:
         await session.backups.BackUp(BackUpRequest(location=location_of(status)))
 
     jobs.start(key, work, request.app[CLUSTER].touch)
-    # A refusal, such as that of a viewer, comes at once and leaves nothing in the status.
+    # A refusal (of a viewer, for example) arrives at once and is not recorded in the backup status.
     if (job := jobs.of(key)) is not None and job.task is not None:
         await asyncio.wait([job.task], timeout=_REFUSAL_SECONDS)
         if job.lines and job.lines[-1][0] == "bad":
@@ -137,7 +137,7 @@ async def back_up(request: web.Request) -> web.StreamResponse:
 
 
 def find_backups(request: web.Request) -> BackupStatus:
-    """Those in the URL. Raises HTTPNotFound."""
+    """Return the backup status whose id is in the URL. Raises HTTPNotFound."""
     for status in request.app[CLUSTER].storage.backups:
         if status.id == request.match_info["id"]:
             return status
@@ -159,7 +159,7 @@ def _backup_row(status: BackupStatus, cluster: Watched) -> BackupRow:
 
 
 def volume_rows(cluster: Watched) -> list[VolumeRow]:
-    """By name. A copy is shown with its volume; a home is shown even when its node is gone."""
+    """Return the volume rows, sorted by name. Copies share their volume's row. A removed home node still has a row."""
     users = used_by(cluster.tables.services.values(), "volumes")
     statuses: defaultdict[str, list[BackupStatus]] = defaultdict(list)
     for status in cluster.storage.backups:
@@ -192,7 +192,7 @@ def volume_rows(cluster: Watched) -> list[VolumeRow]:
 
 
 def _writers(home: VolumeHome | None, cluster: Watched) -> Iterator[str]:
-    """Their specs may name the volume by a template."""
+    """Yield the services that write to the volume. Their specs may name the volume only by a template."""
     if home is not None:
         for task in cluster.tables.on_node.get(home.node_id, {}).values():
             if task.service_annotations.name in home.writers and task.service_id in cluster.tables.services:
@@ -217,7 +217,7 @@ def _is_lost(node_id: str, cluster: Watched) -> bool:
 
 
 def _condition(node_id: str, home: VolumeHome | None, volume: Volume, cluster: Watched) -> tuple[str, str, str]:
-    """Tone, a few words, and a longer note."""
+    """Return the volume's status colour, status text and a longer note."""
     node = cluster.tables.nodes.get(node_id)
     if _is_lost(node_id, cluster):
         advice = f"To go on from a copy: flota volume promote {home.name}" if home is not None and home.copies else ""

@@ -1,8 +1,8 @@
-"""`python -m flota.docker_api`: started by the daemon at the first request on RUN/docker.sock, with that socket.
+"""`python -m flota.docker_api`: the Docker API server. The daemon starts it on the first request to RUN/docker.sock.
 
-The daemon keeps the listening socket; this process accepts on it. It ends when its standard input closes, or after a
-while without requests: the next request starts a new process. Connections that wait on the socket meanwhile are not
-lost.
+The daemon keeps the listening socket, and this process inherits it and accepts connections. The process exits when its
+standard input closes, or after an idle timeout. The next request then starts a new process. Connections that are queued
+on the socket in between are not lost.
 """
 
 import argparse
@@ -19,7 +19,7 @@ from flota.docker_api.process import RemoteAccess, serve
 
 
 def main() -> int:
-    """Serve until standard input ends; returns the exit status."""
+    """Serve until standard input closes. Return the exit status."""
     parser = argparse.ArgumentParser(prog="flota.docker_api", allow_abbrev=False)
     parser.add_argument("--daemon", required=True, help="unix:///path of the daemon's socket")
     parser.add_argument("--plain", type=int, help="descriptor of the unix socket to accept on")

@@ -1,4 +1,4 @@
-"""The gateway's backend: gRPC calls to this machine's flota daemon."""
+"""The Docker API server's backend: gRPC calls to this machine's flota daemon."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 
 class Backend:
-    """Stubs over one channel to the daemon's socket. Close it at the end."""
+    """gRPC stubs that share one channel to the daemon's socket. The owner must call `close`."""
 
     def __init__(
         self, host: str, channel: grpc.aio.Channel | None = None, cluster: grpc.aio.Channel | None = None
     ) -> None:
-        """`cluster` is a separate channel for calls to the managers, if these do not go through the daemon."""
+        """`cluster` is a separate channel for calls to the managers, if those calls bypass the daemon."""
         self.host = host
         self.channel = channel or local_channel(host, [IdempotentCreates()])
         self.cluster = cluster or self.channel
@@ -41,7 +41,7 @@ class Backend:
 
     @cached_property
     def control(self) -> ControlAsyncStub:
-        """The cluster."""
+        """The managers' control API."""
         return ControlStub(self.cluster)
 
     @cached_property
@@ -51,12 +51,12 @@ class Backend:
 
     @cached_property
     def tasks(self) -> TasksAsyncStub:
-        """Commands in tasks, their terminals and figures."""
+        """The API for exec, attach and stats of tasks."""
         return TasksStub(self.cluster)
 
     @cached_property
     def containers(self) -> ContainersAsyncStub:
-        """Any container of this machine, with or without managers."""
+        """The API for all containers on this machine. Works without managers."""
         return ContainersStub(self.channel)
 
     @cached_property
@@ -70,10 +70,10 @@ class Backend:
         return AgentStub(self.channel)
 
     async def permit(self, path: str, name: str = "") -> None:
-        """Raise AioRpcError unless the user may call `path` on this machine: for actions that make no such call."""
+        """Raise AioRpcError unless the user may call the gRPC method `path`. For endpoints that make no gRPC call."""
 
     def keep(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Run work in the background after its request was answered, at most until `close`."""
+        """Keep running `work` in the background after the request has been answered. `close` cancels it."""
         task = asyncio.create_task(work, name=name)
         self._kept.add(task)
         task.add_done_callback(self._kept.discard)

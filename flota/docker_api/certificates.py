@@ -37,7 +37,7 @@ def _server_context() -> ssl.SSLContext:
 
 
 class SwarmCertificates:
-    """Server certificates signed by the swarm, while this machine is a manager: `run` keeps them fresh."""
+    """Server certificates signed by the swarm's CA, available while this machine is a manager. `run` renews them."""
 
     def __init__(self) -> None:
         self._newest: ssl.SSLContext | None = None

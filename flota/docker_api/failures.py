@@ -21,7 +21,7 @@ _STATUS = {
     grpc.StatusCode.UNIMPLEMENTED: 501,
     grpc.StatusCode.UNAVAILABLE: 503,
 }
-# Docker answers these with 503, and with 406 what the swarm's state forbids.
+# Prefixes of errors about the node's swarm state. As in Docker, they get the status 503.
 _NO_MANAGER = "This node is not a swarm manager"
 _ALREADY_IN = "This node is already part of a swarm"
 _NOT_IN = "This node is not part of a swarm"

@@ -15,10 +15,10 @@ from flota.specs.docker_api.values import parse_moment
 
 
 class Filters:
-    """Different keys are and-ed, values of one key or-ed (labels: and-ed)."""
+    """Parsed filters. All keys must match. One value per key must match, except for labels, where all must match."""
 
     def __init__(self, text: str, known: Collection[str]) -> None:
-        """Parse them. Raises InvalidArgument for a malformed filter, or one not in `known`."""
+        """Parse `text`. Raises InvalidArgument for a malformed filter, or a key that is not in `known`."""
         self._values: dict[str, list[str]] = {}
         self._patterns: dict[str, list[Pattern]] = {}
         self._now = wall_time_ns()
@@ -47,16 +47,15 @@ class Filters:
         return self._values.get(key, [])
 
     def starts(self, key: str, *texts: str) -> bool:
-        """True when no value was given for `key`, or one of `texts` begins with one of them."""
+        """Whether `key` has no values, or one of its values is a prefix of one of `texts`."""
         return not self.get(key) or any(text.startswith(value) for value in self.get(key) for text in texts if value)
 
     def put(self, key: str, values: Iterable[str]) -> None:
-        """Replace the values of `key`, such as names by ids."""
+        """Replace the values of `key`, for example to substitute ids for names."""
         self._values[key] = list(values)
 
     def matches(self, key: str, *texts: str) -> bool:
-        """True when no value was given for `key`, or one of them matches, as a regular expression, a part of one of
-        `texts`.
+        """Whether `key` has no values, or one of its values, as a regular expression, is found in one of `texts`.
 
         Raises InvalidArgument for an invalid expression.
         """
@@ -76,7 +75,7 @@ class Filters:
             raise InvalidArgument.of(f"filter {key}", value, f"a regular expression is needed: {error}") from None
 
     def equals(self, key: str, *texts: str) -> bool:
-        """True when no value was given for `key`, or one of them is one of `texts`."""
+        """Whether `key` has no values, or one of its values equals one of `texts`."""
         return not self.get(key) or any(value in texts for value in self.get(key))
 
     def labels(self, key: str, labels: Mapping[str, str]) -> bool:
@@ -88,7 +87,7 @@ class Filters:
         return not any(_has(labels, unwanted) for unwanted in self.get(key))
 
     def moment(self, key: str) -> int | None:
-        """The one moment given for `key`, in nanoseconds; None when there is none. Raises InvalidArgument."""
+        """Return the single time given for `key` in nanoseconds, or None if there is none. Raises InvalidArgument."""
         if len(self.get(key)) > 1:
             raise InvalidArgument.of(f"filter {key}", ", ".join(self.get(key)), "one moment is needed")
         for value in self.get(key):
@@ -108,7 +107,7 @@ class Filters:
                 raise InvalidArgument.of(f"filter {key}", value, f"one of {', '.join(words)} is needed")
 
     def flag(self, key: str) -> bool | None:
-        """A filter that is true or false; None when it was not given. Raises InvalidArgument."""
+        """Return the value of a boolean filter, or None if it is absent. Raises InvalidArgument."""
         values = {value.lower() in ("1", "true") for value in self.get(key) if value.lower() in _FLAGS}
         if len(values) != 1 and key in self:
             raise InvalidArgument.of(f"filter {key}", ", ".join(self.get(key)), "true or false is needed")

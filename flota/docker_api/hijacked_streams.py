@@ -20,7 +20,7 @@ from flota.v1.tasks_pb2 import TerminalSize
 
 @dataclass(frozen=True)
 class Output:
-    """A program's output on its way to the client: the requested streams, in frames unless `raw`."""
+    """Writes a process's requested output streams to the client, multiplexed unless `raw` is set."""
 
     wire: Hijacked
     raw: bool
@@ -29,13 +29,13 @@ class Output:
 
     @classmethod
     async def open(cls, call: Call, *, raw: bool, stdout: bool, stderr: bool) -> Output:
-        """Take the client's connection."""
+        """Hijack the client's connection."""
         modern = call.version >= (1, 42)
         wire = await Hijacked.open(call, MULTIPLEXED if modern and not raw else RAW)
         return cls(wire, raw, stdout, stderr)
 
     async def write(self, stream: int, data: bytes) -> None:
-        """Write, and wait while the client does not read. Raises ConnectionError when it has gone."""
+        """Write with backpressure. Raises ConnectionError if the client has disconnected."""
         if self.stdout if stream == STDOUT else self.stderr:
             await self.wire.write(data if self.raw else frame(stream, data))
 
@@ -62,7 +62,7 @@ async def pass_on(conversation: Any, output: Output, started: Callable[[int], No
         return 0
     except grpc.aio.AioRpcError as error:
         if started is None and error.code() == grpc.StatusCode.FAILED_PRECONDITION:
-            # A program that never ran: the request that was to start it tells the client why.
+            # The process never started. The response to the start request reports the reason to the client.
             return 0
         await output.write(STDERR, f"{failure_of(error)}\r\n".encode())
         return 126
@@ -77,23 +77,23 @@ async def first_of(conversation: Any) -> Any:
 
 
 async def requests(queue: asyncio.Queue[Any], first: Any) -> AsyncIterator[Any]:
-    """The requests to the worker."""
+    """Yield `first`, then the queued requests to the worker until None is queued."""
     yield first
     while (request := await queue.get()) is not None:
         yield request
 
 
 def end(conversation: Any, queue: asyncio.Queue[Any]) -> None:
-    """End the call, finished or not: no more requests go to the worker. `queue` is that of `requests`.
+    """Cancel the gRPC call and end its request stream. `queue` is the queue that was passed to `requests`.
 
-    Cancelling the call alone would leave a task behind that waits for the next request.
+    Cancelling the call alone would leak an asyncio task that waits for the next request.
     """
     queue.put_nowait(None)
     conversation.cancel()
 
 
 def detaching(text: str, *, tty: bool) -> Detaching:
-    """Watches for the detach keys; only terminals have them. Raises InvalidArgument."""
+    """Return a detector for the detach keys, which apply only to terminals. Raises InvalidArgument."""
     try:
         keys = keys_of(text or USUAL)
     except ValueError as error:
@@ -102,7 +102,7 @@ def detaching(text: str, *, tty: bool) -> Detaching:
 
 
 def size_of(call: Call) -> TerminalSize:
-    """The query's h and w. Raises InvalidArgument."""
+    """Return the terminal size from the query parameters `h` and `w`. Raises InvalidArgument."""
     rows, columns = call.number("h"), call.number("w")
     for name, value in (("h", rows), ("w", columns)):
         if not 0 <= value < 65536:

@@ -1,4 +1,4 @@
-"""One request and its answer, as the endpoints see them. Endpoints use aiohttp directly only for streams."""
+"""The request and response helpers that endpoints use. Endpoints use aiohttp directly only for streams."""
 
 from __future__ import annotations
 
@@ -27,25 +27,25 @@ HEADERS = {
 BACKEND = web.AppKey("backend", Backend)
 _FORM = "application/x-www-form-urlencoded"
 _CHUNK = 256 << 10
-# In the request of a user.
+# The request key that holds the authenticated user, if there is one.
 PERSON = "person"
 
 
 class Call:
-    """See the module's docstring."""
+    """One HTTP request to the Docker API."""
 
     def __init__(self, request: web.Request) -> None:
         self.request = request
-        # A user's, or root's.
+        # The authenticated user's backend, or the default backend, which has root's rights.
         self.backend: Backend = request.get(PERSON) or request.app[BACKEND]
-        # The query's, after those of a form in the body.
+        # The query parameters. `read_form` prepends the parameters of a form in the body.
         self.parameters = request.query
         self._uploader: asyncio.Task[Any] | None = None
         self._is_answered = False
 
     @property
     def headers(self) -> dict[str, str]:
-        """The headers of every answer."""
+        """The headers that every response carries."""
         return HEADERS
 
     @property
@@ -58,7 +58,7 @@ class Call:
         return int(major), int(minor)
 
     async def upload(self) -> AsyncIterator[bytes]:
-        """The body in pieces, for the task in which gRPC passes it on."""
+        """Yield the body in chunks. Meant to be consumed by the asyncio task that feeds a gRPC request stream."""
         if self._is_answered:
             raise ConnectionAbortedError("the request is answered")
         self._uploader = asyncio.current_task()
@@ -66,16 +66,17 @@ class Call:
             yield data
 
     async def end_upload(self) -> None:
-        """End the task that reads `upload`, which gRPC leaves waiting after a refusal.
+        """Cancel the task that reads `upload`. gRPC leaves that task waiting after the call is rejected.
 
-        aiohttp reads the rest of the body so that the client gets to see the answer, and cannot beside another reader.
+        aiohttp drains the rest of the body so that the client sees the response, and cannot do so while another task
+        reads.
         """
         self._is_answered = True
         if self._uploader is not None and self._uploader.cancel():
             await asyncio.wait([self._uploader])
 
     def name(self, part: str = "id") -> str:
-        """The name in the path."""
+        """Return a variable of the URL path."""
         return self.request.match_info[part]
 
     def query(self, name: str) -> str:
@@ -83,7 +84,7 @@ class Call:
         return self.parameters.get(name, "")
 
     def flag(self, name: str, default: bool = False) -> bool:
-        """A value that is true or false, as Go's server reads it."""
+        """Return a boolean query parameter, parsed as Docker's daemon does."""
         text = self.query(name).strip().lower()
         return text not in ("0", "no", "false", "none") if text else default
 
@@ -95,7 +96,7 @@ class Call:
         return int(text or 0)
 
     def filters(self, known: Collection[str]) -> Filters:
-        """The query's filters; those in the given table of selection.py are allowed. Raises InvalidArgument."""
+        """Parse the `filters` parameter. `known` is the endpoint's table in selection.py. Raises InvalidArgument."""
         return Filters(self.query("filters"), known)
 
     def object_version(self) -> int:
@@ -106,11 +107,11 @@ class Call:
         return int(text)
 
     async def read_form(self) -> None:
-        """Read the parameters in a form (`curl -d signal=HUP`): ignoring a filter or a signal would do harm."""
+        """Add the parameters of a form body (`curl -d signal=HUP`). Ignoring a filter or a signal would be harmful."""
         if self.request.content_type != _FORM:
             return
         raw = await self.request.read()
-        # curl sends JSON with that type, too.
+        # `curl -d` also sends JSON with the form content type.
         if not raw.lstrip().startswith(b"{"):
             given = parse_qsl(raw.decode(errors="replace"), keep_blank_values=True)
             self.parameters = self.request.rel_url.with_query([*given, *self.request.query.items()]).query
@@ -142,14 +143,14 @@ Route = tuple[str, str, Handler]
 
 
 def answer(value: Any, status: int = 200) -> web.Response:
-    """JSON."""
+    """Return a JSON response."""
     return web.Response(
         body=json.dumps(value, separators=(",", ":")).encode() + b"\n", status=status, content_type="application/json"
     )
 
 
 def nothing(status: int = 200) -> web.Response:
-    """No body."""
+    """Return a response without a body."""
     return web.Response(status=status)
 
 
@@ -159,5 +160,5 @@ def refusal(status: int, message: str) -> web.Response:
 
 
 def routes(*several: Sequence[Route]) -> list[Route]:
-    """Several endpoints' routes in one list."""
+    """Concatenate the route lists of several endpoint modules."""
     return [route for one in several for route in one]

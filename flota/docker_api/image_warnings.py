@@ -1,6 +1,6 @@
-"""Warnings about images that a client has resolved, for the answer to its next change of a service.
+"""Holds warnings from image resolution until the client next creates or updates a service with that image.
 
-/distribution has no field for a warning, and Docker's client does not print why it failed.
+The response of /distribution has no field for warnings, and Docker's client does not print that endpoint's errors.
 """
 
 from collections import OrderedDict
@@ -15,7 +15,7 @@ class ImageWarnings:
         self._warnings: OrderedDict[str, str] = OrderedDict()
 
     def note(self, key: str, warning: str) -> None:
-        """Replace the warning of a digest or name; empty = it has none."""
+        """Set the warning for a digest or name. An empty `warning` clears it."""
         self._warnings.pop(key, None)
         if warning:
             self._warnings[key] = warning
@@ -23,6 +23,6 @@ class ImageWarnings:
             self._warnings.popitem(last=False)
 
     def take(self, image: str) -> list[str]:
-        """The warning for a service's image, once."""
+        """Return and remove the warning for a service's image."""
         warning = self._warnings.pop(image.rpartition("@")[2], "")
         return [warning] if warning else []

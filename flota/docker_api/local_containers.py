@@ -1,4 +1,4 @@
-"""The containers of this machine, of tasks and standalone, found by the names that Docker's clients use."""
+"""Looks up this machine's containers, both tasks and standalone ones, by the names that Docker's clients use."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from flota.v1.types_pb2 import ContainerHealth
 
 
 async def all_of(call: Call) -> list[Local]:
-    """Containers of tasks (running or ended), and standalone ones."""
+    """Return all local containers: those of tasks (running or exited) and standalone containers."""
     told = await call.backend.agent.ListTasks(ListLocalTasksRequest())
     known = told.containers
     others = await call.backend.containers.ListContainers(ListContainersRequest())
@@ -66,12 +66,12 @@ def _local(task: Task, plain: PlainContainer | None, known: LocalContainer | Pla
 
 
 async def find(call: Call, wanted: str) -> Local:
-    """By id, name, or the beginning of an id. Raises NotFound, InvalidArgument (several)."""
+    """Find a container by id, name or id prefix. Raises NotFound, or InvalidArgument if several match."""
     return pick(await all_of(call), wanted)
 
 
 def pick(there: Iterable[Local], wanted: str) -> Local:
-    """Choose from a list by id, name, or the beginning of an id. Raises NotFound, InvalidArgument."""
+    """Select a container from a list by id, name or id prefix. Raises NotFound, InvalidArgument."""
     wanted, there = wanted.removeprefix("/"), list(there)
     exact = [one for one in there if wanted in (container.container_id(one.task), task_name(one.task))]
     found = exact or [one for one in there if wanted and container.container_id(one.task).startswith(wanted)]
@@ -83,7 +83,7 @@ def pick(there: Iterable[Local], wanted: str) -> Local:
 
 
 async def sizes(call: Call) -> Callable[[Local], dict[str, int]]:
-    """Size in bytes of each container's writable layer, and of all its files with the image's."""
+    """Return a function that gives a container's sizes in bytes: its writable layer, and the total with its image."""
     written = (await call.backend.containers.ContainerSizes(ContainerSizesRequest())).written
     images = (await call.backend.agent.ListImages(ListImagesRequest())).images
     of_image = {image.id: image.size_bytes for image in images}
@@ -96,12 +96,12 @@ async def sizes(call: Call) -> Callable[[Local], dict[str, int]]:
 
 
 async def image_of(call: Call, local: Local) -> dict[str, Any]:
-    """The process settings of its image's configuration; empty when the image is gone."""
+    """Return the `config` section of the container's image; empty if the image was removed."""
     return (await image_configuration(call, local.image_id)).get("config") or {}
 
 
 async def image_configuration(call: Call, image_id: str) -> dict[str, Any]:
-    """An image's whole configuration; empty when it is gone."""
+    """Return an image's full configuration; empty if the image was removed."""
     found = await _image(call, image_id)
     return json.loads(found.configuration) if found is not None else {}
 
@@ -124,7 +124,7 @@ async def _image(call: Call, name: str) -> InspectImageResponse | None:
 
 
 async def with_images(call: Call, there: Iterable[Local]) -> list[Local]:
-    """The same containers, with the ports and programs of their images, and what these are called now."""
+    """Return the containers with their images' exposed ports, default commands and current names filled in."""
     names = {
         name: image.id
         for image in (await call.backend.agent.ListImages(ListImagesRequest())).images
@@ -140,7 +140,7 @@ async def with_images(call: Call, there: Iterable[Local]) -> list[Local]:
 
 
 def _image_name(local: Local, names: Mapping[str, str]) -> str:
-    """As in Docker: the name in the spec while it leads to the container's image, else the image's id."""
+    """As in Docker: the image name in the spec if it still refers to the container's image, otherwise the image id."""
     name = local.task.spec.container.image
     try:
         wanted = ImageReference.parse(name)
@@ -153,9 +153,9 @@ def _image_name(local: Local, names: Mapping[str, str]) -> str:
 
 
 async def find_plain(call: Call, to_do: str) -> PlainContainer:
-    """The standalone container in the path.
+    """Return the standalone container named in the URL path.
 
-    Raises what `find` does, and 501 for a task's, which its service controls.
+    Raises the errors of `find`, and 501 for a task's container, which only its service controls.
     """
     local = await find(call, call.name())
     if local.plain is None:
@@ -175,7 +175,7 @@ async def bridges(call: Call) -> list[Network]:
 
 
 async def bridge(call: Call, wanted: str) -> Network | None:
-    """The local network with that id, name or beginning of an id. Raises InvalidArgument (several)."""
+    """Find a local network by id, name or id prefix. Raises InvalidArgument if several match."""
     there = await bridges(call)
     exact = [each for each in there if wanted in (each.id, each.spec.annotations.name)]
     found = exact or [each for each in there if wanted and each.id.startswith(wanted) and each.id not in PREDEFINED]
@@ -185,7 +185,7 @@ async def bridge(call: Call, wanted: str) -> Network | None:
 
 
 async def networks(call: Call) -> dict[str, Network]:
-    """This machine's networks and the swarm's by id; without the swarm's when no manager can be reached."""
+    """Return local and swarm networks by id. Swarm networks are omitted if no manager is reachable."""
     return {each.id: each for each in (*await bridges(call), *await swarm_networks(call))}
 
 

@@ -1,8 +1,8 @@
-"""Migration from a Docker swarm to a flota swarm: plans what to create here. Pure.
+"""Plans the migration from a Docker swarm to this flota swarm. Pure.
 
-Registry settings, networks, configs, secrets and services, in the order in which they can be created. References use
-names, as ids differ between swarms. Docker's API gives no data of volumes or secrets: volumes are not copied, and the
-user supplies the secrets.
+The plan lists registry settings, networks, configs, secrets and services in creation order. References use names,
+because ids differ between swarms. Docker's API does not expose the data of volumes or secrets, so volumes are not
+copied and the user supplies the secrets.
 """
 
 from __future__ import annotations
@@ -43,18 +43,18 @@ class DockerSwarm:
 
 @dataclass(frozen=True)
 class Step:
-    """One object. It is created when it has a `spec`; else `why` says why not."""
+    """One object to migrate. It is created from `spec`. If it cannot be, `spec` is None and `why` is the reason."""
 
     kind: str
     name: str
-    # Of a ClusterSpec only the registry settings count, which are added to this swarm's.
+    # Only the registry settings of a ClusterSpec are used. They are added to this swarm's settings.
     spec: ClusterSpec | NetworkSpec | ConfigSpec | SecretSpec | ServiceSpec | None
     why: str = ""
-    # It exists here already: nothing to do.
+    # The object already exists in this swarm.
     there: bool = False
-    # What changes, or is left to the user.
+    # Notes for the user about differences and manual steps.
     notes: tuple[str, ...] = ()
-    # The rest can be done without it.
+    # The migration can proceed without this step.
     optional: bool = False
 
 
@@ -74,7 +74,7 @@ class Plan:
 def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str, bytes]) -> Plan:
     """Plan the migration.
 
-    `here` are the names that exist in this swarm, by kind; `secrets` is the data that the user supplied.
+    `here` holds the names that already exist in this swarm, by kind. `secrets` is the data that the user supplied.
     """
     names = {each.get("Id", ""): each.get("Name", "") for each in source.networks}
     configurations = {each.get("Name", ""): each for each in source.networks if each.get("ConfigOnly")}
@@ -90,7 +90,7 @@ def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str
 
 
 def _with_routes(step: Step, proxy: str) -> Step:
-    """Labels for Traefik give routes, unless they are left to the service `proxy`."""
+    """Convert a service's Traefik labels to routes, unless the service named `proxy` will handle the labels."""
     if not isinstance(step.spec, ServiceSpec):
         return step
     warnings = follow_labels(step.spec, ServiceSpec(), proxy)
@@ -100,7 +100,7 @@ def _with_routes(step: Step, proxy: str) -> Step:
 
 
 def _registries(config: Json, here: Mapping[str, set[str]]) -> list[Step]:
-    """`registry-mirrors` and `insecure-registries` of the daemon that was asked become settings of the whole swarm."""
+    """Convert the source daemon's `registry-mirrors` and `insecure-registries` to swarm-wide settings."""
     insecure = [name for name, one in (config.get("IndexConfigs") or {}).items() if one.get("Secure") is False]
     insecure += [one for one in config.get("InsecureRegistryCIDRs") or () if not _is_loopback(one)]
     mirrors = [one.rstrip("/") for one in config.get("Mirrors") or ()]
@@ -110,7 +110,7 @@ def _registries(config: Json, here: Mapping[str, set[str]]) -> list[Step]:
             try:
                 check(name)
             except SpecError as error:
-                # Without the credentials that older daemons allow in it.
+                # Strip the credentials that older daemons allow in the URL.
                 steps.append(Step(kind, name.rpartition("@")[2], None, str(error), optional=True))
                 continue
             spec = ClusterSpec(registry_mirrors=[name]) if kind == MIRROR else ClusterSpec(insecure_registries=[name])
@@ -120,7 +120,7 @@ def _registries(config: Json, here: Mapping[str, set[str]]) -> list[Step]:
 
 
 def _is_loopback(addresses: str) -> bool:
-    """Every daemon lists these, and flota needs no setting for them."""
+    """Whether a CIDR range is loopback. Docker always lists these as insecure; flota needs no setting for them."""
     with suppress(ValueError):
         return ip_network(addresses, strict=False).is_loopback
     return False
@@ -135,7 +135,8 @@ def _network(given: Json, here: Mapping[str, set[str]], configurations: Mapping[
     if name in here["network"]:
         return Step("network", name, None, there=True)
     if given["Driver"] != "overlay":
-        # As Docker has it in a swarm: each node's part is in a network that is only configuration, this node's too.
+        # In a Docker swarm, each node keeps a macvlan or ipvlan network's settings in a config-only network. Use the
+        # settings of the queried node.
         configuration = configurations.get((given.get("ConfigFrom") or {}).get("Network", ""), given)
         lan = {"ConfigFrom": None, "Options": configuration.get("Options"), "IPAM": configuration.get("IPAM")}
         notes = [

@@ -1,4 +1,4 @@
-"""The gateway's process: serves on inherited sockets until its standard input ends or no requests come for a while."""
+"""The Docker API server's process. It serves on inherited sockets until its standard input closes or it is idle."""
 
 from __future__ import annotations
 
@@ -52,9 +52,9 @@ class Activity:
 class RemoteAccess(NamedTuple):
     """Settings for serving clients on other machines."""
 
-    # Directory of PEM files; None: certificates of the swarm.
+    # The directory of the PEM files. If None, the swarm's CA issues the certificates.
     tls: Path | None = None
-    # The machine's identity; it exists while the machine is in a swarm.
+    # The directory of the node's identity, which exists while the machine is in a swarm.
     identity: Path = Path("/run/flota/identity")
     # Names of the machine, for its certificate.
     names: Sequence[str] = ()
@@ -98,7 +98,7 @@ async def _runner(stack: AsyncExitStack, app: web.Application, idle: float) -> w
     async def end() -> None:
         for site in [*runner.sites]:
             await site.stop()
-        # Requests accepted just before are still answered.
+        # Give requests that were just accepted time to be answered.
         await asyncio.sleep(_GRACE / 10)
         await runner.cleanup()
 
@@ -113,7 +113,7 @@ async def _serve_others(
     stack.push_async_callback(manager.close)
     if others.tls is None:
         certificates = SwarmCertificates()
-        # Before connections are accepted: the client that started this process is already waiting.
+        # Get a certificate before accepting connections: the client that triggered this process is already waiting.
         with suppress(FlotaError, grpc.aio.AioRpcError):
             await certificates.renew(manager, others.names)
         _begin(stack, certificates.run(manager, others.names))
@@ -136,7 +136,7 @@ async def _serve_others(
 
 
 def _begin(stack: AsyncExitStack, work: Coroutine[Any, Any, None]) -> None:
-    """Run it in the background until the stack closes."""
+    """Run `work` in the background until the stack closes."""
     task = asyncio.create_task(work)
 
     async def end() -> None:
@@ -147,7 +147,7 @@ def _begin(stack: AsyncExitStack, work: Coroutine[Any, Any, None]) -> None:
 
 
 async def _until_end(activity: Activity) -> None:
-    """Wait until the daemon ends or the gateway is idle."""
+    """Wait until the daemon closes this process's standard input, or the server is idle."""
     lines = asyncio.StreamReader(limit=_LINE)
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     waiting = {asyncio.create_task(_drained(lines)), asyncio.create_task(activity.idle.wait())}

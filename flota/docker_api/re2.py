@@ -1,6 +1,6 @@
-"""Patterns of Docker's filters: Go's regular expressions and globs, matched by RE2.
+"""Patterns in Docker's filters: Go's regular expressions and globs, matched by RE2.
 
-RE2 has Go's syntax and needs linear time. Python's `re` backtracks, so one pattern could block the gateway for ever.
+RE2 has Go's syntax and runs in linear time. Python's `re` backtracks, so one pattern could block the server forever.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Users of Docker's API on other machines, authenticated by their certificate from `flota user create`.
+"""Remote users of the Docker API, authenticated by a certificate from `flota user create`.
 
-Calls about the swarm go to this machine's manager in the user's name. Calls that this machine answers itself, such as
-`docker run`, are made once the managers have authorized the user, and a stream ends when the user loses the right. So
-only the managers decide, and they decide by gRPC call, not by HTTP request.
+Calls about the swarm go to this machine's manager on the user's behalf. Calls that this machine serves itself, such as
+`docker run`, proceed only after the managers have authorized the user. A stream is cancelled when the user loses the
+permission. The managers therefore make all access decisions, per gRPC call rather than per HTTP request.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from flota.v1.local_pb2 import InfoRequest
 from flota.v1.users_pb2 import HoldRightRequest
 from flota.v1.users_pb2_grpc import UsersStub
 
-# Seconds for which a stream continues while no manager answers: an election takes about one.
+# Seconds that a stream continues while no manager answers. An election takes about one second.
 _TIMEOUT = 30.0
 _PAUSE = 0.5
-# Streams of requests whose first message names the container.
+# Client-streaming calls whose first message names the container.
 _NAMED_BY_START = frozenset(f"/flota.v1.Containers/{name}" for name in ("ExecIn", "AttachTo", "WriteArchive"))
 _NO_MANAGER = "this machine is no manager: users' certificates are for managers"
 
 
 class ManagerHere:
-    """This machine's manager process, reached over its network port: there calls can be made in a user's name."""
+    """A connection to the local manager's network port, which accepts calls on a user's behalf."""
 
     def __init__(self, host: str, identity: Path) -> None:
-        """`host` is the daemon's socket, `identity` the directory of the machine's identity, if it has one."""
+        """`host` is the daemon's socket. `identity` is the directory of the node's identity, which may not exist."""
         self._host = host
         self._directory = identity
         self._identity: Identity | None = None
@@ -90,13 +90,13 @@ class ManagerHere:
         return await stub.IssueServerCertificate(IssueServerCertificateRequest(csr=request, names=names))
 
     async def close(self) -> None:
-        """Close what is open."""
+        """Close all channels."""
         for channel in [*self._former, *([self._channel] if self._channel is not None else [])]:
             await channel.close()
 
 
 class PersonBackend(Backend):
-    """The backend `own`, which has root's rights, limited to those of one user."""
+    """Wraps the backend `own`, which has root's rights, and restricts it to one user's rights."""
 
     def __init__(self, own: Backend, manager: grpc.aio.Channel, user: str, serial: str, address: str = "") -> None:
         here = local_channel(own.host, [_UnaryUnary(self), _UnaryStream(self), _StreamUnary(self), _StreamStream(self)])
@@ -104,7 +104,7 @@ class PersonBackend(Backend):
         super().__init__(own.host, here, on_behalf_of(caller, manager))
         self._own = own
         self._users = UsersStub(self.cluster)
-        # References: the request, and its background work.
+        # A reference count: one for the request, and one for each of its background tasks.
         self._users_of_it = 1
 
     async def permit(self, path: str, name: str = "") -> None:
@@ -112,14 +112,14 @@ class PersonBackend(Backend):
         (await self._held(path, name)).cancel()
 
     async def _held(self, path: str, name: str, id: str = "", error: str = "") -> Any:
-        """A stream that stays open while the user has the right. Raises AioRpcError."""
+        """Open a stream that the manager keeps open while the user may call `path`. Raises AioRpcError."""
         stream = self._users.HoldRight(HoldRightRequest(method=path, name=name, id=id, error=error))
         if await stream.read() is grpc.aio.EOF:
             raise Unavailable("no manager answers whether that is allowed: try again in a moment")
         return stream
 
     async def call(self, begin: Callable[[Any, Any], Any], details: Any, request: Any) -> Any:
-        """Make a call to this machine, for the interceptors below."""
+        """Authorize and make a call to the local daemon. Used by the interceptors below."""
         path = details.method.decode() if isinstance(details.method, bytes) else details.method
         first = request
         if path in _NAMED_BY_START:
@@ -147,7 +147,7 @@ class PersonBackend(Backend):
         return call
 
     async def _watch(self, right: Any, path: str, call: Any) -> None:
-        """Cancel the call when the user loses the right to it."""
+        """Cancel the call when the user's permission for it is revoked."""
         try:
             while right is not None and not await _taken_back(right):
                 # The stream ended for another reason, such as a new leader: open it again.
@@ -158,7 +158,7 @@ class PersonBackend(Backend):
                 right.cancel()
 
     async def _reopened(self, path: str) -> Any:
-        """Reopen the stream; None when the managers refuse, or do not answer for too long."""
+        """Reopen the permission stream. Return None if the managers deny it or do not answer within `_TIMEOUT`."""
         limit = asyncio.get_running_loop().time() + _TIMEOUT
         while asyncio.get_running_loop().time() < limit:
             try:
@@ -172,7 +172,7 @@ class PersonBackend(Backend):
         return None
 
     def keep(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """See Backend."""
+        """Run `work` in the background, and keep this backend's channel open until it finishes."""
         self._users_of_it += 1
 
         async def kept() -> None:
@@ -184,14 +184,14 @@ class PersonBackend(Backend):
         self._own.keep(kept(), name)
 
     async def release(self) -> None:
-        """Drop the request's reference; background work keeps the channel open."""
+        """Drop one reference. The last release closes the channel."""
         self._users_of_it -= 1
         if not self._users_of_it:
             await self.channel.close()
 
 
 async def _taken_back(right: Any) -> bool:
-    """Wait for the end of the stream. True: the right was revoked; false: only the connection to the manager ended."""
+    """Wait for the permission stream to close. Return True if the permission was revoked, False on a disconnect."""
     try:
         while await right.read() is not grpc.aio.EOF:
             pass
@@ -201,14 +201,14 @@ async def _taken_back(right: Any) -> bool:
 
 
 class Visitors:
-    """Finds the user of each request from another machine."""
+    """Identifies the user behind each remote request."""
 
     def __init__(
         self, own: Backend, manager: ManagerHere, shown: Callable[[web.Request], Shown], only_users: bool
     ) -> None:
-        """`shown` returns the client's certificate.
+        """`shown` returns the client certificate of a request.
 
-        `only_users`: the swarm is the CA, so no client has root's rights.
+        `only_users` is true if the swarm's CA verifies the clients. No client then has root's rights.
         """
         self._own = own
         self._manager = manager
@@ -216,11 +216,12 @@ class Visitors:
         self._only_users = only_users
 
     async def of(self, request: web.Request) -> PersonBackend | None:
-        """The user's backend; None: the client has root's rights. Raises PermissionDenied, Unavailable."""
+        """Return the user's backend, or None if the client has root's rights. Raises PermissionDenied, Unavailable."""
         shown = self._shown(request)
         if shown.unit == USER_OU:
             return PersonBackend(self._own, await self._manager.channel(), shown.name, shown.serial, shown.address)
-        # If the swarm's root CA was configured here, against all advice, workers' certificates verify, too.
+        # If the operator has configured the swarm's root CA for this port (not recommended), node certificates also
+        # pass verification and must be rejected.
         if self._only_users or shown.unit in (MANAGER_OU, WORKER_OU, SERVER_OU):
             name = shown.name or "this client"
             raise PermissionDenied(f"the certificate of {name} is no user's: an admin makes one with flota user create")

@@ -1,8 +1,7 @@
-"""The filters of each list, each prune and the events, with their predicates. Pure.
+"""The filters that each list, prune and events endpoint supports, with their predicates. Pure.
 
-A filter that is in no table is refused by name (filters.py). Endpoints resolve values first: `before=CONTAINER` to that
-container's creation time, `ancestor=IMAGE` to the ids of images based on it, the beginning of a container's id to the
-whole one.
+filters.py rejects a filter that is not in the endpoint's table. Endpoints resolve values first: `before=CONTAINER` to
+the container's creation time, `ancestor=IMAGE` to the ids of derived images, and an id prefix to the full id.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from flota.v1.volume_labels import ANONYMOUS
 from flota.v1.volume_use import is_dangling
 
 T = TypeVar("T")
-# Whether an object matches the values of one filter; true when there are none.
+# Filter name → a predicate that tests whether an object matches that filter's values.
 Table = Mapping[str, Callable[[Filters, T], bool]]
 _HEALTH = ("none", "starting", "healthy", "unhealthy")
 
@@ -39,7 +38,7 @@ def passes(table: Table[T], wanted: Filters, thing: T) -> bool:
 
 
 def check(table: Table[T], wanted: Filters, blank: T) -> None:
-    """Refuse invalid values, even when there is nothing to select from. Raises InvalidArgument."""
+    """Validate the filter values against `blank`, so that an empty list also reports errors. Raises InvalidArgument."""
     for key, test in table.items():
         if key in wanted:
             test(wanted, blank)
@@ -81,7 +80,7 @@ class Container:
 
     @property
     def made(self) -> int:
-        """When, in nanoseconds."""
+        """The creation time in Unix nanoseconds."""
         return self.task.meta.created_at.ToNanoseconds()
 
 
@@ -97,7 +96,7 @@ def _volume(wanted: Filters, one: Container) -> bool:
 
 
 def _port(wanted: Filters, one: Container) -> bool:
-    """As in Docker: a port that is published as one of `publish`, or is one of `expose` in the container."""
+    """As in Docker, match a published port against `publish`, or a container port against `expose`."""
     return any(
         (port.get("PublicPort") and f"{port['PublicPort']}/{port['Type']}" in wanted.get("publish"))
         or f"{port['PrivatePort']}/{port['Type']}" in wanted.get("expose")
@@ -113,7 +112,7 @@ CONTAINERS: Table[Container] = {
     "health": lambda wanted, one: wanted.equals("health", container.health(one.local)),
     "id": lambda wanted, one: wanted.equals("id", container.container_id(one.task)),
     "is-task": lambda wanted, one: wanted.flag("is-task") == (one.local.plain is None),
-    # Windows only; here every container has "default".
+    # Isolation modes exist only on Windows. Every container here has "default".
     "isolation": lambda wanted, one: wanted.equals("isolation", "default", ""),
     "label": lambda wanted, one: wanted.labels("label", container_labels(one.task)),
     "name": lambda wanted, one: wanted.matches("name", f"/{task_name(one.task)}", task_name(one.task)),
@@ -162,7 +161,7 @@ def _ports(key: str, value: str) -> list[str]:
 
 
 def _image_labels(wanted: Filters, image: Image) -> bool:
-    """`label=KEY!=VALUE` is `label!=KEY=VALUE`."""
+    """Match an image's labels. `label=KEY!=VALUE` is equivalent to `label!=KEY=VALUE`."""
     for text in wanted.get("label"):
         name, equals, value = text.partition("=")
         is_there = name.removesuffix("!") in image.labels
@@ -249,7 +248,7 @@ class AnyNetwork:
 
     @property
     def labels(self) -> Mapping[str, str]:
-        """Its own."""
+        """The network's labels."""
         return self.network.spec.annotations.labels
 
 
@@ -342,7 +341,7 @@ def _of(kind: str) -> Callable[[Filters, Event], bool]:
 
 
 def _event_image(wanted: Filters, event: Event) -> bool:
-    """For containers the image's name, with or without its tag; for images also their id."""
+    """Match the `image` filter: by image name, with or without its tag, and for image events also by id."""
     if event.type == "image":
         return wanted.equals("image", event.id, *_forms(event.attributes.get("name", "")))
     name = event.attributes.get("image", "")
@@ -352,7 +351,7 @@ def _event_image(wanted: Filters, event: Event) -> bool:
 EVENTS: Table[Event] = {
     "config": _of("config"),
     "container": _of("container"),
-    # flota has no events of daemons and plugins.
+    # flota emits no daemon or plugin events.
     "daemon": _of("daemon"),
     "event": lambda wanted, event: wanted.equals("event", event.action, event.action.partition(":")[0]),
     "image": _event_image,

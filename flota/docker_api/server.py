@@ -17,14 +17,14 @@ from flota.docker_api.http import BACKEND, HEADERS, PERSON, Call, Handler, Route
 from flota.docker_api.remote_users import PersonBackend
 from flota.rpc.errors import FlotaError
 
-# Raises PermissionDenied.
+# Returns the backend of a request's user. Raises PermissionDenied.
 PersonOf = Callable[[web.Request], Awaitable[PersonBackend | None]]
 Web = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _log = structlog.get_logger("gateway")
 _VERSION = r"/v{version:\d+\.\d+}"
 # Limit of a request body that is read whole. Specs are small; large bodies are streamed.
 _LARGEST_BODY = 16 << 20
-# Their bodies are archives, whatever type the client gives them.
+# The bodies of these endpoints are archives, regardless of the Content-Type that the client sends.
 _UPLOADS = ("/build", "/images/create", "/images/load", "/containers/{id}/archive")
 
 
@@ -34,9 +34,10 @@ def application(
     counting: Callable[[int], None],
     person_of: PersonOf | None = None,
 ) -> web.Application:
-    """The application over `backend`. `counting` is called with +1 and -1 as requests begin and end.
+    """Build the aiohttp application. `counting` is called with +1 when a request begins and -1 when it ends.
 
-    `person_of` returns the backend of a request's user; without it, or for None, the request has root's rights.
+    `person_of` returns the backend of a request's user. If it is omitted or returns None, the request has root's
+    rights.
     """
     app = web.Application(middlewares=[_CommonHandling(counting, person_of).around()], client_max_size=_LARGEST_BODY)
     app[BACKEND] = backend
@@ -66,7 +67,7 @@ async def _no_such_page(call: Call) -> web.StreamResponse:
 
 
 class _CommonHandling:
-    """Headers and error handling common to all answers."""
+    """Headers and error handling common to all responses."""
 
     def __init__(self, counting: Callable[[int], None], person_of: PersonOf | None) -> None:
         self._counting = counting

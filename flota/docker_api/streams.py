@@ -1,4 +1,4 @@
-"""Streamed answers: frames of Docker's multiplexed streams, lines of JSON, hijacked connections."""
+"""Streaming responses: Docker's multiplexed streams, JSON lines and hijacked connections."""
 
 from __future__ import annotations
 
@@ -27,24 +27,24 @@ from flota.rpc.errors import FlotaError
 
 _log = structlog.get_logger("gateway")
 STDOUT, STDERR = 1, 2
-# Seconds to wait for the client to read the headers; long, for busy machines.
+# Seconds to wait for the client to read the headers. Generous, to allow for busy machines.
 _HEAD_LIMIT = 5.0
 _GONE_INTERVAL = 1.0
-# Seconds that a client has to notice the end.
+# Seconds to wait for the client to close its side after this server has sent EOF.
 _GOODBYE = 1.0
 MULTIPLEXED = "application/vnd.docker.multiplexed-stream"
 RAW = "application/vnd.docker.raw-stream"
 
 
 def frame(stream: int, data: bytes) -> bytes:
-    """One frame: which stream, three zeros, the length, the data (moby's pkg/stdcopy)."""
+    """Return one multiplexing frame: the stream number, three zero bytes, the length, the data (moby's pkg/stdcopy)."""
     return struct.pack(">BxxxL", stream, len(data)) + data
 
 
 class Streaming:
-    """A streamed answer. An error ends it early, and the client sees a truncated answer.
+    """A streaming response. On an error it ends early, so the client sees a truncated response.
 
-    With `told` the error is the last line of JSON, as `docker pull` and `docker load` expect.
+    With `told`, the error is instead sent as the last JSON line, as `docker pull` and `docker load` expect.
     """
 
     def __init__(self, call: Call, content_type: str, told: bool = False) -> None:
@@ -57,7 +57,7 @@ class Streaming:
         return self
 
     async def write(self, data: bytes) -> None:
-        """Write, and wait while the client does not read."""
+        """Write with backpressure."""
         await self.response.write(data)
 
     async def line(self, value: Any) -> None:
@@ -79,9 +79,9 @@ class Streaming:
 
 
 async def passed_on(call: Call, going: Any, content_type: str) -> web.StreamResponse:
-    """Stream the data in the messages of a gRPC call, and cancel the call at the end.
+    """Stream the data in a gRPC call's messages to the client, and cancel the call afterwards.
 
-    The headers are sent with the first message: until then an error has its own HTTP status.
+    The headers are sent with the first message, so that an earlier error gets its own HTTP status.
     """
     parts = aiter(going)
     try:
@@ -126,7 +126,7 @@ class Hijacked:
         return hijacked
 
     async def write(self, data: bytes) -> None:
-        """Write, and wait while the client does not read. Raises ConnectionResetError when it has gone."""
+        """Write with backpressure. Raises ConnectionResetError if the client has disconnected."""
         if self._transport.is_closing():
             raise ConnectionResetError("the client has gone")
         self._transport.write(data)
@@ -141,11 +141,11 @@ class Hijacked:
 
     @property
     def gone(self) -> bool:
-        """Whether the whole connection has ended, not just the client's half."""
+        """Whether the connection is fully closed, not just half-closed by the client."""
         return self._protocol.lost.is_set()
 
     async def until_gone(self) -> None:
-        """Wait until the client's other half is closed, too. Nothing tells of that while there is no output for it."""
+        """Wait until the client has fully closed the connection. Polls, as asyncio notices only on a write."""
         wire = self._transport.get_extra_info("socket")
         while not self.gone:
             if wire is not None and wire.fileno() >= 0 and _is_hung_up(wire.fileno()):
@@ -153,15 +153,15 @@ class Hijacked:
             await asyncio.sleep(_GONE_INTERVAL)
 
     def close(self) -> None:
-        """Close it; buffered data is still sent."""
+        """Close the connection. Buffered data is still sent."""
         self._transport.close()
 
     async def finish(self) -> None:
-        """Close it when the client has noticed the end, or after a moment.
+        """Send EOF, then close the connection once the client has closed its side, or after a short timeout.
 
-        What it still sends is dropped. Were it left unread, the client would get ECONNRESET instead of the end.
+        Further input is read and discarded. Unread input would make the client get ECONNRESET instead of EOF.
         """
-        # (With TLS the end can only be told by closing.)
+        # A TLS transport cannot half-close, so it is simply closed.
         if not self._transport.is_closing() and self._transport.can_write_eof():
             self._protocol.drops = True
             self._transport.resume_reading()
@@ -174,16 +174,16 @@ class Hijacked:
 
 def _is_hung_up(descriptor: int) -> bool:
     polling = select.poll()
-    # Hang-ups are reported without being asked for.
+    # poll() reports hang-ups even with an empty event mask.
     polling.register(descriptor, 0)
     return bool(polling.poll(0))
 
 
 async def _taken(transport: asyncio.Transport) -> None:
-    """Wait until the client has read the headers, as far as that can be known.
+    """Wait until the client has read the headers. This can be detected only on a unix socket.
 
-    docker-py (docker-compose, Ansible) reads the headers through a buffer, and the stream directly from the socket: it
-    loses data that arrives together with the headers.
+    docker-py (docker-compose, Ansible) reads the headers through a buffer, but reads the stream directly from the
+    socket. It loses any data that arrives together with the headers.
     """
     wire = transport.get_extra_info("socket")
     if wire is None or wire.family != socket.AF_UNIX:
@@ -204,7 +204,7 @@ class _Bytes(asyncio.Protocol):
         self.may_write = asyncio.Event()
         self.may_write.set()
         self.lost = asyncio.Event()
-        # The client sends nothing more.
+        # Set when the client has sent EOF or disconnected.
         self.ended = asyncio.Event()
         self.drops = False
 
@@ -212,7 +212,7 @@ class _Bytes(asyncio.Protocol):
         if self.drops:
             return
         self.incoming.put_nowait(data)
-        # Backpressure: read on once this chunk is consumed.
+        # Backpressure: reading resumes once this chunk is consumed.
         self._transport.pause_reading()
 
     def eof_received(self) -> bool:
@@ -243,8 +243,8 @@ class _AlreadyAnswered(web.StreamResponse):
         return True
 
     async def prepare(self, request: web.BaseRequest) -> None:
-        """Nothing."""
+        """Do nothing: the headers were already sent."""
         return
 
     async def write_eof(self, data: bytes = b"") -> None:
-        """Nothing."""
+        """Do nothing: the handler closes the connection."""

@@ -10,7 +10,7 @@ from flota.docker_api.api_versions import NEWEST
 from flota.docker_api.migration import DockerSwarm
 from flota.rpc.errors import InvalidArgument, Unavailable
 
-# Assumed for daemons that report no version: these are older than 2016.
+# The API version assumed for daemons that report none. Such daemons date from before 2016.
 _OLDEST = (1, 24)
 _LIMIT = aiohttp.ClientTimeout(total=60)
 

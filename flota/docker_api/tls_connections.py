@@ -1,7 +1,7 @@
-"""TLS termination for connections from other machines; the decrypted stream is served as on the unix socket.
+"""TLS termination for remote connections. The decrypted stream is served like a unix socket connection.
 
-asyncio's own TLS closes the whole connection on a close_notify. Docker's clients send that when their input ends, which
-is at once for `docker run` without -i, and still read the output.
+asyncio's TLS is not used because it closes the whole connection on a close_notify. Docker's clients send close_notify
+when their input ends (immediately, for `docker run` without -i) and then continue to read the output.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from flota.rpc.auth.identity import Shown, shown_in
 
 _log = structlog.get_logger("gateway")
 _PIECE = 1 << 16
-# Seconds for a TLS handshake, and how many may run at the same time.
+# The timeout of a TLS handshake in seconds, and the maximum number of concurrent handshakes.
 _HANDSHAKE = 10.0
 _MAX_CONNECTIONS = 256
 
 
 class TlsConnections:
-    """`run` it with a listening socket; `close` it after the server has stopped."""
+    """Accepts TLS connections. Call `run` with a listening socket, and `close` after the HTTP server has stopped."""
 
     def __init__(self, context: Callable[[], ssl.SSLContext | None], serve: Callable[[], asyncio.Protocol]) -> None:
         """`context` returns the TLS context with the newest certificates, if any; `serve` creates protocols."""
@@ -35,7 +35,7 @@ class TlsConnections:
         self._shown: dict[object, Shown] = {}
 
     def shown_to(self, protocol: object) -> Shown:
-        """The client's certificate. Raises KeyError."""
+        """Return the client certificate of the connection that `protocol` serves. Raises KeyError."""
         return self._shown[protocol]
 
     async def run(self, listening: socket.socket) -> None:
@@ -103,7 +103,7 @@ class _Tls:
         self.object = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
 
     async def shake_hands(self) -> None:
-        """Do the TLS handshake. Raises OSError (ssl.SSLError is one)."""
+        """Perform the TLS handshake. Raises OSError, including ssl.SSLError."""
         while True:
             try:
                 self.object.do_handshake()
@@ -140,7 +140,7 @@ class _Tls:
                 return
 
     async def send(self, source: socket.socket) -> None:
-        """Encrypt and send the server's data, until it ends."""
+        """Encrypt and send the server's data until EOF."""
         loop = asyncio.get_running_loop()
         while data := await loop.sock_recv(source, _PIECE):
             self.object.write(data)

@@ -1,1 +1,1 @@
-"""BuildKit's protocol for clients that speak nothing else, such as Docker's buildx; the engine is the worker's."""
+"""Serves BuildKit's protocol for clients that require it, such as Docker's buildx. The worker runs the builds."""

@@ -1,4 +1,4 @@
-"""Runs one build: gets from the client what it needs, has this node's worker build, and tells of the progress."""
+"""Runs one build: fetches the inputs from the client, sends them to this node's worker, and reports progress."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Building:
         try:
             image = await self._image(agent)
         except BaseException as error:
-            # A cancelled build has no reader any longer.
+            # No client reads the progress of a cancelled build.
             if isinstance(error, Exception):
                 await self._progress.tell(self._steps.end(_words(error)))
             raise
@@ -55,7 +55,7 @@ class Building:
         options = copy.deepcopy(wanted.options)
         options.answers = True
         session = await self._sessions.of(wanted.session)
-        # Context → a function that reads paths of it.
+        # Build context name → a function that returns a tar of the given paths in that context.
         readers: dict[str, _Reader] = {}
         if wanted.upload:
             options.dockerfile = wanted.filename
@@ -118,7 +118,7 @@ class Building:
         await self._progress.tell(self._steps.did("transferring context:", size))
 
     async def _definition(self, context: client.Directory) -> tuple[bytes, bytes]:
-        """The Dockerfile, and what its .dockerignore says. Raises InvalidArgument."""
+        """Return the contents of the Dockerfile and of the .dockerignore that applies to it. Raises InvalidArgument."""
         name = self._wanted.filename
         await self._progress.tell(self._steps.begin(f"[internal] load build definition from {name}"))
         channel = await self._sessions.of(self._wanted.dockerfile_session)
@@ -134,7 +134,10 @@ class Building:
 
 
 async def _answer(question: BuildQuestion, session: grpc.aio.Channel, stack: AsyncExitStack) -> bytes | None:
-    """None if the client has no such thing. The socket of an SSH agent lasts as long as the stack."""
+    """Fetch the requested secret, SSH agent or credentials from the client. Return None if the client has none.
+
+    An SSH agent's socket stays open until `stack` closes.
+    """
     name = question.name
     if question.kind == BuildQuestion.KIND_SECRET:
         return (await client.secrets(session, [name])).get(name)
@@ -147,7 +150,7 @@ async def _answer(question: BuildQuestion, session: grpc.aio.Channel, stack: Asy
 
 
 def image_names(options: BuildImageRequest.Options) -> list[str]:
-    """The image's names in full."""
+    """Return the image's fully qualified names."""
     return [str(ImageReference.parse(name).tagged()) for name in options.references]
 
 

@@ -1,4 +1,4 @@
-"""What a client gives for a build over its session: files, secrets, credentials for registries."""
+"""Fetches a build's inputs over the client's session: files, secrets and registry credentials."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _HUB = "docker.io"
 # BuildKit asks for Docker Hub's credentials with this name.
 _HUB_ASKED = "registry-1.docker.io"
 _MAX_FILES = 2_000_000
-# Bytes of files that are requested before the ones before them have come.
+# Read-ahead limit: the bytes of file content that may be requested but not yet received.
 _AHEAD = 4 << 20
 _CHUNK = 256 << 10
 # Go's io/fs.FileMode.
@@ -48,7 +48,7 @@ class Directory:
         self._name = name
 
     async def read(self, paths: Sequence[str], largest: int) -> dict[str, bytes]:
-        """The content of those of `paths` that are files, or links to files in the directory.
+        """Return the content of each path that is a file, or a symlink to a file in the directory.
 
         Raises InvalidArgument, FailedPrecondition.
         """
@@ -106,7 +106,7 @@ def patterns_of(ignoring: bytes) -> list[str]:
 
 
 async def upload(channel: grpc.aio.Channel, path: str) -> AsyncIterator[bytes]:
-    """What the client reads from its standard input. Raises AioRpcError."""
+    """Yield the build context that the client reads from its standard input. Raises AioRpcError."""
     pull: Any = channel.stream_stream(
         "/moby.upload.v1.Upload/Pull", request_serializer=Data.SerializeToString, response_deserializer=Data.FromString
     )
@@ -115,7 +115,7 @@ async def upload(channel: grpc.aio.Channel, path: str) -> AsyncIterator[bytes]:
 
 
 async def secrets(channel: grpc.aio.Channel, names: Iterable[str]) -> dict[str, bytes]:
-    """Those of the secrets that the client has. Raises AioRpcError."""
+    """Fetch the named secrets, omitting any that the client does not have. Raises AioRpcError."""
     ask: Any = channel.unary_unary(
         "/moby.buildkit.secrets.v1.Secrets/GetSecret",
         request_serializer=Name.SerializeToString,
@@ -132,7 +132,7 @@ async def secrets(channel: grpc.aio.Channel, names: Iterable[str]) -> dict[str, 
 
 
 async def credentials(channel: grpc.aio.Channel, registries: Iterable[str]) -> dict[str, str]:
-    """Registry → its credentials as X-Registry-Auth has them, if the client has any. Raises AioRpcError."""
+    """Return the client's credentials by registry, in X-Registry-Auth format. Raises AioRpcError."""
     ask: Any = channel.unary_unary(
         "/moby.filesync.v1.Auth/Credentials",
         request_serializer=CredentialsRequest.SerializeToString,
@@ -165,7 +165,7 @@ class _Transfer:
         )
         self._call = begin(metadata=_metadata({"dir-name": [name], **choice}))
         self.files: list[File] = []
-        # Number of a requested file → bytes that are still allowed; parts that have come, b"" being the end.
+        # Both by index of a requested file: the bytes still expected, and the received chunks (b"" marks the end).
         self._left: dict[int, int] = {}
         self._parts: dict[int, deque[bytes]] = defaultdict(deque)
 
@@ -184,7 +184,7 @@ class _Transfer:
         self._call.cancel()
 
     async def contents(self) -> AsyncIterator[tuple[File, bytes]]:
-        """Every file in order, with its content in parts; at least one part for each, which may be empty."""
+        """Yield each file in order with the chunks of its content. A file has at least one chunk, possibly empty."""
         waiting = deque(number for number, file in enumerate(self.files) if _is_regular(file))
         requested = 0
         for number, file in enumerate(self.files):
@@ -215,7 +215,7 @@ class _Transfer:
             packet = await self._read()
             if packet.type != Packet.TYPE_DATA or packet.id not in self._left:
                 raise FailedPrecondition("the client sends what was not requested")
-            # A file may grow meanwhile.
+            # Truncate to the listed size: a file may grow during the transfer.
             data = packet.data[: self._left[packet.id]]
             self._left[packet.id] -= len(data)
             if data or not packet.data:
@@ -235,12 +235,12 @@ class _Transfer:
 
 
 def _is_regular(file: File) -> bool:
-    """Whether it has a content of its own: further hard links have none."""
+    """Whether the file has content to transfer. A hard link to an earlier file has none."""
     return not file.mode & _NO_CONTENT and not file.target
 
 
 def _metadata(values: Mapping[str, Sequence[str]]) -> tuple[tuple[str, str], ...]:
-    """As the client decodes it."""
+    """Encode values as gRPC metadata. Non-ASCII values are URL-encoded, as the client expects."""
     found = []
     for key, texts in values.items():
         if all(text.isascii() for text in texts):
@@ -251,7 +251,7 @@ def _metadata(values: Mapping[str, Sequence[str]]) -> tuple[tuple[str, str], ...
 
 
 def _entry(file: File) -> bytes:
-    """The file's header in a tar; empty for what an image cannot have."""
+    """Return the file's tar header, or b"" for a file type that an image cannot contain."""
     entry = tarfile.TarInfo(file.path)
     entry.mode = file.mode & 0o777
     for bit, meaning in _SPECIAL.items():

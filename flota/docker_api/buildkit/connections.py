@@ -1,7 +1,7 @@
 """gRPC over hijacked connections, in both directions.
 
-grpcio cannot use an open socket, so each hijacked connection is joined with a connection to a unix socket of its own:
-`serve` answers calls of the client, and over a session the client answers ours.
+grpcio cannot use an already open socket, so each hijacked connection is proxied to a dedicated unix socket. With
+`serve`, flota answers the client's calls. In a session, the client answers flota's calls.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ _TIMEOUT = 15.0
 
 
 class Wire(Protocol):
-    """A connection of a client."""
+    """A client connection."""
 
     def chunks(self) -> AsyncIterator[bytes]:
-        """What comes from the client, until it ends."""
+        """Yield the data from the client until EOF."""
 
     async def write(self, data: bytes) -> None:
-        """Write, and wait while the client does not read. Raises ConnectionError when it has gone."""
+        """Write with backpressure. Raises ConnectionError if the client has disconnected."""
 
 
 class Sessions:
@@ -48,7 +48,7 @@ class Sessions:
         self.builds: dict[str, asyncio.Task[Any]] = {}
 
     async def of(self, id: str) -> grpc.aio.Channel:
-        """The channel to a client. Raises FailedPrecondition when it opens no such session."""
+        """Return the channel of the session `id`. Raises FailedPrecondition if no client opens that session in time."""
         coming = self._coming(id)
         try:
             return await asyncio.wait_for(asyncio.shield(coming), _TIMEOUT)
@@ -58,7 +58,7 @@ class Sessions:
             raise FailedPrecondition(f"the client has no session {id!r}, so it cannot send its files") from None
 
     async def hold(self, id: str, open_wire: Callable[[], Awaitable[Wire]]) -> None:
-        """Keep a client's session until the client ends it. Raises AlreadyExists."""
+        """Keep a client's session open until the client closes it. Raises AlreadyExists."""
         if id in self._channels and self._channels[id].done():
             raise AlreadyExists(f"there is a session {id!r} already")
         async with _listening() as (path, met):
@@ -89,7 +89,7 @@ SESSIONS = web.AppKey("sessions", Sessions)
 
 
 async def serve(call: Call, handlers: Sequence[grpc.GenericRpcHandler]) -> web.StreamResponse:
-    """Answer a client's gRPC calls until it goes away; calls that are still open are cancelled."""
+    """Serve a client's gRPC calls until the client disconnects, then cancel the unfinished calls."""
     async with AsyncExitStack() as stack:
         path = Path(stack.enter_context(TemporaryDirectory(prefix="flota-buildkit-"))) / "socket"
         server = grpc.aio.server(handlers=handlers)
@@ -105,7 +105,7 @@ async def serve(call: Call, handlers: Sequence[grpc.GenericRpcHandler]) -> web.S
 
 
 async def serve_session(call: Call, sessions: Sessions) -> web.StreamResponse:
-    """Keep the session for which a client has opened this connection."""
+    """Hijack the request's connection and use it as a session until the client closes it."""
     opened: list[Hijacked] = []
 
     async def take() -> Hijacked:
@@ -122,7 +122,7 @@ async def serve_session(call: Call, sessions: Sessions) -> web.StreamResponse:
 
 @asynccontextmanager
 async def _listening() -> AsyncIterator[tuple[Path, asyncio.Future[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]]:
-    """A unix socket, and its first connection. Later ones are closed."""
+    """Listen on a temporary unix socket. Yield its path and a future of the first connection; close later ones."""
     met: asyncio.Future[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.get_running_loop().create_future()
 
     async def meet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -141,7 +141,7 @@ async def _listening() -> AsyncIterator[tuple[Path, asyncio.Future[tuple[asyncio
 
 
 async def _join(wire: Wire, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Copy both ways until one side ends."""
+    """Copy data in both directions until either side closes."""
 
     async def receive_all() -> None:
         async for data in wire.chunks():

@@ -1,4 +1,4 @@
-"""A build's progress as BuildKit's clients show it: steps with their output, from what the builder writes."""
+"""Converts the builder's output into BuildKit progress messages: steps, each with its log."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _STEP = re.compile(rb"(?:\[(?P<stage>\d+)/(?P<stages>\d+)\] )?STEP (?P<step>\d+)
 _STAGE = re.compile(r"FROM\s.*\sAS\s+(?P<name>\S+)\s*", re.IGNORECASE)
 _CACHED = b"--> Using cache "
 _COMMIT = re.compile(rb"(?:\[(?P<stage>\d+)/(?P<stages>\d+)\] )?COMMIT.*")
-# Ids of layers.
+# Lines with layer ids, which are not shown.
 _HIDDEN = re.compile(rb"--> [0-9a-f]{11,}")
-# How a line begins that may be one of the above.
+# Prefixes of the lines that the patterns above can match.
 _TELLING = (b"STEP ", b"[", b"-->", b"COMMIT")
 _EXPORTING = "exporting to image"
-# Messages that wait for the client to read them.
+# The maximum number of messages queued for the client.
 _MAX_QUEUED = 256
 
 
@@ -33,7 +33,9 @@ class Progress:
         self._read = False
 
     async def tell(self, message: StatusResponse | None) -> None:
-        """Add a message, None being the end; wait while a reader is slow. Without one, the oldest is dropped."""
+        """Queue a message; None ends the stream. If the queue is full, wait for the reader, or drop the oldest message
+        if there is no reader.
+        """
         if self._messages.full() and not self._read:
             self._messages.get_nowait()
         await self._messages.put(message)
@@ -46,7 +48,7 @@ class Progress:
                 yield message
         finally:
             self._read = False
-            # A build that waits for its reader goes on.
+            # Drain the queue to unblock a build that is waiting for this reader.
             while not self._messages.empty():
                 self._messages.get_nowait()
 
@@ -59,14 +61,16 @@ class Steps:
         self._build = build
         self._count = 0
         self._step: Vertex | None = None
-        # Stages by number: one may be interrupted for another that its ONBUILD instructions need. b"" is the only one.
+        # Stage names by number (b"" in a single-stage build). A stage may be interrupted by another stage that its
+        # ONBUILD instructions need.
         self._stages: dict[bytes, str] = {}
-        # An incomplete line that may tell of a step, and whether a line of output is incomplete.
+        # `_rest` buffers a partial line that may be a builder status line. `_within` is true in the middle of a line of
+        # ordinary output.
         self._rest = b""
         self._within = False
 
     def begin(self, name: str) -> StatusResponse:
-        """A new step, which ends the former one."""
+        """End the current step and begin a new one."""
         answer = self.end()
         self._count += 1
         digest = hashlib.sha256(f"{self._build} {self._count}".encode()).hexdigest()
@@ -75,7 +79,7 @@ class Steps:
         return answer
 
     def did(self, what: str, size: int = 0) -> StatusResponse:
-        """Something in this step has been done, with so many bytes."""
+        """Report a completed action of the current step, with its size in bytes."""
         answer = StatusResponse()
         if self._step is not None:
             now = _now()
@@ -90,13 +94,13 @@ class Steps:
         return answer
 
     def note(self, text: str) -> StatusResponse:
-        """A line for the user, in this step."""
+        """Add a line for the user to the current step's log."""
         answer = StatusResponse()
         self._log(answer, text.encode())
         return answer
 
     def end(self, error: str = "") -> StatusResponse:
-        """The step has ended."""
+        """End the current step."""
         answer = StatusResponse()
         if self._step is not None:
             if self._rest:
@@ -109,7 +113,7 @@ class Steps:
         return answer
 
     def output(self, data: bytes) -> StatusResponse:
-        """What the builder has written."""
+        """Convert a chunk of the builder's output into a progress message."""
         answer = StatusResponse()
         for line in (self._rest + data).splitlines(keepends=True):
             self._rest = b""
@@ -152,7 +156,7 @@ class Steps:
 
 
 def _may_be_builder_line(begun: bytes) -> bool:
-    """Whether an incomplete line may be one of the builder's own."""
+    """Whether a partial line may be a builder status line, such as STEP or COMMIT."""
     return any(begun.startswith(word) or word.startswith(begun) for word in _TELLING)
 
 

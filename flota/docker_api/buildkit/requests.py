@@ -1,7 +1,7 @@
-"""What a client of BuildKit asks for, as a request to this node's worker. Pure.
+"""Translates a BuildKit client's build request into a request to this node's worker. Pure.
 
-Attributes are those of BuildKit's Dockerfile frontend (frontend/dockerui/config.go). Those that flota lacks are refused
-by name, unless their value changes nothing.
+The attributes are defined by BuildKit's Dockerfile frontend (frontend/dockerui/config.go). An unsupported attribute is
+rejected by name, unless its value has no effect.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from flota.v1.local_pb2 import BuildImageRequest
 _DOCKERFILE = "dockerfile.v0"
 _LOCAL = "local:"
 _UPLOAD = "http://buildkit-session/"
-# Attribute → values that change nothing.
+# Attribute → the values that are accepted for it.
 _USUAL: Mapping[str, tuple[str, ...]] = {
     "force-network-mode": ("", "default", "host", "none", "sandbox"),
     "multi-platform": ("", "false", "0"),
@@ -31,7 +31,7 @@ _WHY = {
     "force-network-mode": "allowed are default, host and none",
     "multi-platform": "one platform at a time is built",
 }
-# Read below, or of no effect: hints for BuildKit's cache, and what provenance attestations would tell.
+# Attributes that are read below or have no effect (hints for BuildKit's cache, data for provenance attestations).
 _KNOWN = {
     "filename", "target", "platform", "no-cache", "image-resolve-mode", "add-hosts", "ulimit", "context", "contextkey",
     "dockerfilekey", "cache-imports", "cache-from", "frontend.caps", "shm-size",
@@ -41,7 +41,7 @@ _REFUSED_PREFIXES = {
     "input:": "the result of another build cannot be the context",
     "attest:": "attestations are not supported",
 }
-# Attributes of the exporter that store an image on this node; the client itself pushes it, with the Docker API.
+# Exporter attributes that only require storing the image on this node. The client pushes it through the Docker API.
 _OF_EXPORTER = {"name", "push", "load", "unpack", "store", "context", "prefer-image-digest"}
 _EXPORTERS = ("moby", "docker", "image")
 _NOT_USED = "--cache-from is not used: this node has a build cache of its own\n"
@@ -50,29 +50,29 @@ _NOT_WRITTEN = "no cache is written into the image (BUILDKIT_INLINE_CACHE, --cac
 
 @dataclass(frozen=True)
 class Wanted:
-    """A build as far as its request tells. Files, secrets and credentials come over the client's sessions."""
+    """A parsed build request. Files, secrets and credentials arrive separately, over the client's sessions."""
 
-    # Without the Dockerfile's text.
+    # The options do not yet include the Dockerfile's text.
     options: BuildImageRequest.Options
     filename: str
     # The build's own session: for secrets, SSH agents, credentials, and an uploaded context.
     session: str
-    # Names of the directories that the client shares, and the sessions over which it does: several builds may have
-    # one for that.
+    # The name of each directory that the client shares, and the session that serves it. Several builds may share such a
+    # session.
     dockerfile_directory: str
     dockerfile_session: str
     context_directory: str
     context_session: str
-    # The client sends the context as an archive of this name.
+    # The name of the uploaded archive, if the client sends the context as an archive.
     upload: str
-    # Lines for the user.
+    # Notices to show to the user.
     notes: tuple[str, ...]
-    # Further contexts that the client shares, by name: the session and the directory.
+    # Additional build contexts that the client shares: name → (session, directory).
     shared: Mapping[str, tuple[str, str]] = field(default_factory=dict)
 
 
 def wanted(solve: SolveRequest, frontend: FrontendRequest) -> Wanted:
-    """`frontend` is the request to the gateway service, or the same fields of `solve`.
+    """Parse a build request. `frontend` is the request to BuildKit's gateway service, or the same fields of `solve`.
 
     Raises InvalidArgument, Unsupported.
     """
@@ -123,7 +123,7 @@ def wanted(solve: SolveRequest, frontend: FrontendRequest) -> Wanted:
 def _check(given: Mapping[str, str]) -> None:
     for name, value in given.items():
         if name == "requestid" and value:
-            # Clients look for these words.
+            # Clients match on the text "unsupported request".
             raise Unsupported(f"unsupported request {value}: flota only builds")
         for prefix, why in _REFUSED_PREFIXES.items():
             if name.startswith(prefix):
@@ -138,7 +138,7 @@ def _check(given: Mapping[str, str]) -> None:
 
 
 def _names(solve: SolveRequest) -> list[str]:
-    """What the image is to be called. Raises Unsupported."""
+    """Return the names to tag the image with. Raises Unsupported."""
     exporters: Sequence[TypeAndAttributes] = solve.exporters or [
         TypeAndAttributes(type=solve.exporter, attributes=solve.exporter_attributes)
     ]
@@ -169,7 +169,7 @@ def _named(given: Mapping[str, str], prefix: str) -> dict[str, str]:
 
 
 def _texts(given: Mapping[str, str], name: str) -> list[str]:
-    """A list as comma-separated values."""
+    """Parse a comma-separated attribute."""
     text = given.get(name, "")
     return next(csv.reader([text])) if text else []
 

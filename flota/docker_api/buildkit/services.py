@@ -1,8 +1,8 @@
-"""The gRPC services that clients of BuildKit call: moby.buildkit.v1.Control and the gateway service beside it.
+"""The gRPC services that BuildKit clients call: moby.buildkit.v1.Control and the frontend gateway (LLBBridge).
 
-Control.Solve requests a build and answers when it has ended; Control.Status tells of its progress meanwhile. What to
-build comes either with Control.Solve, or (buildx) over the gateway service: its Solve only notes a request and answers
-with a reference, and its Return names the reference that is to be built.
+Control.Solve requests a build and returns when the build ends. Control.Status streams the build's progress. The build
+is specified either in Control.Solve or, by buildx, through LLBBridge. LLBBridge.Solve only records a request and
+returns a reference. LLBBridge.Return then names the reference to build.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, Un
 from flota.v1.local_pb2 import GetBuildCacheRequest, GetBuildCacheResponse, InfoRequest, PruneBuildCacheRequest
 
 _BUILD = "buildkit-controlapi-buildid"
-# What clients may use of the gateway service (frontend/gateway/pb/caps.go).
+# The LLBBridge capabilities that flota advertises (frontend/gateway/pb/caps.go).
 _CAPABILITIES = ("solve.base", "return", "returnmap", "proto.refarray")
 _HOST_GATEWAY = "org.mobyproject.buildkit.worker.moby.host-gateway-ip"
 
@@ -63,24 +63,24 @@ class _Build:
     def __init__(self) -> None:
         self.progress = Progress()
         self.asked: dict[str, FrontendRequest] = {}
-        # What is to be built; None: nothing, the client only wanted to know what there is.
+        # Resolves to the request to build, or to None if the client only queried the capabilities.
         self.returned: asyncio.Future[FrontendRequest | None] = asyncio.get_running_loop().create_future()
 
 
 class _Stream:
-    """A stream of messages as a connection."""
+    """Adapts a gRPC message stream to the `Wire` protocol."""
 
     def __init__(self, requests: AsyncIterator[Data], context: Any) -> None:
         self._requests = requests
         self._context = context
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """What comes from the client, until it ends."""
+        """Yield the data from the client until EOF."""
         async for message in self._requests:
             yield message.data
 
     async def write(self, data: bytes) -> None:
-        """Write, and wait while the client does not read."""
+        """Write with backpressure."""
         await self._context.write(Data(data=data))
 
 
@@ -93,7 +93,7 @@ class Services:
         self._builds: dict[str, _Build] = {}
 
     def handlers(self) -> list[grpc.GenericRpcHandler]:
-        """For a server."""
+        """Return the handlers to register with a gRPC server."""
         control = {
             "Info": _one(self._info, Empty),
             "ListWorkers": _one(self._workers, Empty),
@@ -145,7 +145,7 @@ class Services:
             yield message
 
     async def _session(self, requests: AsyncIterator[Data], context: Any) -> None:
-        """A session within this connection, for several builds at once."""
+        """Serve a session that is tunnelled through this connection. Several builds can share the session."""
         named = [value for key, value in context.invocation_metadata() if key == SESSION_ID.lower()]
 
         async def take() -> _Stream:
@@ -159,7 +159,7 @@ class Services:
     async def _ask(self, request: FrontendRequest, context: Any) -> FrontendResponse:
         if request.definition:
             raise Unsupported("only Dockerfiles are built, with a context that the client sends")
-        # The rest is checked when it is built: then all of the request is known.
+        # The other fields are validated at build time, when the whole request is known.
         ref = secrets.token_hex(16)
         self._build_of(context).asked[ref] = request
         return FrontendResponse(result=Result(ref=Ref(id=ref)))
@@ -175,7 +175,7 @@ class Services:
             failure = Unsupported("several results of one build are not supported")
         if failure is not None:
             build.returned.set_exception(failure)
-            # Solve may have been cancelled, and raise it no more.
+            # Mark the exception as retrieved: Solve may have been cancelled, and would then never await it.
             build.returned.exception()
             return Empty()
         ref = request.result.ref.id or request.result.plain_ref
@@ -215,7 +215,7 @@ class Services:
         return DiskUsageResponse(records=[_record(cache)] if cache.bytes else [])
 
     async def _prune(self, request: PruneRequest, context: Any) -> AsyncIterator[UsageRecord]:
-        """Remove the whole cache, unless the client keeps a cache of this age or size."""
+        """Remove the whole build cache, unless the request's age or size limits say to keep it."""
         _check_filters(request.filters)
         cache = await self._backend.agent.GetBuildCache(GetBuildCacheRequest())
         age = wall_time_ns() - cache.used_at.ToNanoseconds()
@@ -228,7 +228,7 @@ class Services:
 
 
 def _check_filters(filters: Iterable[str]) -> None:
-    """Clients send one without text for none."""
+    """Reject any filter. Clients send an empty string to mean no filter."""
     for text in filters:
         if text:
             raise Unsupported(f"invalid filter {text!r}: the cache is one whole")
@@ -273,6 +273,6 @@ def _bytes(message: Message) -> bytes:
 
 
 async def _fail(context: Any, error: FlotaError | grpc.aio.AioRpcError) -> None:
-    """Clients put any other status than UNKNOWN before the message."""
+    """Abort with UNKNOWN, because clients prefix the message with any other status code."""
     text = str(error) if isinstance(error, FlotaError) else error.details()
     await context.abort(grpc.StatusCode.UNKNOWN, text or "")

@@ -1,4 +1,4 @@
-"""SSH agents of a client, each as a unix socket of this node, for `RUN --mount=type=ssh`."""
+"""Exposes a client's SSH agents as unix sockets on this node, for `RUN --mount=type=ssh`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _CHUNK = 1 << 15
 
 @asynccontextmanager
 async def agents(channel: grpc.aio.Channel, names: Iterable[str]) -> AsyncIterator[dict[str, str]]:
-    """Name → socket of those that the client has. Raises AioRpcError."""
+    """Yield the socket path, by name, of each named agent that the client has. Raises AioRpcError."""
     conversations: set[asyncio.Task[None]] = set()
     servers = []
 
@@ -52,7 +52,7 @@ async def _has(channel: grpc.aio.Channel, name: str) -> bool:
     try:
         await ask(Name(name=name))
     except grpc.aio.AioRpcError as error:
-        # Without --ssh the client has no such service, with others than this one it answers UNKNOWN.
+        # A client without --ssh answers UNIMPLEMENTED. A client that has only other agents answers UNKNOWN.
         if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNKNOWN):
             raise
         return False
@@ -62,7 +62,7 @@ async def _has(channel: grpc.aio.Channel, name: str) -> bool:
 async def _converse(
     channel: grpc.aio.Channel, name: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
-    """Pass one program's questions on to the agent, and its answers back."""
+    """Proxy one connection to the client's SSH agent."""
     begin: Any = channel.stream_stream(
         "/moby.sshforward.v1.SSH/ForwardAgent",
         request_serializer=Data.SerializeToString,
@@ -75,7 +75,7 @@ async def _converse(
 
     going = begin(questions(), metadata=(("buildkit.ssh.id", name),))
     try:
-        # The program sees the end of the connection.
+        # On an error, the program in the build just sees its connection close.
         with suppress(grpc.aio.AioRpcError, ConnectionError):
             async for answer in going:
                 writer.write(answer.data)

@@ -1,1 +1,1 @@
-"""The endpoints of the Docker Engine API, a module for each of its sections."""
+"""The endpoints of the Docker Engine API, one module per API section."""

@@ -1,4 +1,4 @@
-"""/containers/{id}/archive: files of containers, as `docker cp` copies them."""
+"""/containers/{id}/archive: copies files to and from containers, for `docker cp`."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def read(call: Call) -> web.StreamResponse:
 
 
 async def write(call: Call) -> web.StreamResponse:
-    """Unpack the tar in the body into a directory; with copyUIDGID its files belong to the container's user."""
+    """Extract the tar in the body into a directory. With copyUIDGID, the container's user owns the files."""
     local, path = await _local_and_path(call)
     start = WriteArchiveRequest.Start(id=local.task.id, path=path, keep_kinds=call.flag("noOverwriteDirNonDir"))
     if call.flag("copyUIDGID"):

@@ -22,19 +22,20 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import AttachRequest, AttachStart
 
 _HEARTBEAT = 30.0
-# Terminals of tasks with an attached client, for `resize`.
+# The request queue of each attached container, by container id. `resize` uses it.
 _attached: dict[str, asyncio.Queue[Any]] = {}
 
 
 async def attach(call: Call) -> web.StreamResponse:
-    """Earlier output (logs=1), then live output (stream=1), of the requested streams among stdout and stderr."""
+    """Send the logged output (logs=1), then the live output (stream=1), of the requested streams."""
     local = await local_containers.find(call, call.name())
     if local.paused:
         raise HttpFailure(409, f"Container {call.name()} is paused, unpause the container before attach")
     task = local.task
     tty = task.spec.container.tty
     keys = detaching(call.query("detachKeys"), tty=tty)
-    # Only a client of `docker run -i` ends the program's input with its own; others may follow.
+    # The client's EOF closes the container's stdin only with StdinOnce (`docker run -i`). Otherwise more clients may
+    # attach later.
     is_only = local.plain is not None and bool(config_as_asked(local.plain).get("StdinOnce"))
     if call.flag("logs") and task.log_driver.name == "none":
         raise HttpFailure(501, "configured logging driver does not support reading")
@@ -54,13 +55,13 @@ async def attach(call: Call) -> web.StreamResponse:
             raise HttpFailure(409, f"container {id} is not running")
         _attached[id] = queue
         output = await _open(call, tty)
-        # New output is queued in the conversation from here on.
+        # The gRPC stream buffers new output while the log is sent.
         await _send_log(call, task, output)
         feeding = asyncio.create_task(_feed(output.wire, queue, stdin, is_only, conversation, keys))
         try:
             await pass_on(conversation, output)
         except asyncio.CancelledError:
-            # The client has detached or disconnected, or the gateway stops.
+            # Cancelled because the client detached or disconnected, or because this server is stopping.
             if not output.wire.gone and not feeding.done():
                 raise
         finally:
@@ -79,20 +80,20 @@ async def _open(call: Call, tty: bool) -> Output:
 
 @dataclass(frozen=True)
 class _WebSocketOutput:
-    """As Output, over a web socket: the requested streams as they come, without frames."""
+    """Like Output, but for a WebSocket: writes the requested streams without multiplexing frames."""
 
     wire: web.WebSocketResponse
     stdout: bool
     stderr: bool
 
     async def write(self, stream: int, data: bytes) -> None:
-        """Write, and wait while the client does not read. Raises ConnectionError when it has gone."""
+        """Write with backpressure. Raises ConnectionError if the client has disconnected."""
         if self.stdout if stream == STDOUT else self.stderr:
             await self.wire.send_bytes(data)
 
 
 async def _send_log(call: Call, task: Task, output: Output | _WebSocketOutput) -> None:
-    """Its log up to now, if requested."""
+    """Send the container's log up to now, if the client requested it."""
     if not call.flag("logs") or not (output.stdout or output.stderr):
         return
     options = LogOptions()
@@ -103,7 +104,7 @@ async def _send_log(call: Call, task: Task, output: Output | _WebSocketOutput) -
             for line in batch.messages:
                 await output.write(STDERR if line.stream == LogStream.LOG_STREAM_STDERR else STDOUT, line.data)
     except ConnectionError:
-        # The client has gone.
+        # The client has disconnected.
         pass
     finally:
         going.cancel()
@@ -130,7 +131,7 @@ async def _feed(
 
 
 async def attach_by_web_socket(call: Call) -> web.StreamResponse:
-    """As `attach`, over a web socket; without `stdout`, `stderr` and `stream` in the query all of them are meant."""
+    """Like `attach`, but over a WebSocket. The parameters `stdout`, `stderr` and `stream` default to true."""
     local = await local_containers.find(call, call.name())
     keys = detaching(call.query("detachKeys"), tty=local.task.spec.container.tty)
     streams = call.flag("stream", default=True)
@@ -168,7 +169,7 @@ async def attach_by_web_socket(call: Call) -> web.StreamResponse:
                     case "exit":
                         break
     except (asyncio.CancelledError, ConnectionError):
-        # The client has gone; or we end.
+        # The client has disconnected, or this server is stopping.
         if not feeding.done():
             raise
     finally:

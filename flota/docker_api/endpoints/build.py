@@ -1,4 +1,4 @@
-"""/build: images from Dockerfiles, with the API of the classic builder, also as Docker 20.10 used it for BuildKit."""
+"""/build: builds images through the classic builder's API, which Docker 20.10 also uses for BuildKit builds."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _FAILED_RUN = re.compile(r"line \d+: RUN (.*): exit status (\d+)$")
 
 
 async def build(call: Call) -> web.StreamResponse:
-    """The body is a tar of the context, unless that comes over a session. The build ends when the client goes away."""
+    """Build an image from the tar in the body, or from a session's files. A client disconnect cancels the build."""
     names = call.parameters.getall("t", [])
     hosts = call.parameters.getall("extrahosts", [])
     options = shapes.options(call.parameters, names, call.request.headers.get("X-Registry-Config", ""), hosts)
@@ -49,7 +49,7 @@ async def build(call: Call) -> web.StreamResponse:
     quiet = call.flag("q")
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     try:
-        # Before the first line, an error still has its own HTTP status.
+        # Read the first message before sending headers, so that an early error gets its own HTTP status.
         told = await anext(messages, None)
         async with Streaming(call, "application/json", told=True) as out:
             if not quiet and (note := shapes.unused(call.parameters)):
@@ -68,7 +68,7 @@ async def build(call: Call) -> web.StreamResponse:
 
 
 async def _next(messages: AsyncIterator[BuildImageMessage]) -> BuildImageMessage | None:
-    """A failed RUN is also reported in the words of Docker's classic builder, which clients match on."""
+    """Return the next message. A failed RUN's error also gets the classic builder's text, which clients match on."""
     try:
         return await anext(messages, None)
     except grpc.aio.AioRpcError as error:
@@ -124,26 +124,26 @@ async def _of_session(call: Call, options: BuildImageRequest.Options) -> web.Str
 
 
 async def cancel(call: Call) -> web.StreamResponse:
-    """End a build over a session."""
+    """Cancel a build that uses a session."""
     if building := call.request.app[SESSIONS].builds.get(call.query("id")):
         building.cancel()
     return nothing()
 
 
 async def prune(call: Call) -> web.StreamResponse:
-    """Remove the whole build cache, unless the client keeps one of this size.
+    """Remove the whole build cache, unless the request's size limits say to keep it.
 
     `docker system prune` calls this, too.
     """
     wanted = call.filters((*selection.BUILD_CACHE, "label", "label!"))
     cache = await call.backend.agent.GetBuildCache(GetBuildCacheRequest())
     gone = 0
-    # `keep-storage` until API 1.47.
+    # The parameter was named `keep-storage` until API 1.47.
     reserved = call.number("reserved-space") or call.number("keep-storage")
     goes = shapes.may_go(
         cache, reserved=reserved, most=call.number("max-used-space"), free=call.number("min-free-space")
     )
-    # It has no labels.
+    # The cache has no labels, so a label filter never matches it.
     if goes and "label" not in wanted and selection.select(selection.BUILD_CACHE, wanted, [cache], cache):
         gone = (await call.backend.agent.PruneBuildCache(PruneBuildCacheRequest())).reclaimed_bytes
     return answer({"CachesDeleted": [shapes.CACHE] if gone else None, "SpaceReclaimed": gone})

@@ -1,4 +1,4 @@
-"""/session and /grpc: clients of BuildKit speak gRPC over a connection that they have upgraded."""
+"""/session and /grpc: BuildKit clients upgrade the connection and then speak gRPC over it."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from flota.docker_api.http import Call, Route
 
 
 async def session(call: Call) -> web.StreamResponse:
-    """The client serves its files, secrets and credentials for a build."""
+    """Open a session, over which the client serves files, secrets and credentials for a build."""
     return await serve_session(call, call.request.app[SESSIONS])
 
 
 async def control(call: Call) -> web.StreamResponse:
-    """The client requests builds, or asks for the build cache."""
+    """Serve BuildKit's control API: builds and build cache queries."""
     return await serve(call, Services(call.backend, call.request.app[SESSIONS]).handlers())
 
 

@@ -1,6 +1,6 @@
-"""/containers: list, inspect and stop the containers of this machine.
+"""/containers: list, inspect and stop the containers on this machine.
 
-Those of tasks are created and replaced by their services.
+The containers of tasks are created and replaced by their services, not through this API.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ from flota.v1.objects_pb2 import Network, Task
 from flota.v1.task_states import is_terminal, task_name
 from flota.v1.tasks_pb2 import SignalTaskRequest, TopRequest
 
-# Matches nothing: for `ancestor` and `id` filters without a match.
+# A filter value that matches nothing, for `ancestor` and `id` filters without a match.
 _NONE = "none"
 _BLANK = Container(container.Local(Task()))
-# Those that `docker ps` lists.
+# The states that `docker ps` lists by default.
 _ALIVE = ("running", "paused", "restarting")
 _GRACE = 10
-# Seconds between the end of a task's program and its report.
+# Seconds to wait for the worker to report that a task's process has exited.
 _ENDING = 2.0
-# `docker stop -t -1`: as long as it takes.
+# The grace period for `docker stop -t -1`: effectively unlimited.
 _FOR_EVER = 10 * 365 * 86400
 # Seconds for which the exit status of an auto-removed container is kept: some clients (dockerode, scripts) wait for a
 # container only after they have started it, when it may already be gone.
@@ -83,7 +83,7 @@ def _names(task: Task, networks: dict[str, Network]) -> tuple[str, ...]:
 
 
 async def _resolve_filters(call: Call, wanted: Filters, there: list[container.Local]) -> None:
-    """Replace containers in filters by their creation times, images and beginnings of ids by ids. Raises NotFound."""
+    """Resolve filter values in place: containers to creation times, images and id prefixes to ids. Raises NotFound."""
     if "id" in wanted:
         wanted.put("id", [_NONE, *(_only_id(there, beginning) for beginning in wanted.get("id"))])
     for key in ("before", "since"):
@@ -96,13 +96,13 @@ async def _resolve_filters(call: Call, wanted: Filters, there: list[container.Lo
 
 
 def _only_id(there: list[container.Local], beginning: str) -> str:
-    """The id that begins so. As in Docker, a beginning that several ids share selects none of them."""
+    """Return the container id with this prefix. As in Docker, an ambiguous prefix matches nothing."""
     found = [id for id in (container.container_id(one.task) for one in there) if id.startswith(beginning)]
     return found[0] if beginning and len(found) == 1 else _NONE
 
 
 async def _is_based_on(call: Call, image_id: str, ancestors: list[str]) -> bool:
-    """Whether an image is one of these, or was committed from a container based on one."""
+    """Whether the image is one of `ancestors`, or descends from one of them through `docker commit`."""
     seen = set()
     while image_id and image_id not in seen:
         if image_id in ancestors:
@@ -113,7 +113,7 @@ async def _is_based_on(call: Call, image_id: str, ancestors: list[str]) -> bool:
 
 
 async def inspect(call: Call) -> web.StreamResponse:
-    """One of them."""
+    """Inspect a container."""
     there = await local_containers.all_of(call)
     local = local_containers.pick(there, call.name())
     image = await local_containers.image_of(call, local)
@@ -125,7 +125,7 @@ async def inspect(call: Call) -> web.StreamResponse:
 
 
 async def _places(call: Call) -> dict[str, str]:
-    """Mount points of volumes. Viewers do not get them: volumes come with their options, which may hold passwords."""
+    """Return volume mount points by name. Empty for viewers, who may not list volumes: options may hold passwords."""
     try:
         volumes = (await call.backend.agent.ListVolumes(ListVolumesRequest())).volumes
     except grpc.aio.AioRpcError as error:
@@ -136,7 +136,7 @@ async def _places(call: Call) -> dict[str, str]:
 
 
 async def logs(call: Call) -> web.StreamResponse:
-    """Its output, as this machine has it."""
+    """Stream the container's log from this machine."""
     task = (await local_containers.find(call, call.name())).task
     if task.log_driver.name == "none":
         raise HttpFailure(501, "configured logging driver does not support reading")
@@ -147,7 +147,7 @@ async def logs(call: Call) -> web.StreamResponse:
 
 
 async def top(call: Call) -> web.StreamResponse:
-    """Its processes."""
+    """List the container's processes."""
     task = await _running(call)
     request = TopRequest(task=task.id, ps_arguments=shlex.split(call.query("ps_args")))
     shown = await call.backend.containers.TopOf(request)
@@ -155,12 +155,12 @@ async def top(call: Call) -> web.StreamResponse:
 
 
 async def kill(call: Call) -> web.StreamResponse:
-    """Send a signal to its main process. If that ends it, its service, if any, replaces it."""
+    """Signal the container's main process. If a task's container exits as a result, its service replaces it."""
     task = await _running(call)
     try:
         await call.backend.containers.SignalContainer(SignalTaskRequest(task=task.id, signal=call.query("signal")))
     except grpc.aio.AioRpcError as error:
-        # It has ended meanwhile: clients know that by the status.
+        # The container has exited in the meantime. Clients recognise this by the status 409.
         if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
             raise HttpFailure(409, error.details() or "") from None
         raise
@@ -168,7 +168,7 @@ async def kill(call: Call) -> web.StreamResponse:
 
 
 async def stop(call: Call) -> web.StreamResponse:
-    """Send its stop signal, and SIGKILL after t seconds. Its service, if it has one, replaces it."""
+    """Send the container's stop signal, then SIGKILL after `t` seconds. A task is replaced by its service."""
     local = await local_containers.find(call, call.name())
     if local.plain is not None:
         told = await call.backend.containers.StopContainer(stop_request(call, local.task.id))
@@ -177,7 +177,7 @@ async def stop(call: Call) -> web.StreamResponse:
 
 
 def stop_request(call: Call, container_id: str) -> StopContainerRequest:
-    """The request in the query of `stop` and `restart`. Raises InvalidArgument."""
+    """Build a request from the query parameters of `stop` or `restart`. Raises InvalidArgument."""
     request = StopContainerRequest(id=container_id, signal=call.query("signal"))
     if call.query("t"):
         seconds = call.number("t")
@@ -199,7 +199,7 @@ async def _stop_task(call: Call, task: Task) -> web.StreamResponse:
 
 
 async def _signal_task(call: Call, task: Task, signal: str) -> None:
-    """No error if it has ended meanwhile."""
+    """Signal a task. Ignore the error if the task has already exited."""
     try:
         await call.backend.containers.SignalContainer(SignalTaskRequest(task=task.id, signal=signal))
     except grpc.aio.AioRpcError:
@@ -208,12 +208,12 @@ async def _signal_task(call: Call, task: Task, signal: str) -> None:
 
 
 async def pause(call: Call) -> web.StreamResponse:
-    """Suspend all its processes."""
+    """Suspend all the container's processes."""
     return await _pause(call, resume=False)
 
 
 async def unpause(call: Call) -> web.StreamResponse:
-    """Resume its processes."""
+    """Resume the container's processes."""
     return await _pause(call, resume=True)
 
 
@@ -236,7 +236,7 @@ async def _running(call: Call) -> Task:
 
 
 async def wait(call: Call) -> web.StreamResponse:
-    """Wait for its exit status. The headers are sent at once: clients wait for them before they continue."""
+    """Wait for the container's exit status. Headers are sent at once, because clients block until they arrive."""
     condition = call.query("condition")
     if condition not in _UNTIL:
         raise InvalidArgument.of("condition", condition, f"one of {', '.join(filter(None, _UNTIL))} is needed")
@@ -261,9 +261,9 @@ async def wait(call: Call) -> web.StreamResponse:
 
 
 async def remove(call: Call) -> web.StreamResponse:
-    """Remove it; a running one only with force.
+    """Remove a container. A running container requires `force`.
 
-    A task's is then replaced by its service, and its log stays for `service logs`.
+    If the container belongs to a task, the service replaces it, and its log is kept for `service logs`.
     """
     if call.flag("link"):
         # `docker rm --link web` must never remove the container itself.

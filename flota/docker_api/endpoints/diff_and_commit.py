@@ -28,7 +28,7 @@ async def changes(call: Call) -> web.StreamResponse:
 
 
 async def export(call: Call) -> web.StreamResponse:
-    """A tar of all its files, without those in volumes."""
+    """Stream a tar of the container's files, excluding volumes."""
     local = await _with_files(call, call.name())
     going = call.backend.containers.ExportContainer(ExportContainerRequest(id=local.task.id))
     return await passed_on(call, going, "application/x-tar")
@@ -37,7 +37,7 @@ async def export(call: Call) -> web.StreamResponse:
 async def commit(call: Call) -> web.StreamResponse:
     """Create an image from the container's files.
 
-    Its configuration is the container's, with the changes in query and body.
+    The image gets the container's configuration, with the changes from the query and the body.
     """
     local = await _with_files(call, call.query("container"))
     given = await call.body()
@@ -59,7 +59,7 @@ async def commit(call: Call) -> web.StreamResponse:
 
 
 async def _with_files(call: Call, name: str) -> Local:
-    """A container whose files still exist. Raises HttpFailure otherwise: a task's files are removed when it ends."""
+    """Find a container whose files still exist. Raises HttpFailure for a finished task, whose files are removed."""
     local = await local_containers.find(call, name)
     if local.plain is None and status(local) not in ("running", "paused"):
         raise HttpFailure(409, f"container {name} has ended: of a service's tasks only the log is kept then")

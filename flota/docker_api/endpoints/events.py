@@ -28,12 +28,12 @@ from flota.v1.containers_pb2 import WatchContainersRequest
 from flota.v1.control_pb2 import EventsRequest, WatchRequest
 from flota.v1.local_pb2 import InfoRequest
 
-# A manager that lost its leadership ends the watch; another one leads well within this time.
+# A manager closes the watch when it loses leadership. A new leader is elected well within `_TIMEOUT` seconds.
 _PAUSE, _TIMEOUT = 0.2, 30.0
 
 
 def _moment(call: Call, name: str) -> Timestamp | None:
-    """A time in the query; None when there is none. Raises InvalidArgument."""
+    """Parse the query parameter `name` as a time; None if it is absent. Raises InvalidArgument."""
     if not call.query(name):
         return None
     try:
@@ -47,11 +47,11 @@ def _passes(event: Event, wanted: Filters) -> bool:
 
 
 async def events(call: Call) -> web.StreamResponse:
-    """Stream them, those since `since` first, as they happen until `until` or for ever."""
+    """Stream past events from `since`, then live events until `until` or indefinitely."""
     wanted = call.filters(selection.EVENTS)
     since, until = _moment(call, "since"), _moment(call, "until")
     if until == Timestamp():
-        # Old clients send 0 for "no end"; as `since` it means all remembered events.
+        # Old clients send until=0 for "no end". In contrast, since=0 means all retained events.
         until = None
     limit = None if until is None else max(0.0, seconds_until(until.ToNanoseconds() / 1e9))
     info = await call.backend.local.Info(InfoRequest())
@@ -72,7 +72,7 @@ async def events(call: Call) -> web.StreamResponse:
 
 
 async def _opened_containers(call: Call, since: Timestamp | None) -> tuple[Any, list[tuple[int, Event]]]:
-    """A watch over this machine's containers without gaps, and the events before it."""
+    """Open a watch on this machine's containers. Return the watch and the past events, with no gap between them."""
     watch = call.backend.containers.WatchContainers(WatchContainersRequest(since=since))
     past: list[tuple[int, Event]] = []
     async for told in watch:
@@ -93,7 +93,7 @@ async def _follow_containers(watch: Any, out: Streaming, wanted: Filters) -> Non
 
 
 async def _past(call: Call, request: EventsRequest, version: int) -> list[tuple[int, Event]]:
-    """Swarm events that the managers remember, with their times, up to the version at which the watch begins."""
+    """Return the managers' retained swarm events with their times, up to the store version where the watch begins."""
     return [
         (told.at.ToNanoseconds(), Event(told.kind, told.action, told.id, dict(told.attributes)))
         async for told in call.backend.control.Events(request)
@@ -102,7 +102,7 @@ async def _past(call: Call, request: EventsRequest, version: int) -> list[tuple[
 
 
 async def _opened(call: Call) -> tuple[Any, int]:
-    """A watch that has delivered the current state and its version: from here on it delivers changes."""
+    """Open a watch and skip the current state. Return the watch and the store version at which it starts."""
     watch = call.backend.control.Watch(
         WatchRequest(selectors=[WatchRequest.Selector(kind=kind) for kind in KINDS], include_existing=True)
     )

@@ -1,6 +1,6 @@
-"""/containers/{id}/exec and /exec/{id}/…: commands in containers, over a hijacked connection.
+"""/containers/{id}/exec and /exec/{id}/…: runs commands in containers, over a hijacked connection.
 
-An exec is remembered here from its creation until an hour after its end, as `docker exec` asks for its exit status.
+An exec instance is kept in memory until an hour after it exits, because `docker exec` then asks for its exit status.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Exec:
     ended_at: float = 0.0
 
     def started(self, pid: int) -> None:
-        """It runs."""
+        """Record the process id of the started command."""
         self.pid = pid
 
 
@@ -135,7 +135,7 @@ async def inspect(call: Call) -> web.StreamResponse:
 
 
 async def start(call: Call) -> web.StreamResponse:
-    """Run it; its input and output go over this connection from then on, in frames unless the body says Tty."""
+    """Run the command and attach it to this connection. The output is multiplexed unless the body sets Tty."""
     found = await _find(call)
     if found.running or found.ended_at:
         raise HttpFailure(409, f"exec {found.id} has run already: make another one")
@@ -155,7 +155,7 @@ async def start(call: Call) -> web.StreamResponse:
         finally:
             feeding.cancel()
             await asyncio.gather(feeding, return_exceptions=True)
-            # The client asks for the exit status as soon as it has noticed the end.
+            # Update the state before closing: the client asks for the exit status as soon as it sees EOF.
             found.running, found.ended_at = False, time.monotonic()
             await output.wire.finish()
         return output.wire.response
@@ -165,9 +165,9 @@ async def start(call: Call) -> web.StreamResponse:
 
 
 async def _start_detached(call: Call, found: Exec) -> None:
-    """Run it in the background and keep its exit status for `inspect`; it survives the gateway.
+    """Run the command in the background and keep its exit status for `inspect`. The command outlives this server.
 
-    Raises HttpFailure when it cannot be run.
+    Raises HttpFailure if the command cannot be started.
     """
     conversation = call.backend.containers.ExecIn(requests(found.requests, ExecRequest(start=found.start)))
     first = await first_of(conversation)
@@ -183,7 +183,7 @@ async def _start_detached(call: Call, found: Exec) -> None:
                 if told.WhichOneof("part") == "exit":
                     found.exit_code = told.exit.code
         except grpc.aio.AioRpcError:
-            # The worker has gone, and the exit status with it.
+            # The worker is unreachable, so the exit status is lost.
             pass
         finally:
             found.running, found.ended_at = False, time.monotonic()
@@ -210,7 +210,7 @@ async def _feed(wire: Hijacked, requests: asyncio.Queue[Any], stdin: bool, keys:
 
 
 async def resize(call: Call) -> web.StreamResponse:
-    """Resize its terminal."""
+    """Resize the command's terminal."""
     found, size = await _find(call), size_of(call)
     if found.running:
         await found.requests.put(ExecRequest(resize=size))

@@ -1,4 +1,4 @@
-"""/images and /distribution: the images of this machine, and what registries have."""
+"""/images and /distribution: the images on this machine, and image lookups in registries."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ from flota.v1.types_pb2 import Platform
 
 
 def reference_of(name: str, tag: str) -> str:
-    """fromImage and tag of a query as one name; a digest may be the tag."""
+    """Join a query's image name and tag into one reference. The tag may be a digest."""
     if not tag:
         return name
     return f"{name}@{tag}" if ":" in tag else f"{name}:{tag}"
 
 
 def _no_tag(call: Call, reference: str) -> bool:
-    """`docker pull -a` and `push -a` send no tag; clients that mean latest send it."""
+    """Whether the request means all tags. `docker pull -a` and `push -a` send no tag; other requests send "latest"."""
     return not call.query("tag") and not {":", "@"} & set(reference.rpartition("/")[2])
 
 
 async def ls(call: Call) -> web.StreamResponse:
-    """Images that match the filters, with those of their names that match."""
+    """List the images that match the filters. A `reference` filter also limits the names shown."""
     wanted = call.filters(selection.IMAGES)
     there = list((await call.backend.agent.ListImages(ListImagesRequest())).images)
     for key in ("before", "since"):
@@ -68,7 +68,7 @@ async def ls(call: Call) -> web.StreamResponse:
 
 
 async def create(call: Call) -> web.StreamResponse:
-    """Pull, with lines of progress; or import a root file system."""
+    """Pull an image and stream the progress, or import a root file system."""
     if not call.query("fromImage"):
         return await _import(call)
     reference = reference_of(call.query("fromImage"), call.query("tag"))
@@ -77,7 +77,7 @@ async def create(call: Call) -> web.StreamResponse:
     pull = call.backend.agent.PullImage(request)
     messages: AsyncIterator[PullImageMessage] = aiter(pull)
     try:
-        # Until the first one a refusal has its own status.
+        # Read the first message before sending headers, so that an early error gets its own HTTP status.
         told = await anext(messages, None)
         async with Streaming(call, "application/json", told=True) as out:
             while told is not None:
@@ -94,7 +94,7 @@ async def create(call: Call) -> web.StreamResponse:
 
 
 async def _import(call: Call) -> web.StreamResponse:
-    """The body is a tar of a root file system."""
+    """Import the tar in the body as an image's root file system."""
     if call.query("fromSrc") != "-":
         raise HttpFailure(501, "flota fetches no root file systems: give a file, or - for standard input")
     options = ImportImageRequest.Options(
@@ -127,7 +127,7 @@ async def _inspected(call: Call, name: str) -> InspectImageResponse:
 
 
 def _check_platforms(call: Call, found: InspectImageResponse) -> None:
-    """An image is stored here for one platform: refuse a request for another one. Raises HttpFailure."""
+    """Raise HttpFailure if the request is for another platform than the only one that the image is stored for."""
     if (wanted := _other_platform(call, found.image.platform)) is not None:
         raise HttpFailure(
             404,
@@ -137,7 +137,7 @@ def _check_platforms(call: Call, found: InspectImageResponse) -> None:
 
 
 def _other_platform(call: Call, own: Platform) -> str | None:
-    """A platform that the query asks for besides `own`. Raises InvalidArgument."""
+    """Return a requested platform that differs from `own`, or None. Raises InvalidArgument."""
     query = call.parameters
     for text in (*query.getall("platform", []), *query.getall("platforms", [])):
         try:
@@ -153,21 +153,21 @@ def _other_platform(call: Call, own: Platform) -> str | None:
 
 
 async def history(call: Call) -> web.StreamResponse:
-    """How it was built, the newest step first."""
+    """Return the image's build history, newest step first."""
     found = await _inspected(call, call.name("name"))
     _check_platforms(call, found)
     return answer(shapes.history(found.image, json.loads(found.configuration), found.layer_bytes))
 
 
 async def tag(call: Call) -> web.StreamResponse:
-    """Another name for it."""
+    """Add a name to an image."""
     target = reference_of(call.query("repo"), call.query("tag"))
     await call.backend.agent.TagImage(TagImageRequest(source=call.name("name"), target=target))
     return nothing(201)
 
 
 async def push(call: Call) -> web.StreamResponse:
-    """Give it to its registry, with lines of progress."""
+    """Push an image to its registry and stream the progress."""
     if "platform" in call.parameters:
         _check_platforms(call, await _inspected(call, call.name("name")))
     reference = reference_of(call.name("name"), call.query("tag"))
@@ -190,7 +190,7 @@ async def push(call: Call) -> web.StreamResponse:
 
 
 async def save(call: Call) -> web.StreamResponse:
-    """One or several as a tar."""
+    """Stream one or more images as a tar."""
     names = [call.name("name")] if "name" in call.request.match_info else call.parameters.getall("names", [])
     if "platform" in call.parameters:
         for name in names:
@@ -200,7 +200,7 @@ async def save(call: Call) -> web.StreamResponse:
 
 
 async def prune(call: Call) -> web.StreamResponse:
-    """Remove images that no task needs: those without names, or with dangling=false all of them."""
+    """Remove unused images: untagged ones by default, all of them with dangling=false."""
     wanted = call.filters(selection.IMAGES_PRUNE)
     there = (await call.backend.agent.ListImages(ListImagesRequest())).images
     chosen = selection.select(selection.IMAGES_PRUNE, wanted, there, Image())
@@ -208,7 +208,7 @@ async def prune(call: Call) -> web.StreamResponse:
         all=wanted.flag("dangling") is False, only=Chosen(names=[image.id for image in chosen])
     )
     if (until := wanted.moment("until")) is not None:
-        # Images that were pulled or used since then stay, even if they were built long before.
+        # Keep images that were pulled or used after `until`, even if they were built long before.
         request.until.FromNanoseconds(until)
     done = await call.backend.agent.PruneImages(request)
     gone = [{"Untagged": name} for name in done.untagged] + [{"Deleted": id} for id in done.deleted]
@@ -216,7 +216,7 @@ async def prune(call: Call) -> web.StreamResponse:
 
 
 async def load(call: Call) -> web.StreamResponse:
-    """The body is a tar of `docker save` or an OCI layout, of which images for this machine are taken."""
+    """Load the images for this machine's platform from the body, a `docker save` or OCI layout tar."""
     if "platform" in call.parameters:
         own = (await call.backend.local.Info(InfoRequest())).description.platform
         if (other := _other_platform(call, own)) is not None:
@@ -227,19 +227,19 @@ async def load(call: Call) -> web.StreamResponse:
             yield LoadImageRequest(data=data)
 
     loading = call.backend.agent.LoadImage(parts())
-    # As in Docker, a damaged archive is an error in the stream; a refusal has its own status.
+    # As in Docker, a corrupt archive is reported in the response stream. Other errors get their own HTTP status.
     if await loading.code() not in (grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT):
         await loading
     async with Streaming(call, "application/json", told=True) as out:
         loaded = await loading
-        # An image with several names is several times in some archives.
+        # Deduplicate: some archives list an image once for each of its names.
         for line in dict.fromkeys(line for image in loaded.images for line in shapes.loaded(image)):
             await out.line({"stream": line})
     return out.response
 
 
 async def remove(call: Call) -> web.StreamResponse:
-    """A name, and the image with its last one."""
+    """Remove an image name. The image itself is removed with its last name."""
     if "platforms" in call.parameters:
         _check_platforms(call, await _inspected(call, call.name("name")))
     request = RemoveImageRequest(reference=call.name("name"), force=call.flag("force"))
@@ -247,7 +247,7 @@ async def remove(call: Call) -> web.StreamResponse:
         done = await call.backend.agent.RemoveImage(request)
     except grpc.aio.AioRpcError as error:
         if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
-            # In use: Docker's clients know it by its status.
+            # The image is in use. Docker's clients recognise this by the status 409.
             raise HttpFailure(409, str(failure_of(error))) from None
         raise
     return answer([{"Untagged": name} for name in done.untagged] + [{"Deleted": id} for id in done.deleted])

@@ -80,9 +80,9 @@ async def _subscribed(call: Call, selector: LogSelector, tty: bool) -> web.Strea
 async def lines(
     call: Call, subscription: Subscription, tty: bool, attributes: Mapping[str, str] | None = None
 ) -> web.StreamResponse:
-    """Stream log lines, each framed unless the container has a terminal.
+    """Stream log lines, each in a multiplexing frame unless the container has a terminal.
 
-    Their details are `attributes`, or the task of each line.
+    With details=1, a line is prefixed with `attributes`, or by default with the ids of its node, service and task.
     """
     timestamps, details = call.flag("timestamps"), call.flag("details")
     modern = call.version >= (1, 42)

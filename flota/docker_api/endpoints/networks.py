@@ -1,4 +1,4 @@
-"""/networks: those of the swarm, and those local to this machine (bridge, host, none and user-defined bridges)."""
+"""/networks: swarm networks, and this machine's local networks (bridge, host, none and user-defined bridges)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from flota.v1.objects_pb2 import Network, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import PortConfig, TaskState
 
-# A task's grace is 10 s unless the service says another.
+# Seconds to wait for stopping tasks, and between retries. A task's stop grace period is 10 s by default.
 _TIMEOUT, _PAUSE = 60.0, 0.2
 _THERE = ("running", "paused")
 
@@ -55,7 +55,7 @@ async def _used(call: Call) -> set[str]:
 
 
 async def ls(call: Call) -> web.StreamResponse:
-    """All networks that fulfil the filters."""
+    """List the networks that match the filters."""
     wanted = call.filters(selection.NETWORKS)
     wanted.one_of("type", ("custom", "builtin"))
     of_swarm = await _of_swarm(call)
@@ -66,14 +66,14 @@ async def ls(call: Call) -> web.StreamResponse:
 
 
 async def _used_anywhere(call: Call, of_swarm: list[Network]) -> set[str]:
-    """Ids of networks in use, as far as this node knows."""
+    """Return the ids of the networks that local containers use and, on a manager, that services use."""
     return {*await _used_here(call), *(await _used(call) if of_swarm else ())}
 
 
 async def inspect(call: Call) -> web.StreamResponse:
-    """One network by id or name, with the containers of this node that are on it."""
+    """Inspect a network by id or name, including this node's containers on the network."""
     scope = call.query("scope")
-    # Services refer to the predefined networks as to networks of the swarm.
+    # The predefined networks are found in any scope, because services refer to them like swarm networks.
     if (scope in ("", "local") or call.name() in PREDEFINED) and (
         local := await local_containers.bridge(call, call.name())
     ) is not None:
@@ -117,7 +117,7 @@ async def _inspect_of_swarm(call: Call) -> web.StreamResponse:
 
 
 async def create(call: Call) -> web.StreamResponse:
-    """Create a network: local to this machine (bridge, the default), of the swarm (overlay), or either (the others)."""
+    """Create a network. Scope: local for bridge (the default), swarm for overlay, either for macvlan and ipvlan."""
     given = await call.body()
     spec = requests.network_spec(given)
     name = spec.annotations.name
@@ -140,7 +140,7 @@ async def create(call: Call) -> web.StreamResponse:
 
 
 async def remove(call: Call) -> web.StreamResponse:
-    """Remove an unused network, of this machine or of the swarm."""
+    """Remove an unused local or swarm network."""
     local = await local_containers.bridge(call, call.name())
     if local is None:
         if not is_manager(await call.backend.local.Info(InfoRequest())):
@@ -159,10 +159,10 @@ async def remove(call: Call) -> web.StreamResponse:
 
 
 async def _remove_from_swarm(call: Call) -> web.StreamResponse:
-    """One of the swarm.
+    """Remove a swarm network.
 
-    `docker stack rm` removes services and, right after, their networks. So this waits for tasks that are still
-    stopping, but not for services that use the network.
+    `docker stack rm` removes the networks right after their services. This function therefore waits for tasks that are
+    still stopping, but fails at once if a service uses the network.
     """
     request = RemoveNetworkRequest(network_id=call.name())
     timeout_seconds = time.monotonic() + _TIMEOUT
@@ -186,7 +186,7 @@ async def _remove_from_swarm(call: Call) -> web.StreamResponse:
 
 
 async def _has_users(call: Call, network: Network) -> bool:
-    """Whether services use it; the ingress network is used by services that publish ports."""
+    """Whether any service uses the network. Services that publish ingress ports use the ingress network."""
     if not network.spec.ingress:
         return network.id in await _used(call)
     services = (await call.backend.control.ListServices(ListServicesRequest())).services
@@ -217,7 +217,7 @@ async def prune(call: Call) -> web.StreamResponse:
             deleted.append(network.spec.annotations.name)
         except grpc.aio.AioRpcError as error:
             if error.code() == grpc.StatusCode.PERMISSION_DENIED:
-                # Another stack's network must not keep the user's own ones from being removed.
+                # Continue, so that another stack's network does not prevent removing the user's own networks.
                 refusal = error
             elif error.code() not in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND):
                 raise

@@ -14,7 +14,7 @@ from flota.v1.types_pb2 import Version
 
 
 async def ls(call: Call) -> web.StreamResponse:
-    """All nodes that fulfil the filters."""
+    """List the nodes that match the filters."""
     wanted = call.filters(selection.NODES)
     wanted.one_of("role", ("manager", "worker"))
     wanted.one_of("membership", ("accepted", "pending"))
@@ -28,7 +28,7 @@ async def inspect(call: Call) -> web.StreamResponse:
 
 
 async def update(call: Call) -> web.StreamResponse:
-    """Role, availability, labels."""
+    """Update a node's role, availability and labels."""
     given = await call.body()
     spec = requests.node_spec(given)
     if not given.has("ReservedFor"):

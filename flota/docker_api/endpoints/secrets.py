@@ -28,11 +28,12 @@ from flota.v1.types_pb2 import Version
 
 
 async def secrets(call: Call) -> web.StreamResponse:
-    """All secrets that fulfil the filters, without their data. Generated ones not if a filter names their stack."""
+    """List matching secrets, without their data. A filter on the stack label excludes generated secrets."""
     wanted = call.filters(selection.FILES)
     there = list((await call.backend.control.ListSecrets(ListSecretsRequest())).secrets)
     if any(label.startswith(STACK) for label in wanted.get("label")):
-        # `docker stack rm` removes what this filter finds, and keeps the volumes that depend on these secrets.
+        # `docker stack rm` removes every secret that this filter matches, but keeps the volumes, whose data depends on
+        # the generated secrets.
         there = [each for each in there if GENERATED not in each.spec.annotations.labels]
     return answer([responses.secret(secret) for secret in selection.select(selection.FILES, wanted, there, Secret())])
 
@@ -45,13 +46,13 @@ async def secret(call: Call) -> web.StreamResponse:
 
 
 async def create_secret(call: Call) -> web.StreamResponse:
-    """A new secret."""
+    """Create a secret."""
     request = CreateSecretRequest(spec=requests.secret_spec(await call.body()))
     return answer({"ID": (await call.backend.control.CreateSecret(request)).secret.id}, 201)
 
 
 async def update_secret(call: Call) -> web.StreamResponse:
-    """Change a secret's labels; nothing else of it may change."""
+    """Update a secret's labels. The other fields are immutable."""
     request = UpdateSecretRequest(
         secret_id=call.name(),
         version=Version(index=call.object_version()),
@@ -68,7 +69,7 @@ async def remove_secret(call: Call) -> web.StreamResponse:
 
 
 async def configs(call: Call) -> web.StreamResponse:
-    """All configs that fulfil the filters. Stack records only if a filter names them or their stack."""
+    """List matching configs. Stack records are included only with a filter on the record label or the stack label."""
     wanted = call.filters(selection.FILES)
     records = any(label.startswith((RECORD, STACK)) for label in wanted.get("label"))
     stored = (await call.backend.control.ListConfigs(ListConfigsRequest())).configs
@@ -89,13 +90,13 @@ async def config(call: Call) -> web.StreamResponse:
 
 
 async def create_config(call: Call) -> web.StreamResponse:
-    """A new config."""
+    """Create a config."""
     request = CreateConfigRequest(spec=requests.config_spec(await call.body()))
     return answer({"ID": (await call.backend.control.CreateConfig(request)).config.id}, 201)
 
 
 async def update_config(call: Call) -> web.StreamResponse:
-    """Change a config's labels; nothing else of it may change."""
+    """Update a config's labels. The other fields are immutable."""
     request = UpdateConfigRequest(
         config_id=call.name(),
         version=Version(index=call.object_version()),

@@ -36,7 +36,7 @@ _MODES = ("replicated", "global", "replicated-job", "global-job")
 
 
 async def ls(call: Call) -> web.StreamResponse:
-    """All services that fulfil the filters; with status=true how many of their tasks run."""
+    """List the services that match the filters. With status=true, include their task counts."""
     wanted = call.filters(selection.SERVICES)
     wanted.one_of("mode", _MODES)
     control = call.backend.control
@@ -55,7 +55,7 @@ async def ls(call: Call) -> web.StreamResponse:
         if service.id in statuses:
             shape["ServiceStatus"] = responses.service_status(statuses[service.id])
             if service.spec.HasField("replicated_job"):
-                # As in Docker, also when they have completed.
+                # As in Docker, report this count even after the job's tasks have completed.
                 shape["ServiceStatus"]["DesiredTasks"] = service.spec.replicated_job.max_concurrent
         found.append(shape)
     return answer(found)
@@ -70,7 +70,7 @@ async def inspect(call: Call) -> web.StreamResponse:
 
 
 async def _default_network(call: Call, services: Iterable[Service]) -> str:
-    """The id of the default network; empty if no Docker client wrote any of these services, so that none hides it."""
+    """Return the default network's id, which is hidden in services that a Docker client wrote; "" if there are none."""
     if not any(service.as_given for service in services):
         return ""
     networks = (await call.backend.control.ListNetworks(ListNetworksRequest())).networks
@@ -80,8 +80,8 @@ async def _default_network(call: Call, services: Iterable[Service]) -> str:
 async def _stay_on_default_network(call: Call, asked: ServiceSpec, stored: Service) -> list[str]:
     """Keep the default network when `docker service update --network-add` adds a first network. Returns warnings.
 
-    That command appends to the networks that it read, which do not include a default network that nobody asked for.
-    Other clients send the whole list that they want. The networks `host` and `none` exclude all others.
+    That command appends to the list that it read, and an implicitly added default network is hidden from that list.
+    Other clients send the complete list that they want. The networks `host` and `none` exclude all others.
     """
     if not asked.task.networks or not call.request.headers.get("User-Agent", "").startswith("Docker-Client/"):
         return []
@@ -103,7 +103,7 @@ def _shown(service: Service, default_network: str, *, defaults: bool) -> origina
 
 
 async def create(call: Call) -> web.StreamResponse:
-    """A new service."""
+    """Create a service."""
     given = await call.body()
     spec = requests.service_spec(given)
     warnings = [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
@@ -134,7 +134,7 @@ async def update(call: Call) -> web.StreamResponse:
         requests.set_apparmor(container, request.spec.task.container)
         requests.replace_network_check(container, request.spec.task.container)
         if call.version < (1, 44) and not container.part("Privileges").has("NoNewPrivileges"):
-            # These clients do not know the field, and would drop the protection.
+            # Clients older than API 1.44 do not know NoNewPrivileges, and would otherwise clear it.
             request.spec.task.container.no_new_privileges = stored.service.spec.task.container.no_new_privileges
         request.as_given = original_spec.remember(given)
         if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
@@ -147,12 +147,12 @@ async def update(call: Call) -> web.StreamResponse:
 
 
 async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) -> list[str]:
-    """Give `asked` the routes of its labels for Traefik, if those have changed. Returns warnings."""
+    """Derive the routes of `asked` from its Traefik labels, if the labels have changed. Returns warnings."""
     if traefik.traefik_labels(asked) == traefik.traefik_labels(stored):
         return []
     services = (await call.backend.control.ListServices(ListServicesRequest())).services
     warnings = traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
-    # A leader of an earlier release would accept routers, which then answer 403.
+    # Check the feature level here: a leader of an earlier release would accept routers, which would then answer 403.
     cluster = (await call.backend.control.GetCluster(GetClusterRequest())).cluster
     if not features.supports(cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(asked)):
         raise FailedPrecondition(features.refusal(cluster, features.ROUTERS, what))

@@ -45,9 +45,9 @@ from flota.v1.objects_pb2 import Network, Task
 from flota.v1.platforms import normal_architecture
 from flota.v1.types_pb2 import NetworkAttachmentConfig
 
-# Answered with 403, as by Docker.
+# Errors that get the status 403, as in Docker.
 _FORBIDDEN = re.compile("already exists in network|Address already in use|not manually attachable")
-# Docker's command line turns the second words into the exit statuses 127 and 126.
+# flota's error → the text that Docker's CLI maps to exit status 127 or 126.
 _PROGRAM_ERRORS = (
     (re.compile("the program to run, .* not in the image"), "executable file not found in $PATH"),
     (re.compile("the program to run, .* is not (a file|executable)"), "permission denied"),
@@ -55,7 +55,7 @@ _PROGRAM_ERRORS = (
 
 
 async def create(call: Call) -> web.StreamResponse:
-    """Create a container without starting it. The image must be on this machine: on a 404 clients pull it."""
+    """Create a container without starting it. If the image is missing, return 404 so that clients pull it."""
     given = await call.body()
     if not given.text("Image"):
         raise InvalidArgument("Config cannot be empty in order to create a container: Image is needed")
@@ -73,7 +73,7 @@ async def create(call: Call) -> web.StreamResponse:
             other = (await _lender(call, name.removeprefix(SHARED))).task
             network.target = SHARED + other.id
             hostname = other.spec.container.hostname
-            # A template is filled in for that container only.
+            # A hostname template is expanded only for its own container, so it cannot be copied.
             is_text = hostname and "{{" not in hostname
             wanted.task.spec.container.hostname = hostname if is_text else container.container_id(other)[:12]
             continue
@@ -92,9 +92,9 @@ async def create(call: Call) -> web.StreamResponse:
 
 
 async def _lender(call: Call, name: str) -> container.Local:
-    """A container whose volumes, network or address are asked for.
+    """Find the container whose volumes, namespace or address the new container refers to.
 
-    Raises 400 when there is none: on a 404 clients would pull the image.
+    Raises 400 if it does not exist, because a 404 would make clients pull the image.
     """
     try:
         return await local_containers.find(call, name)
@@ -103,7 +103,7 @@ async def _lender(call: Call, name: str) -> container.Local:
 
 
 def _check_platform(name: str, image: dict[str, Any], wanted: str) -> None:
-    """Raises 404 for another platform: clients then pull that one."""
+    """Raise 404 if the image is not for the `wanted` platform. Clients then pull the image for that platform."""
     os_name, _, architecture = wanted.partition("/")
     architecture = normal_architecture(architecture.partition("/")[0])
     own = image.get("os") or "linux", normal_architecture(image.get("architecture") or "")
@@ -116,7 +116,7 @@ def _check_platform(name: str, image: dict[str, Any], wanted: str) -> None:
 
 
 async def _link(call: Call, text: str, wanted: PlainContainer) -> None:
-    """One of HostConfig.Links: a legacy link on the network `bridge`, elsewhere a name in DNS."""
+    """Apply one entry of HostConfig.Links: a legacy link on the network `bridge`, a DNS alias on other networks."""
     name, alias = parse_link(text)
     first = wanted.task.spec.networks[0]
     if first.target in (HOST, NONE):
@@ -160,9 +160,9 @@ async def resolve(call: Call, wanted: NetworkAttachmentConfig) -> None:
 
 
 async def _network(call: Call, wanted: str) -> Network | None:
-    """The network of that id, name or beginning of an id: this machine's, or on managers the swarm's.
+    """Find a network by id, name or id prefix: first among local networks, then (on a manager) among swarm networks.
 
-    Raises InvalidArgument (several match), and the managers' error when they cannot answer.
+    Raises InvalidArgument if several match, and AioRpcError if the managers cannot answer.
     """
     if (local := await local_containers.bridge(call, wanted)) is not None:
         return local
@@ -183,7 +183,7 @@ async def _is_worker(call: Call) -> bool:
 
 
 async def start(call: Call) -> web.StreamResponse:
-    """Start it."""
+    """Start a standalone container."""
     if call.query("checkpoint"):
         raise Unsupported("--checkpoint is not supported: a container starts anew")
     plain = await local_containers.find_plain(call, "start")
@@ -201,7 +201,7 @@ async def start(call: Call) -> web.StreamResponse:
 
 
 async def restart(call: Call) -> web.StreamResponse:
-    """Stop it if it runs, and start it again."""
+    """Stop a standalone container if it is running, then start it."""
     plain = await local_containers.find_plain(call, "restart")
     request = stop_request(call, plain.task.id)
     request.restart = True
@@ -210,7 +210,7 @@ async def restart(call: Call) -> web.StreamResponse:
 
 
 async def rename(call: Call) -> web.StreamResponse:
-    """Rename it."""
+    """Rename a standalone container."""
     plain = await local_containers.find_plain(call, "rename")
     name = call.query("name").removeprefix("/")
     await call.backend.containers.RenameContainer(RenameContainerRequest(id=plain.task.id, name=name))
@@ -218,7 +218,7 @@ async def rename(call: Call) -> web.StreamResponse:
 
 
 async def update(call: Call) -> web.StreamResponse:
-    """Change its limits and restart policy; omitted fields keep their values."""
+    """Update a container's limits and restart policy. Omitted fields keep their values."""
     plain = await local_containers.find_plain(call, "update")
     await call.backend.containers.UpdateContainer(update_of(plain, await call.body()))
     return answer({"Warnings": []})
@@ -234,7 +234,7 @@ async def unlink(call: Call) -> web.StreamResponse:
 
 
 async def connect(call: Call) -> web.StreamResponse:
-    """Connect it to a network: at once if it runs, else at its next start."""
+    """Connect a container to a network: at once if the container is running, otherwise at its next start."""
     given = await call.body()
     local = await _to_be_wired(call, given.text("Container"))
     endpoint, name = given.part("EndpointConfig"), call.name()
@@ -256,7 +256,7 @@ async def connect(call: Call) -> web.StreamResponse:
 
 
 async def disconnect(call: Call) -> web.StreamResponse:
-    """Disconnect it from a network: at once if it runs, else at its next start."""
+    """Disconnect a container from a network: at once if the container is running, otherwise at its next start."""
     given = await call.body()
     local = await _to_be_wired(call, given.text("Container"))
     network = await _network(call, call.name())
@@ -299,7 +299,7 @@ async def prune(call: Call) -> web.StreamResponse:
 
 
 async def _removed(call: Call, plain: PlainContainer | None) -> str:
-    """Remove it and return its id; empty if it was already removed, or has been started."""
+    """Remove a container and return its id. Return "" if it was removed or started in the meantime."""
     assert plain is not None
     try:
         await call.backend.containers.RemoveContainer(RemoveContainerRequest(id=plain.task.id))

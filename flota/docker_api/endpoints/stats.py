@@ -24,9 +24,9 @@ _INTERVAL = 1
 
 
 async def stats(call: Call) -> web.StreamResponse:
-    """Resource usage every second; with stream=false once. one-shot skips the previous sample.
+    """Stream resource usage every second, or send it once with stream=false. `one-shot` omits the previous sample.
 
-    Of a container that does not run all numbers are 0, as in Docker.
+    As in Docker, all numbers are 0 for a container that is not running.
     """
     local = await local_containers.find(call, call.name())
     id = container.container_id(local.task)
@@ -43,7 +43,7 @@ async def stats(call: Call) -> web.StreamResponse:
     try:
         async for told in rounds:
             if not told.tasks:
-                # It has ended meanwhile.
+                # The container has exited in the meantime.
                 break
             if once or before is not None:
                 return answer(shape(told.tasks[0], before, id))
@@ -54,7 +54,7 @@ async def stats(call: Call) -> web.StreamResponse:
 
 
 async def _stream(call: Call, out: Streaming, id: str, idle: dict[str, Any]) -> None:
-    """Until the container is removed."""
+    """Stream samples until the container is removed."""
     before: TaskStats | None = None
     while True:
         try:
@@ -74,7 +74,7 @@ async def _stream(call: Call, out: Streaming, id: str, idle: dict[str, Any]) -> 
                 await out.line(shape(told.tasks[0], before, id))
                 before = told.tasks[0]
         except grpc.aio.AioRpcError as error:
-            # It has ended meanwhile.
+            # These codes mean that the container has exited in the meantime.
             if error.code() not in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND):
                 raise
         finally:
@@ -87,7 +87,7 @@ def _rounds(call: Call, task_id: str, *, stream: bool) -> Any:
 
 
 def shape(now: TaskStats, before: TaskStats | None, id: str) -> dict[str, Any]:
-    """One sample, with the processor time of the previous one: clients compute the percentage from both."""
+    """Format a sample. It includes the previous sample's CPU time, from which clients compute the percentage."""
     return {
         "name": f"/{now.name}",
         "id": id,

@@ -53,7 +53,8 @@ async def init(call: Call) -> web.StreamResponse:
 async def join(call: Call) -> web.StreamResponse:
     """Join a cluster."""
     given = await call.body()
-    # Docker's client always sends its default, which must not open a member that listens on one address.
+    # Ignore the default that Docker's client always sends. It must not make a node that listens on one address listen
+    # on all addresses.
     listen = "" if given.text("ListenAddr") == "0.0.0.0:2377" else given.text("ListenAddr")
     await call.backend.local.Join(
         JoinRequest(
@@ -94,7 +95,7 @@ async def update(call: Call) -> web.StreamResponse:
 
 
 async def unlock_key(call: Call) -> web.StreamResponse:
-    """The key that unlocks managers after a restart, with autolock; empty without."""
+    """Return the key that unlocks a restarted manager. The key is empty if autolock is off."""
     return answer({"UnlockKey": (await call.backend.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key})
 
 

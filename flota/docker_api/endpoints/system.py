@@ -26,7 +26,7 @@ from flota.v1.local_pb2 import (
     ListVolumesRequest,
 )
 
-# Without a leader, a manager still answers with its own data.
+# Timeout in seconds for cluster queries, so that a manager without a leader still returns its local data.
 _CLUSTER_LIMIT = 3.0
 # The kinds of disk usage, by their names in /system/df.
 _OBJECTS = ("container", "image", "volume", "build-cache")
@@ -41,7 +41,8 @@ async def ping(call: Call) -> web.StreamResponse:
     info = await call.backend.local.Info(InfoRequest())
     headers = {"Swarm": machine.swarm_header(info), "Cache-Control": "no-cache, no-store, must-revalidate"}
     headers["Pragma"] = "no-cache"
-    # The classic builder for Docker 20.10, which has both; newer clients take BuildKit's protocol if they have buildx.
+    # Docker 20.10 supports both builders, and this header selects the classic one. Newer clients use BuildKit's
+    # protocol if they have buildx.
     headers["Builder-Version"] = "1"
     body = b"" if call.request.method == "HEAD" else b"OK"
     return web.Response(body=body, headers=headers, content_type="text/plain", charset="utf-8")
@@ -54,7 +55,7 @@ async def version(call: Call) -> web.StreamResponse:
 
 
 async def info(call: Call) -> web.StreamResponse:
-    """This machine, and the cluster as far as it knows it."""
+    """Return information about this machine and, if available, its cluster."""
     told = await call.backend.local.Info(InfoRequest())
     swarm = machine.swarm_of(told)
     if machine.is_manager(told):
@@ -86,7 +87,7 @@ async def auth(call: Call) -> web.StreamResponse:
 
 
 async def usage(call: Call) -> web.StreamResponse:
-    """Disk usage of this machine; only of the kinds in `type`, if given."""
+    """Return this machine's disk usage, limited to the object kinds in `type` if given."""
     wanted = set(call.parameters.getall("type", _OBJECTS))
     if unknown := wanted - set(_OBJECTS):
         raise InvalidArgument.of("type", min(unknown), f"one of {', '.join(_OBJECTS)} is needed")
@@ -109,7 +110,7 @@ async def usage(call: Call) -> web.StreamResponse:
     if "build-cache" in wanted:
         shown["BuildCache"] = build.cached(await agent.GetBuildCache(GetBuildCacheRequest()))
         shown["BuilderSize"] = sum(one["Size"] for one in shown["BuildCache"])
-    # Newer clients read the first form, older ones the second.
+    # Older clients read the fields in `shown`. Newer clients read the fields that `disk_usage.usage` adds.
     return answer(shown | disk_usage.usage(shown, verbose=call.flag("verbose")))
 
 

@@ -26,7 +26,7 @@ _STATES = ("running", "shutdown", "accepted", "ready", "complete", "remove")
 
 
 async def ls(call: Call) -> web.StreamResponse:
-    """All tasks that fulfil the filters."""
+    """List the tasks that match the filters."""
     wanted = call.filters(selection.TASKS)
     wanted.one_of("desired-state", _STATES)
     control = call.backend.control

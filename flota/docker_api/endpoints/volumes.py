@@ -28,7 +28,7 @@ async def _all(call: Call) -> list[Volume]:
 
 
 async def ls(call: Call) -> web.StreamResponse:
-    """All volumes that fulfil the filters."""
+    """List the volumes that match the filters."""
     wanted = call.filters(selection.VOLUMES)
     volumes = [
         shapes.shown(volume) for volume in selection.select(selection.VOLUMES, wanted, await _all(call), Volume())
@@ -60,7 +60,7 @@ async def remove(call: Call) -> web.StreamResponse:
         await call.backend.agent.RemoveVolume(RemoveVolumeRequest(name=call.name(), force=call.flag("force")))
     except grpc.aio.AioRpcError as error:
         if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
-            # In use: Docker's clients know it by its status.
+            # The volume is in use. Docker's clients recognise this by the status 409.
             raise HttpFailure(409, f"remove {call.name()}: volume is in use: {failure_of(error)}") from None
         raise
     return nothing(204)

@@ -1,1 +1,1 @@
-"""Docker's API as JSON ↔ flota's messages: plain functions, no I/O. Also what `flota … inspect` prints."""
+"""Converts between the JSON of Docker's API and flota's messages, without I/O. Also used by `flota … inspect`."""

@@ -16,11 +16,12 @@ from flota.v1.local_pb2 import BuildImageRequest, GetBuildCacheResponse, Image
 # The id of the build cache, which is listed as one entry.
 CACHE = "flota"
 CACHE_DESCRIPTION = "steps of former builds"
-# buildx replaces `host-gateway` with an address that it is told. This one is no host's (RFC 7600), and is changed back.
+# buildx replaces `host-gateway` with an address that the builder advertises. flota advertises this dummy address (RFC
+# 7600) and converts it back to `host-gateway`.
 HOST_GATEWAY = "192.0.0.8"
-# The value of `remote` when the client gives the context over its session.
+# The value of `remote` when the client serves the context over its session.
 OF_SESSION = "client-session"
-# Its value when another request has it.
+# The value of `remote` when the client uploads the context in a separate request.
 _UPLOAD = "upload-request"
 _NOTHING = ("", "0", "null", "[]", "{}")
 # Unsupported parameters → values that change nothing. Clients send every parameter.
@@ -43,7 +44,7 @@ _WHY = {
 def options(
     query: Mapping[str, str], names: Sequence[str], registries: str, hosts: Sequence[str] = ()
 ) -> BuildImageRequest.Options:
-    """From the request's query, all its `t` and `extrahosts`, and its header X-Registry-Config.
+    """Parse the build options from the query, its repeated `t` and `extrahosts`, and the X-Registry-Config header.
 
     Raises InvalidArgument, Unsupported.
     """
@@ -56,7 +57,7 @@ def options(
     return BuildImageRequest.Options(
         references=[name for name in names if name],
         dockerfile=query.get("dockerfile", ""),
-        # null: the client has no value for this build argument.
+        # A build argument with the value null is unset on the client, and is skipped.
         arguments=_texts("buildargs", query.get("buildargs", "")),
         labels=_texts("labels", query.get("labels", "")),
         target=query.get("target", ""),
@@ -72,7 +73,7 @@ def options(
 
 
 def unused(query: Mapping[str, str]) -> str:
-    """A line about what the client asked for and this builder does not need; usually empty."""
+    """Return a notice if the client requested --cache-from, which this builder ignores; otherwise ""."""
     if query.get("cachefrom", "").strip() in _NOTHING:
         return ""
     return "--cache-from is not used: this node has a build cache of its own\n"
@@ -83,9 +84,9 @@ def _flag(query: Mapping[str, str], name: str) -> bool:
 
 
 def may_go(cache: GetBuildCacheResponse, *, reserved: int = 0, most: int = 0, free: int = 0) -> bool:
-    """Whether a prune that leaves a cache of `reserved` or `most` bytes removes this one, which goes as a whole.
+    """Whether a prune should remove the cache: it is removed as a whole if larger than both `reserved` and `most`.
 
-    Raises Unsupported for `free`: bytes of the disk that must be free afterwards.
+    Raises Unsupported if `free` (the disk space that must be free afterwards) is set. All sizes are in bytes.
     """
     if free:
         raise Unsupported("--min-free-space is not supported: the cache is removed as a whole")
@@ -156,7 +157,7 @@ def _object(name: str, text: str | bytes) -> Fields:
 
 
 def _credentials(registries: str) -> Iterator[tuple[str, str]]:
-    """Registry → its credentials as X-Registry-Auth has them."""
+    """Yield (registry, credentials in X-Registry-Auth format) for each entry of an X-Registry-Config header."""
     try:
         decoded = base64.b64decode(registries.translate(str.maketrans("-_", "+/")) + "==")
     except ValueError:

@@ -1,4 +1,4 @@
-"""A container of this machine, a task's or a standalone one, as Docker's API lists it. Pure."""
+"""Formats a local container, a task's or a standalone one, for Docker's container list. Pure."""
 
 from __future__ import annotations
 
@@ -29,26 +29,26 @@ _CHECKED = {
 
 
 class Local(NamedTuple):
-    """A container of this machine. `plain` describes a standalone one."""
+    """A container on this machine. `plain` is set if it is a standalone container."""
 
     task: Task
     plain: PlainContainer | None = None
-    # sha256:… of its image's configuration, and its log file; empty when unknown.
+    # The image id (sha256:…) and the path of the log file. Each is empty if unknown.
     image_id: str = ""
     log_path: str = ""
     # None without a health check.
     health: ContainerHealth | None = None
     paused: bool = False
-    # PORT/PROTOCOL that its image or its creator exposes.
+    # The ports (PORT/PROTOCOL) that the image or the create request exposes.
     exposed: tuple[str, ...] = ()
-    # Its program with arguments, the image's if the spec has none.
+    # The command and its arguments. They come from the image if the spec has none.
     program: tuple[str, ...] = ()
-    # What its image is called; its id when the name in the spec has moved to another image.
+    # The image's name, or its id if the name in the spec now refers to another image.
     image_name: str = ""
 
 
 def container_id(task: Task) -> str:
-    """The container's id."""
+    """Return the container id that Docker's clients see for a task."""
     return ids.container_id(task.id)
 
 
@@ -70,7 +70,7 @@ def exists(task: Task) -> bool:
 
 
 def health(local: Local) -> str:
-    """healthy, unhealthy, starting or none. A stopped one is unhealthy, as in Docker."""
+    """Return healthy, unhealthy, starting or none. As in Docker, a stopped container is unhealthy."""
     if local.health is None:
         return "none"
     if is_terminal(local.task):
@@ -79,9 +79,9 @@ def health(local: Local) -> str:
 
 
 def program(task: Task, image: Mapping[str, Any]) -> tuple[Any, Any]:
-    """Entrypoint and command: the spec's, else those of `image`, the process settings of its image's configuration.
+    """Return the entrypoint and command from the spec, falling back to `image` (the image's `config` section).
 
-    With an entrypoint in the spec the image's command is ignored.
+    If the spec has an entrypoint, the image's command is ignored.
     """
     spec = task.spec.container
     command = list(spec.args) or (None if spec.command else image.get("Cmd"))
@@ -89,7 +89,7 @@ def program(task: Task, image: Mapping[str, Any]) -> tuple[Any, Any]:
 
 
 def listed(local: Local, networks: Mapping[str, Network], now: float) -> Json:
-    """One of GET /containers/json; `now` is in Unix seconds."""
+    """Return one entry of GET /containers/json. `now` is in Unix seconds."""
     task, plain = local.task, local.plain
     since = task.status.timestamp.seconds
     state = status(local)
@@ -132,7 +132,7 @@ def _duration(seconds: float) -> str:
 
 
 def only_exposed(local: Local) -> list[str]:
-    """Exposed ports that are not published, while it runs in its own network namespace."""
+    """Return the exposed but unpublished ports. Empty unless the container runs in its own network namespace."""
     mode = network_mode(local.task)
     if status(local) not in ("running", "paused") or mode == HOST or mode.startswith(SHARED):
         return []
@@ -142,7 +142,7 @@ def only_exposed(local: Local) -> list[str]:
 
 
 def ports(local: Local) -> list[Json]:
-    """Ports published on this machine only (those of the routing mesh belong to the service), and exposed ones."""
+    """Return the container's host-published and exposed ports. Routing mesh ports belong to the service instead."""
     exposed = (port.partition("/") for port in only_exposed(local))
     return _published(local.task) + [{"PrivatePort": int(number), "Type": kind or "tcp"} for number, _, kind in exposed]
 
@@ -160,7 +160,7 @@ def _published(task: Task) -> list[Json]:
 
 
 def mounts(task: Task, places: Mapping[str, str] | None = None) -> list[Json]:
-    """Its mounts. `places` are the directories of volumes on this machine."""
+    """Return the task's mounts. `places` maps volume names to their directories on this machine."""
     directories = places or {}
     return [
         {
@@ -183,7 +183,7 @@ def _propagation(mount: Mount) -> str:
 
 
 def endpoints(task: Task, networks: Mapping[str, Network]) -> Json:
-    """Its endpoints, by network name."""
+    """Return the task's network endpoints by network name."""
     found = {}
     for each in task.networks:
         known = networks.get(each.network_id)
@@ -214,7 +214,7 @@ def endpoints(task: Task, networks: Mapping[str, Network]) -> Json:
 
 
 def log_attributes(task: Task) -> dict[str, str]:
-    """The labels and variables that its log options name (`labels=tier,env=TZ`), for `docker logs --details`."""
+    """Return the labels and variables named in the log options (`labels=tier,env=TZ`), for `docker logs --details`."""
     options = task.log_driver.options
     variables = dict(entry.split("=", 1) for entry in task.spec.container.env if "=" in entry)
     asked = (("labels", container_labels(task)), ("env", variables))
@@ -223,7 +223,7 @@ def log_attributes(task: Task) -> dict[str, str]:
 
 
 def _first(addresses: Iterable[str], version: int) -> str:
-    """The first address of an IP version, or nothing."""
+    """Return the first address of the given IP version, or ""."""
     return next((address for address in addresses if (":" in address) == (version == 6)), "")
 
 

@@ -28,9 +28,9 @@ Json = dict[str, Any]
 
 
 def inspected(local: Local, networks: Mapping[str, Network], image: Json, places: Mapping[str, str]) -> Json:
-    """GET /containers/{id}/json.
+    """Return the response of GET /containers/{id}/json.
 
-    `image` has the process settings of its image's configuration, `places` the directories of volumes on this machine.
+    `image` is the image's `config` section. `places` maps volume names to their directories on this machine.
     """
     task, plain = local.task, local.plain
     state = status(local)
@@ -73,9 +73,9 @@ def inspected(local: Local, networks: Mapping[str, Network], image: Json, places
 
 
 def with_links(shown: Json, local: Local, names: Mapping[str, str]) -> Json:
-    """`shown` with the legacy links that it has now; `names` are those of the node's containers, by id."""
+    """Add the container's current legacy links to `shown`. `names` maps local container ids to names."""
     plain, own = local.plain, task_name(local.task)
-    # Earlier releases made them lines of /etc/hosts, and kept only the request.
+    # Earlier releases stored links as /etc/hosts entries. For their containers, keep showing the requested links.
     if plain is not None and (
         plain.links or (network_mode(local.task) == BRIDGE and not plain.task.spec.container.hosts)
     ):
@@ -85,14 +85,14 @@ def with_links(shown: Json, local: Local, names: Mapping[str, str]) -> Json:
 
 
 def without_own_alias(shown: Json) -> Json:
-    """Since API 1.45 the container's short id is among its DNSNames only."""
+    """Remove the container's short id from its Aliases. Since API 1.45, the short id appears only in DNSNames."""
     for endpoint in shown["NetworkSettings"]["Networks"].values():
         endpoint["Aliases"] = [alias for alias in endpoint["Aliases"] if alias != shown["Id"][:12]] or None
     return shown
 
 
 def _on_bridge(endpoint: Json | None) -> Json:
-    """Its endpoint on the network `bridge` in the fields from before user-defined networks; scripts still read them."""
+    """Return the legacy top-level fields for the endpoint on the network `bridge`. Scripts still read them."""
     empty = {"IPAddress": "", "IPPrefixLen": 0, "Gateway": "", "MacAddress": "", "EndpointID": ""}
     empty |= {"IPv6Gateway": "", "GlobalIPv6Address": "", "GlobalIPv6PrefixLen": 0}
     return {name: endpoint[name] if endpoint is not None else value for name, value in empty.items()}
@@ -110,7 +110,7 @@ def _state(local: Local, state: str) -> Json:
         "Dead": False,
         "Pid": seen.container.pid if state in ("running", "paused") else 0,
         "ExitCode": seen.container.exit_code,
-        # Why it could not run; how it ended says the exit status.
+        # Set only if the container failed to start. Otherwise ExitCode describes how it ended.
         "Error": "" if seen.HasField("container") else seen.error,
         "StartedAt": time_of(seen.container, "started_at"),
         "FinishedAt": time_of(seen, "timestamp") if state == "exited" else NEVER,
@@ -135,14 +135,14 @@ def _state(local: Local, state: str) -> Json:
 
 
 def _as_asked(local: Local, image: Json) -> Json:
-    """Config; the ports and volumes of the request are added to the image's."""
+    """Return Config with the values of the create request. Requested ports and volumes are merged with the image's."""
     config, asked = _config(local.task, image), config_as_asked(local.plain)
     both = {name: (config[name] or {}) | asked[name] for name in ("ExposedPorts", "Volumes") if name in asked}
     return config | asked | both
 
 
 def _config(task: Task, image: Json) -> Json:
-    """The process: the spec's settings, else the image's."""
+    """Return Config from the task's spec, falling back to the image's settings."""
     spec = task.spec.container
     entrypoint, command = program(task, image)
     check = (image.get("Healthcheck") or {}) | to_json(spec.healthcheck)
@@ -181,7 +181,7 @@ def image_config(local: Local, image: Json) -> Json:
 
 
 def environment(image: Iterable[str], spec: Iterable[str]) -> list[str]:
-    """The spec's variables, then the image's others: Docker's order."""
+    """Merge environment variables in Docker's order: first the spec's, then the image's remaining ones."""
     own = list(spec)
     names = {entry.partition("=")[0] for entry in own}
     return own + [entry for entry in image if entry.partition("=")[0] not in names]

@@ -1,4 +1,4 @@
-"""ContainerSpec as Docker's clients send it → flota's."""
+"""Validates and converts parts of the ContainerSpec that Docker's clients send."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _PRIVILEGES = {
     "Seccomp": ("Mode", "Profile"),
     "AppArmor": ("Mode",),
 }
-# Supported, or without effect: SELinux confines no container here.
+# Privilege settings that are accepted. Disabling SELinux has no effect, since flota applies no SELinux labels.
 _SAID = (("Seccomp", "unconfined"), ("AppArmor", "disabled"), ("SELinuxContext", True))
 
 
@@ -39,7 +39,7 @@ def refuse_unsupported(given: Fields) -> None:
 
 
 def health_config(given: Fields) -> types.HealthConfig:
-    """A health check; zeros stand for the defaults."""
+    """Parse a health check. Zero values mean the defaults."""
     config = types.HealthConfig()
     from_json(given, config)
     return config

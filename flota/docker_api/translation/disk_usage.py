@@ -1,6 +1,7 @@
-"""GET /system/df in the format since API 1.52: totals for each kind of object, single objects only on request. Pure.
+"""GET /system/df in the format of API 1.52 and later: totals per kind, with individual objects on request. Pure.
 
-Computed as Docker's client does from the older lists, so that `docker system df` shows the same with both.
+The totals are computed as Docker's client computes them from the older format, so `docker system df` prints the same
+for both formats.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ class _Sums(NamedTuple):
 
 
 def usage(lists: Json, *, verbose: bool) -> Json:
-    """`lists` are the requested ones, in the format before 1.52."""
+    """Convert `lists`, the requested object lists in the format before API 1.52."""
     shown = {}
     for old, new, count in _KINDS:
         if old in lists:
@@ -37,7 +38,7 @@ def usage(lists: Json, *, verbose: bool) -> Json:
 def _images(items: Sequence[Json], lists: Json) -> _Sums:
     unused = [image["Size"] - max(0, image["SharedSize"]) for image in items if not image["Containers"]]
     size = lists["LayersSize"]
-    # Shared layers are counted once in the total, so limit the reclaimable size to it.
+    # The total counts shared layers only once, so cap the reclaimable size at the total.
     return _Sums(len(items) - len(unused), size, min(size, sum(unused)))
 
 

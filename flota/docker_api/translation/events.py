@@ -41,7 +41,7 @@ class Event:
     scope: str = "swarm"
 
     def shape(self, nanoseconds: int) -> dict[str, Any]:
-        """As JSON, with its time."""
+        """Return the event as JSON, with the given timestamp."""
         shape: dict[str, Any] = {
             "Type": self.type,
             "Action": self.action,
@@ -73,7 +73,7 @@ def events_of(message: WatchMessage) -> Iterator[Event]:
         changed = _node_changes(old, thing) if kind == "node" else {}
         changed |= _service_changes(old, thing) if kind == "service" else {}
         if not changed and thing.spec == old.spec:
-            # Changes without an event in Docker, such as assigned addresses or a renewed certificate.
+            # Docker has no event for other changes, such as assigned addresses or a renewed certificate.
             return
         attributes |= changed
     if kind == "network":

@@ -1,5 +1,7 @@
-"""Reads a JSON object by the rules of Go's encoding/json: null counts as absent, names ignore case, unknown fields are
-ignored. A wrong type is refused with the field's path, its value and what is needed.
+"""Reads JSON objects by the rules of Go's encoding/json.
+
+null counts as absent, names are case-insensitive, and unknown fields are ignored. The error for a wrong type states the
+field's path, its value and the expected type.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ PORTS = range(1 << 16)
 
 
 def parse_json(text: str | bytes) -> Any:
-    """A client's JSON. Raises ValueError, for too many nested levels too."""
+    """Parse a client's JSON. Raises ValueError, also if the nesting is too deep."""
     try:
         return json.loads(text)
     except RecursionError:
@@ -32,7 +34,7 @@ def parse_json(text: str | bytes) -> Any:
 
 
 class Fields:
-    """One JSON object. Every reader raises InvalidArgument."""
+    """A JSON object with typed accessors. Each accessor raises InvalidArgument for a wrong type."""
 
     def __init__(self, value: Any, path: str = "") -> None:
         if value is None:
@@ -116,7 +118,7 @@ class Fields:
         return float(value)
 
     def duration(self, name: str) -> Duration | None:
-        """Nanoseconds as a message; None when absent."""
+        """A number of nanoseconds as a Duration; None when absent."""
         return duration_message(self.number(name)) if self.has(name) else None
 
     def items(self, name: str) -> list[Any]:
@@ -141,7 +143,7 @@ class Fields:
         return values
 
     def part(self, name: str) -> Fields:
-        """An object within; empty when absent."""
+        """A nested object; empty when absent."""
         return Fields(self.raw(name), self.at(name))
 
     def parts(self, name: str) -> list[Fields]:
@@ -149,11 +151,11 @@ class Fields:
         return [Fields(value, f"{self.at(name)}[{index}]") for index, value in enumerate(self.items(name))]
 
     def choice(self, name: str, enum: Any) -> Any:
-        """The number of an enum's value by Docker's word for it; 0 when absent or empty."""
+        """Map the field's string, in Docker's spelling, to a value of the protobuf `enum`; 0 when absent or empty."""
         return self.one_of(name, words(enum))
 
     def one_of(self, name: str, choices: Mapping[str, int]) -> int:
-        """The value of a word; 0 when absent or empty."""
+        """Map the field's string to its value in `choices`; 0 when absent or empty."""
         text = self.text(name)
         if not text:
             return 0

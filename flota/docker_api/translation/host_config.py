@@ -1,7 +1,7 @@
-"""HostConfig in the format of `docker inspect`: every field, as requested and with later updates. Pure.
+"""HostConfig in the format of `docker inspect`: every field, as requested and with later updates applied. Pure.
 
-Tools compare it with the desired values (Ansible, watchtower, dashboards that recreate a container), so a missing field
-counts as a difference.
+Tools (Ansible, watchtower, dashboards that recreate a container) compare HostConfig with their desired values, and
+treat a missing field as a difference.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _USUAL: Mapping[str, Any] = {
     "UTSMode": "",
     "UsernsMode": "",
     "ShmSize": _SHM_BYTES,
-    # Docker's name for the default runtime, whichever program that is.
+    # Docker's name for the default runtime, regardless of the runtime actually used.
     "Runtime": "runc",
     "Isolation": "",
     "CpuShares": 0,
@@ -95,7 +95,7 @@ _USUAL: Mapping[str, Any] = {
     "MaskedPaths": [*MASKED],
     "ReadonlyPaths": [*READ_ONLY],
 }
-# Shown as requested: flota stores them in another form, or with less detail.
+# Fields that are shown exactly as requested, because flota stores them in another form or with less detail.
 _AS_ASKED: Mapping[str, type] = {
     "NetworkMode": str,
     "PortBindings": dict,
@@ -158,14 +158,14 @@ def asked_to_remember(given: Fields, host: Fields, bare: Sequence[str] | None = 
 
 
 def asked_after_update(plain: PlainContainer, changed: Mapping[str, int]) -> tuple[bytes, Fields]:
-    """What is remembered once these fields of HostConfig have changed, and that HostConfig."""
+    """Apply `changed` to the stored request's HostConfig. Return the serialized request and the new HostConfig."""
     host = _asked(plain, "HostConfig") | dict(changed)
     kept = {"Config": config_as_asked(plain), "HostConfig": host}
     return json.dumps(kept, separators=(",", ":")).encode(), Fields(host)
 
 
 def _kept(given: Fields, names: Mapping[str, type]) -> Json:
-    """The fields that have a value, of the type that clients expect."""
+    """Return the fields among `names` that are non-empty and have the type that clients expect."""
     return {name: value for name, kind in names.items() if (value := given.raw(name)) and type(value) is kind}
 
 
@@ -179,7 +179,7 @@ def config_as_asked(plain: PlainContainer | None) -> Json:
 
 
 def with_image(local: Local, image: Mapping[str, Any]) -> Local:
-    """The container with what its image adds. `image` has the process settings of the image's configuration."""
+    """Return the container with its image's ports and command filled in. `image` is the image's `config` section."""
     asked = config_as_asked(local.plain).get("ExposedPorts") or ()
     entrypoint, command = program(local.task, image)
     return local._replace(
@@ -194,7 +194,8 @@ def host_config(task: Task, plain: PlainContainer | None) -> Json:
     limits = resources.limits
     shown = dict(_USUAL) | _by_its_spec(task)
     if plain is not None and plain.asked:
-        # The spec also has what came by Mounts, VolumesFrom, PublishAllPorts and Domainname.
+        # Do not derive these fields from the spec, which also contains the entries that came from Mounts, VolumesFrom,
+        # PublishAllPorts and Domainname.
         shown |= {name: _USUAL[name] for name in ("Binds", "PortBindings")}
         if "Domainname" in config_as_asked(plain):
             shown["Sysctls"] = {name: value for name, value in spec.sysctls.items() if name != DOMAIN} or None
@@ -202,7 +203,7 @@ def host_config(task: Task, plain: PlainContainer | None) -> Json:
     if spec.privileged:
         shown |= {"MaskedPaths": None, "ReadonlyPaths": None}
     if (mode := network_mode(task)).startswith(SHARED):
-        # As in Docker: by the other container's id, whatever it is called.
+        # As in Docker, refer to the other container by id, even if the request used its name.
         shown["NetworkMode"] = mode
     if plain is not None and plain.options.pid_namespace_of:
         shown["PidMode"] = SHARED + plain.options.pid_namespace_of
@@ -210,7 +211,7 @@ def host_config(task: Task, plain: PlainContainer | None) -> Json:
     return shown | {
         "RestartPolicy": _restart_policy(plain),
         "AutoRemove": plain is not None and plain.auto_remove,
-        # Shown as a quota if it was requested as one.
+        # 0 if the CPU limit was requested as CpuQuota, which is then shown instead.
         "NanoCpus": 0 if quota > 0 and quota * 10**9 // (period or 100_000) == limits.nano_cpus else limits.nano_cpus,
         "Memory": limits.memory_bytes,
         "MemorySwap": resources.memory_swap_bytes or 2 * limits.memory_bytes,
@@ -258,7 +259,7 @@ def _binds(mounts: Iterable[Mount]) -> list[str]:
 
 
 def port_map(given: Iterable[PortConfig], address: str = "") -> Json:
-    """Published ports, by container port. `address` stands for all addresses of the node."""
+    """Return the published ports by container port. `address` is the HostIp shown for a port bound to all addresses."""
     found: Json = {}
     for port in given:
         key = f"{port.target_port}/{word(PortConfig.Protocol.Name(port.protocol), 'PROTOCOL_')}"

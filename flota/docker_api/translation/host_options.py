@@ -18,7 +18,7 @@ THROTTLES = {
 
 
 def host_options(host: Fields) -> HostOptions:
-    """`pid_namespace_of` is the container as the request names it. Raises InvalidArgument."""
+    """Parse the options. The caller must resolve `pid_namespace_of` to a container id. Raises InvalidArgument."""
     options = HostOptions(
         device_rules=host.texts("DeviceCgroupRules"),
         host_cgroup_namespace=host.text("CgroupnsMode") == "host",

@@ -12,7 +12,8 @@ from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image
 
 Json = dict[str, Any]
-# Docker's command line shows an image without a name only if both lists are as its API version has them.
+# Since this API version, an untagged image has empty RepoTags and RepoDigests instead of `<none>` entries. Docker's CLI
+# lists the image only if the format matches its API version.
 _EMPTY_WHEN_NAMELESS = (1, 43)
 _LAYER = re.compile(r"([0-9a-f]{12}): (.+)")
 
@@ -26,7 +27,7 @@ def familiar(reference: str) -> str:
 
 
 def listed(image: Image, version: tuple[int, int]) -> Json:
-    """One of GET /images/json, as clients of this API version know images without a name."""
+    """Return one entry of GET /images/json. The format of an untagged image depends on the API `version`."""
     nameless = not image.references and not image.digests and version < _EMPTY_WHEN_NAMELESS
     return {
         "Id": image.id,
@@ -43,7 +44,7 @@ def listed(image: Image, version: tuple[int, int]) -> Json:
 
 
 def loaded(image: Image) -> list[str]:
-    """What `docker load` says of one."""
+    """Return the lines that `docker load` prints for an image."""
     return [f"Loaded image: {name}\n" for name in image.references] or [f"Loaded image ID: {image.id}\n"]
 
 
@@ -100,7 +101,7 @@ def _seconds(text: str) -> int:
 
 
 def matches(image: Image, patterns: Sequence[str]) -> bool:
-    """Whether one of its names fits one of the patterns (with * and ?), with or without its tag."""
+    """Whether any name of the image, with or without its tag, matches any of the glob patterns."""
     if not patterns:
         return True
     names = [name for reference in image.references for name in (reference, reference.rpartition(":")[0])]

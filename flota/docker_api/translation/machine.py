@@ -17,7 +17,7 @@ from flota.v1.local_pb2 import InfoResponse
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.types_pb2 import NodeRole
 
-# Go's words for processors, and the kernel's.
+# GOARCH value → the kernel's name for the architecture.
 _MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 _HUB = {"Name": "docker.io", "Mirrors": [], "Secure": True, "Official": True}
 _GO = {kernel: go for go, kernel in _MACHINES.items()}
@@ -55,7 +55,7 @@ def with_cluster(swarm: Json, cluster: Cluster, nodes: list[Node]) -> Json:
 
 
 def info_of(info: InfoResponse, swarm: Json, states: Sequence[str]) -> Json:
-    """GET /info; `states` are those of all containers."""
+    """Return the response of GET /info. `states` holds the status of each container."""
     description = info.description
     kernel = os.uname()
     release = _os_release()
@@ -136,7 +136,7 @@ def _os_release() -> dict[str, str]:
 
 
 def architecture_of(info: InfoResponse) -> str:
-    """This machine's processors, in Go's words."""
+    """Return the CPU architecture as a GOARCH value."""
     return _GO.get(info.description.platform.architecture, info.description.platform.architecture)
 
 

@@ -1,7 +1,8 @@
-"""Shows a service's spec as a Docker client gave it, so that tools which compare the two find no difference. Pure.
+"""Shows a service's spec as a Docker client sent it, so that tools that compare the two see no difference. Pure.
 
-A stored spec has its defaults written out, and lacks fields without effect. `remember` notes both for
-Service.as_given. `restore` never hides or replaces a value that counts, whoever has changed the service since.
+A stored spec has its defaults filled in, and omits fields that have no effect. `remember` records both kinds of
+difference for Service.as_given. `restore` reverts them, but never hides or replaces an effective value, even if another
+client has changed the service since.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _DEFAULTED = (
     *("UpdateConfig", "UpdateConfig.Monitor", "RollbackConfig", "RollbackConfig.Monitor"),
     *("TaskTemplate.RestartPolicy", "TaskTemplate.RestartPolicy.Delay", f"{_CONTAINER}.StopGracePeriod"),
 )
-# Values that flota accepts and does not store: of the container, and of each mount.
+# Values that flota accepts but does not store, for the container and for each mount.
 _OF_CONTAINER: dict[str, tuple[Any, ...]] = {
     "Isolation": ("default",),
     "Privileges.SELinuxContext.Disable": (True,),
@@ -35,12 +36,12 @@ _OF_MOUNT: dict[str, tuple[Any, ...]] = {
     "BindOptions.Propagation": ("rprivate",),
     "BindOptions.ReadOnlyForceRecursive": (True,),
 }
-# The profile that each mode stands for.
+# AppArmor mode → the profile name that flota stores.
 _APPARMOR = {"default": "", "disabled": "unconfined"}
 
 
 def remember(given: Fields) -> bytes:
-    """What the stored spec will not say about the request."""
+    """Serialize the details of the request that the stored spec will lose."""
     container = _part(given, _CONTAINER)
     mounts = {each.text("Target"): _unstored(each, _OF_MOUNT) for each in container.parts("Mounts")}
     notes = {
@@ -53,9 +54,10 @@ def remember(given: Fields) -> bytes:
 
 
 def restore(shown: Json, as_given: bytes, *, defaults: bool, default_network: str = "") -> None:
-    """Change `shown`, a spec in Docker's format. With `defaults` omitted fields keep theirs (`insertDefaults`).
+    """Edit `shown`, a spec in Docker's format, in place to match the original request.
 
-    `default_network` is the id of the network that services get which name none.
+    With `defaults` (the `insertDefaults` parameter), omitted fields keep their default values. `default_network` is the
+    id of the network that a service joins if it names none.
     """
     try:
         notes = Fields(json.loads(as_given or b"{}"))
@@ -63,7 +65,7 @@ def restore(shown: Json, as_given: bytes, *, defaults: bool, default_network: st
         container = _inner(shown, _CONTAINER)
         kept = [(each, mounts.part(each.get("Target", ""))) for each in container.get("Mounts", ())]
     except (ValueError, RecursionError, InvalidArgument):
-        # Any client of the managers may have written the notes.
+        # Ignore malformed notes: any client of the control API can write this field.
         return
     for path in () if defaults else (path for path in _DEFAULTED if path in omitted):
         parent, _, name = path.rpartition(".")

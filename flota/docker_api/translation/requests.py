@@ -34,7 +34,7 @@ def service_spec(given: Fields) -> specs.ServiceSpec:
     spec.task.container.SetInParent()
     set_apparmor(task.part("ContainerSpec"), spec.task.container)
     if not spec.task.networks:
-        # Old clients send them here.
+        # Old clients send Networks at the top level of the spec.
         for each in given.parts("Networks"):
             from_json(each, spec.task.networks.add())
     _mode(given.part("Mode"), spec)
@@ -42,14 +42,17 @@ def service_spec(given: Fields) -> specs.ServiceSpec:
 
 
 def replace_network_check(given: Fields, container: specs.ContainerSpec) -> None:
-    """A test, or NONE, replaces the HTTP or TCP check that was kept for a client that does not know it."""
+    """Clear the HTTP or TCP check if the request sets a test (or NONE) instead.
+
+    The stored check was carried over because Docker's clients do not know these fields.
+    """
     check, health = given.part("Healthcheck"), container.healthcheck
     if health.test and not (check.has("HTTP") or check.has("TCP")):
         health.http, health.tcp = "", 0
 
 
 def set_apparmor(given: Fields, container: specs.ContainerSpec) -> None:
-    """Docker's two modes; `default` also confines a service that was unconfined."""
+    """Apply Docker's AppArmor mode, `disabled` or `default`. `default` also re-confines an unconfined service."""
     mode = given.part("Privileges").part("AppArmor").text("Mode")
     if mode == "disabled":
         container.apparmor = "unconfined"

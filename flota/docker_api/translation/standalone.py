@@ -1,7 +1,7 @@
-"""POST /containers/create: a container as `docker run` asks for it → PlainContainer. Pure.
+"""Converts the body of POST /containers/create (`docker run`) to a PlainContainer. Pure.
 
-Settings of the image are filled in, as Docker does. Fields that flota lacks are ignored when their value changes
-nothing, and refused otherwise.
+The image's settings are filled in, as Docker does. An unsupported field is ignored if its value has no effect, and
+rejected otherwise.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ from flota.v1.types_pb2 import (
 _SECOND = 1_000_000_000
 _CPU_PERIOD = 100_000
 _LINKED_NAME = re.compile(r"[\w.-]+")
-# Any of these capabilities selects GPUs by files of the Container Device Interface.
+# Accepted device drivers. All of them select GPUs through Container Device Interface (CDI) files.
 _DEVICE_DRIVERS = ("", "nvidia", "amd", "cdi")
-# The kernel's limits.
+# The range of CPU shares that the kernel accepts.
 _SHARES = range(1 << 18 | 1)
 
 
 def plain_container(
     name: str, given: Fields, image: Mapping[str, Any], binding: str = "", lent: Lent = MappingProxyType({})
 ) -> PlainContainer:
-    """`image` is the `config` section of the image's configuration; ports without an address are published at
-    `binding`; `lent` has the mounts of the containers in `VolumesFrom`.
+    """Convert a create request. Raises InvalidArgument, Unsupported.
 
-    Raises InvalidArgument, Unsupported.
+    `image` is the image's `config` section. `binding` is the default host address for published ports. `lent` holds the
+    mounts of the containers in `VolumesFrom`.
     """
     host = given.part("HostConfig")
     unsupported.refuse_of_container(given, host)
@@ -96,7 +96,7 @@ def plain_container(
 
 
 def _check_shared_network(given: Fields, host: Fields) -> None:
-    """Refuse what belongs to the container whose network namespace is shared. Raises InvalidArgument."""
+    """Reject network options of a container that joins another one's network namespace. Raises InvalidArgument."""
     others = {
         "hostname and the network mode": given.text("Hostname"),
         "container type network can't be used with links": host.texts("Links"),
@@ -112,7 +112,7 @@ def _check_shared_network(given: Fields, host: Fields) -> None:
 
 
 def update_of(plain: PlainContainer, given: Fields) -> UpdateContainerRequest:
-    """POST /containers/{id}/update, for this container: fields that are 0 or absent keep their values.
+    """Convert the body of POST /containers/{id}/update. Fields that are 0 or absent keep their values.
 
     Raises InvalidArgument, Unsupported.
     """
@@ -229,7 +229,7 @@ def _program(given: Fields, image: Mapping[str, Any]) -> tuple[list[str], list[s
     theirs = list(image.get("Entrypoint") or ())
     if not given.has("Entrypoint"):
         return theirs, command
-    # The program takes the entrypoint's place, so that the image's entrypoint is not used.
+    # Store the command's first word as the entrypoint, so that the image's entrypoint is not used.
     return (command[:1], command[1:]) if theirs else ([], command)
 
 
@@ -240,7 +240,7 @@ def _entrypoint(given: Fields) -> list[str]:
 
 
 def _words(given: Fields, name: str) -> list[str]:
-    """A list of words, or a single one."""
+    """Read a field that is either a list of strings or a single string."""
     return [given.text(name)] if isinstance(given.raw(name), str) else given.texts(name)
 
 
@@ -287,7 +287,7 @@ def network_mode(given: Fields) -> str:
 
 
 def _endpoints(given: Fields, host: Fields) -> Iterator[tuple[str, Fields]]:
-    """The requested endpoints by network, that of the network mode first."""
+    """Yield (network, endpoint settings) for each requested network, starting with the one in NetworkMode."""
     mode = host.text("NetworkMode")
     if given.flag("NetworkDisabled"):
         mode = "none"
@@ -341,7 +341,7 @@ def attachment(network: str, endpoint: Fields) -> NetworkAttachmentConfig:
 def _ports(given: Fields, host: Fields, image: Mapping[str, Any], at: str) -> Iterable[PortConfig]:
     bindings = host.part("PortBindings")
     for port in bindings.names():
-        # As in Docker, a port without a binding gets any free one.
+        # As in Docker, a port without a binding is published on any free host port.
         for binding in bindings.parts(port) or [Fields({})]:
             yield _port(port, binding.text("HostPort"), _host_address(port, binding.text("HostIp") or at))
     if host.flag("PublishAllPorts"):

@@ -17,21 +17,21 @@ from flota.v1.volume_labels import ANONYMOUS
 _SHM = "/dev/shm"
 _UNITS = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _SIZE = re.compile(r"(\d+)([bkmg]?)", re.IGNORECASE | re.ASCII)
-# Options of mount(8) and tmpfs(5) that Docker accepts; those that are the default are left out.
+# tmpfs options (mount(8), tmpfs(5)) that Docker accepts. These are the defaults, and are not stored.
 _USUAL_TMPFS = ("rw", "noexec", "nosuid", "nodev", "defaults")
 _TMPFS_WORDS = (
     *("exec", "suid", "dev", "sync", "async", "dirsync", "atime", "noatime", "diratime", "nodiratime"),
     *("relatime", "norelatime", "strictatime", "nostrictatime"),
 )
 _NUMBER = re.compile(r"(?:uid|gid|nr_blocks)=\d+|nr_inodes=\d+[kmg]?|size=\d+%", re.IGNORECASE | re.ASCII)
-# How Docker Desktop shares files with its virtual machine; nothing on Linux.
+# Options for Docker Desktop's file sharing. They have no effect on Linux.
 _CONSISTENCY = ("consistent", "cached", "delegated")
-# Mounts of other containers, by the names that the request gives them.
+# The mounts of the `--volumes-from` containers, by the container name used in the request.
 Lent = Mapping[str, Iterable[Mount]]
 
 
 def mounts(given: Fields, host: Fields, image: Mapping[str, Any], lent: Lent) -> Iterable[Mount]:
-    """Includes the image's volumes: they are anonymous, as those of `-v /PATH`.
+    """Yield all mounts of the container. The image's volumes become anonymous volumes, as with `-v /PATH`.
 
     Raises InvalidArgument, Unsupported.
     """
@@ -79,7 +79,7 @@ def _from_others(host: Fields, lent: Lent) -> Iterable[Mount]:
     for name, mode in lenders(host):
         for theirs in lent[name]:
             if theirs.type == Mount.TYPE_TMPFS:
-                # In memory, and the other container's own.
+                # A tmpfs is private to its container.
                 continue
             if theirs.type == Mount.TYPE_VOLUME and not theirs.source:
                 raise Unsupported(
@@ -87,13 +87,13 @@ def _from_others(host: Fields, lent: Lent) -> Iterable[Mount]:
                 )
             mount = copy.deepcopy(theirs)
             mount.read_only = theirs.read_only or "ro" in mode.split(",")
-            # It belongs to the other container, and is not removed with this one.
+            # The volume belongs to the other container, and must not be removed with this one.
             mount.volume_labels.pop(ANONYMOUS, None)
             yield mount
 
 
 def bind(text: str) -> Mount:
-    """[SOURCE:]TARGET[:OPTIONS], the source a path or a volume's name."""
+    """Parse [SOURCE:]TARGET[:OPTIONS], where SOURCE is a path or a volume name."""
     parts = text.split(":")
     if len(parts) == 1:
         parts = ["", text]
@@ -122,14 +122,14 @@ def bind(text: str) -> Mount:
 
 
 def tmpfs(target: str, options: str) -> Mount:
-    """One of `--tmpfs`. Raises InvalidArgument, Unsupported."""
+    """Parse one `--tmpfs` entry. Raises InvalidArgument, Unsupported."""
     made = Mount(type=Mount.TYPE_TMPFS, target=target)
     made.tmpfs_options.extend(_options(made, filter(None, options.split(","))))
     return made
 
 
 def _said(given: Fields) -> list[str]:
-    """[["exec"], ["uid", "1000"]] in the syntax of mount(8)."""
+    """Convert options such as [["exec"], ["uid", "1000"]] to mount(8) syntax: ["exec", "uid=1000"]."""
     said = []
     for one in given.items("Options"):
         if not isinstance(one, list) or not all(isinstance(word, str) for word in one) or len(one) not in (1, 2):

@@ -1,6 +1,6 @@
-"""Container options of Docker's API that flota lacks: refused by name unless their value changes nothing. Pure.
+"""Rejects the container and network options of Docker's API that flota does not support. Pure.
 
-Clients send every field, most of them empty: empty and default values are accepted.
+Clients send every field, so empty and default values are accepted. The error names the rejected option.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ _HOST: Mapping[str, tuple[Any, ...]] = {
     "Runtime": ("", "runc", "io.containerd.runc.v2", "crun"),
     **dict.fromkeys(_OF_WINDOWS, (0,)),
 }
-# What `docker update` cannot change.
+# Fields that `docker update` cannot change.
 _FIXED: Mapping[str, tuple[Any, ...]] = dict.fromkeys(("DeviceCgroupRules", *THROTTLES), ([],))
-# Docker ignores other options of endpoints.
+# The prefix of the endpoint options that Docker interprets. Docker ignores all others.
 _DOCKERS_OPTION = "com.docker.network."
 # Options of Docker's bridges → values that change nothing.
 _BRIDGE: Mapping[str, tuple[str, ...]] = {
@@ -117,7 +117,7 @@ def _refuse_others(given: Fields, usual: Mapping[str, tuple[Any, ...]]) -> None:
 
 
 def _refuse_mac_address(given: Fields) -> None:
-    """Accept an address derived from the IP address: a tool that recreates a container copied it from `inspect`."""
+    """Reject a MAC address, unless flota would derive it from the IP address: tools copy that value from `inspect`."""
     wanted, address = given.text("MacAddress"), given.text("IPAddress") or given.text("GlobalIPv6Address")
     try:
         is_ours = bool(address) and wanted.lower() == mac_of(address)

@@ -9,7 +9,7 @@ from flota.v1.types_pb2 import Volume
 
 
 def shown(volume: Volume, sizes: bool = False) -> dict[str, Any]:
-    """GET /volumes/{name}; with `sizes` as GET /system/df has it."""
+    """Return the response of GET /volumes/{name}. With `sizes`, add UsageData, as in GET /system/df."""
     shape: dict[str, Any] = {
         "Name": volume.name,
         "Driver": volume.driver or "local",
