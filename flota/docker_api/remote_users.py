@@ -105,13 +105,13 @@ class PersonBackend(Backend):
         self._own = own
         self._users = UsersStub(self.cluster)
         # A reference count: one for the request, and one for each of its background tasks.
-        self._users_of_it = 1
+        self._references = 1
 
     async def permit(self, path: str, name: str = "") -> None:
         """Raises AioRpcError when the user may not call that method of this machine."""
-        (await self._held(path, name)).cancel()
+        (await self._hold_right(path, name)).cancel()
 
-    async def _held(self, path: str, name: str, id: str = "", error: str = "") -> Any:
+    async def _hold_right(self, path: str, name: str, id: str = "", error: str = "") -> Any:
         """Open a stream that the manager keeps open while the user may call `path`. Raises AioRpcError."""
         stream = self._users.HoldRight(HoldRightRequest(method=path, name=name, id=id, error=error))
         if await stream.read() is grpc.aio.EOF:
@@ -126,7 +126,7 @@ class PersonBackend(Backend):
             first = await anext(request)
             request = _chain(first, request)
         name, id = _subject(getattr(first, "start", first)), new_id()
-        right = await self._held(path, name, id)
+        right = await self._hold_right(path, name, id)
         call = await begin(details, request)
         if not hasattr(call, "add_done_callback"):
             right.cancel()
@@ -138,7 +138,7 @@ class PersonBackend(Backend):
                 if await call.code() not in (grpc.StatusCode.OK, grpc.StatusCode.CANCELLED) and path in RECORDED:
                     with suppress(grpc.aio.AioRpcError, Unavailable, TimeoutError):
                         async with asyncio.timeout(_TIMEOUT):
-                            (await self._held(path, name, id, await call.details() or "failed")).cancel()
+                            (await self._hold_right(path, name, id, await call.details() or "failed")).cancel()
             finally:
                 watching.cancel()
                 right.cancel()
@@ -149,7 +149,7 @@ class PersonBackend(Backend):
     async def _watch(self, right: Any, path: str, call: Any) -> None:
         """Cancel the call when the user's permission for it is revoked."""
         try:
-            while right is not None and not await _taken_back(right):
+            while right is not None and not await _is_revoked(right):
                 # The stream ended for another reason, such as a new leader: open it again.
                 right = await self._reopened(path)
             call.cancel()
@@ -162,7 +162,7 @@ class PersonBackend(Backend):
         limit = asyncio.get_running_loop().time() + _TIMEOUT
         while asyncio.get_running_loop().time() < limit:
             try:
-                return await self._held(path, "")
+                return await self._hold_right(path, "")
             except grpc.aio.AioRpcError as error:
                 if error.code() == grpc.StatusCode.PERMISSION_DENIED:
                     return None
@@ -173,7 +173,7 @@ class PersonBackend(Backend):
 
     def keep(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Run `work` in the background, and keep this backend's channel open until it finishes."""
-        self._users_of_it += 1
+        self._references += 1
 
         async def kept() -> None:
             try:
@@ -185,12 +185,12 @@ class PersonBackend(Backend):
 
     async def release(self) -> None:
         """Drop one reference. The last release closes the channel."""
-        self._users_of_it -= 1
-        if not self._users_of_it:
+        self._references -= 1
+        if not self._references:
             await self.channel.close()
 
 
-async def _taken_back(right: Any) -> bool:
+async def _is_revoked(right: Any) -> bool:
     """Wait for the permission stream to close. Return True if the permission was revoked, False on a disconnect."""
     try:
         while await right.read() is not grpc.aio.EOF:

@@ -31,7 +31,7 @@ STDOUT, STDERR = 1, 2
 _HEAD_LIMIT = 5.0
 _GONE_INTERVAL = 1.0
 # Seconds to wait for the client to close its side after this server has sent EOF.
-_GOODBYE = 1.0
+_CLOSE_TIMEOUT = 1.0
 MULTIPLEXED = "application/vnd.docker.multiplexed-stream"
 RAW = "application/vnd.docker.raw-stream"
 
@@ -122,7 +122,7 @@ class Hijacked:
         head += "".join(f"{name}: {value}\r\n" for name, value in call.headers.items())
         transport.set_protocol(hijacked._protocol)
         transport.write(f"{head}\r\n".encode())
-        await _taken(transport)
+        await _until_headers_read(transport)
         return hijacked
 
     async def write(self, data: bytes) -> None:
@@ -167,7 +167,7 @@ class Hijacked:
             self._transport.resume_reading()
             self._transport.write_eof()
             with suppress(TimeoutError):
-                async with asyncio.timeout(_GOODBYE):
+                async with asyncio.timeout(_CLOSE_TIMEOUT):
                     await self._protocol.ended.wait()
         self._transport.close()
 
@@ -179,7 +179,7 @@ def _is_hung_up(descriptor: int) -> bool:
     return bool(polling.poll(0))
 
 
-async def _taken(transport: asyncio.Transport) -> None:
+async def _until_headers_read(transport: asyncio.Transport) -> None:
     """Wait until the client has read the headers. This can be detected only on a unix socket.
 
     docker-py (docker-compose, Ansible) reads the headers through a buffer, but reads the stream directly from the

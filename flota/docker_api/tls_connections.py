@@ -31,7 +31,7 @@ class TlsConnections:
         self._context = context
         self._serve = serve
         self._open: set[asyncio.Task[None]] = set()
-        self._at_the_door = 0
+        self._handshakes = 0
         self._shown: dict[object, Shown] = {}
 
     def shown_to(self, protocol: object) -> Shown:
@@ -50,7 +50,7 @@ class TlsConnections:
                 await asyncio.sleep(1)
                 continue
             context = self._context()
-            if context is None or self._at_the_door >= _MAX_CONNECTIONS:
+            if context is None or self._handshakes >= _MAX_CONNECTIONS:
                 connection.close()
                 continue
             connection.setblocking(False)
@@ -66,7 +66,7 @@ class TlsConnections:
     async def _one(self, connection: socket.socket, context: ssl.SSLContext) -> None:
         tls = _Tls(connection, context)
         with connection:
-            self._at_the_door += 1
+            self._handshakes += 1
             try:
                 async with asyncio.timeout(_HANDSHAKE):
                     await tls.shake_hands()
@@ -74,7 +74,7 @@ class TlsConnections:
             except (OSError, TimeoutError):
                 return
             finally:
-                self._at_the_door -= 1
+                self._handshakes -= 1
             ours, theirs = socket.socketpair()
             protocol = self._serve()
             self._shown[protocol] = shown_in(tls.object)._replace(address=address)

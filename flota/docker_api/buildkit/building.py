@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from flota.v1.local_pb2_grpc import AgentAsyncStub
 
-_IGNORING = ".dockerignore"
+_DOCKERIGNORE = ".dockerignore"
 _Reader = Callable[[Sequence[str]], AsyncIterator[bytes]]
 
 
@@ -67,7 +67,7 @@ class Building:
             readers[""] = partial(directory.tar, client.patterns_of(ignoring))
         for name, (shared_over, key) in wanted.shared.items():
             directory = client.Directory(await self._sessions.of(shared_over), key)
-            ignoring = (await directory.read([_IGNORING], LARGEST)).get(_IGNORING, b"")
+            ignoring = (await directory.read([_DOCKERIGNORE], LARGEST)).get(_DOCKERIGNORE, b"")
             readers[name] = partial(directory.tar, client.patterns_of(ignoring))
         questions: asyncio.Queue[BuildQuestion | None] = asyncio.Queue()
         image = Image()
@@ -123,14 +123,14 @@ class Building:
         await self._progress.tell(self._steps.begin(f"[internal] load build definition from {name}"))
         channel = await self._sessions.of(self._wanted.dockerfile_session)
         place = client.Directory(channel, self._wanted.dockerfile_directory)
-        own = f"{name}{_IGNORING}"
+        own = f"{name}{_DOCKERIGNORE}"
         found = await place.read([name, own], LARGEST)
         if name not in found:
             raise InvalidArgument(f"failed to read dockerfile: open {name}: no such file or directory")
         await self._progress.tell(self._steps.did("transferring dockerfile:", len(found[name])))
         if own not in found:
-            found |= await context.read([_IGNORING], LARGEST)
-        return found[name], found.get(own, found.get(_IGNORING, b""))
+            found |= await context.read([_DOCKERIGNORE], LARGEST)
+        return found[name], found.get(own, found.get(_DOCKERIGNORE, b""))
 
 
 async def _answer(question: BuildQuestion, session: grpc.aio.Channel, stack: AsyncExitStack) -> bytes | None:

@@ -19,7 +19,7 @@ _COMMIT = re.compile(rb"(?:\[(?P<stage>\d+)/(?P<stages>\d+)\] )?COMMIT.*")
 # Lines with layer ids, which are not shown.
 _HIDDEN = re.compile(rb"--> [0-9a-f]{11,}")
 # Prefixes of the lines that the patterns above can match.
-_TELLING = (b"STEP ", b"[", b"-->", b"COMMIT")
+_STATUS_PREFIXES = (b"STEP ", b"[", b"-->", b"COMMIT")
 _EXPORTING = "exporting to image"
 # The maximum number of messages queued for the client.
 _MAX_QUEUED = 256
@@ -157,7 +157,7 @@ class Steps:
 
 def _may_be_builder_line(begun: bytes) -> bool:
     """Whether a partial line may be a builder status line, such as STEP or COMMIT."""
-    return any(begun.startswith(word) or word.startswith(begun) for word in _TELLING)
+    return any(begun.startswith(word) or word.startswith(begun) for word in _STATUS_PREFIXES)
 
 
 def _now() -> Timestamp:

@@ -42,7 +42,7 @@ _BLANK = Container(container.Local(Task()))
 _ALIVE = ("running", "paused", "restarting")
 _GRACE = 10
 # Seconds to wait for the worker to report that a task's process has exited.
-_ENDING = 2.0
+_EXIT_REPORT_TIMEOUT = 2.0
 # The grace period for `docker stop -t -1`: effectively unlimited.
 _FOR_EVER = 10 * 365 * 86400
 # Seconds for which the exit status of an auto-removed container is kept: some clients (dockerode, scripts) wait for a
@@ -203,7 +203,7 @@ async def _signal_task(call: Call, task: Task, signal: str) -> None:
     try:
         await call.backend.containers.SignalContainer(SignalTaskRequest(task=task.id, signal=signal))
     except grpc.aio.AioRpcError:
-        if not await local_containers.ended(call, task.id, _ENDING):
+        if not await local_containers.ended(call, task.id, _EXIT_REPORT_TIMEOUT):
             raise
 
 

@@ -37,7 +37,7 @@ from flota.v1.types_pb2 import PortConfig, TaskState
 
 # Seconds to wait for stopping tasks, and between retries. A task's stop grace period is 10 s by default.
 _TIMEOUT, _PAUSE = 60.0, 0.2
-_THERE = ("running", "paused")
+_ALIVE = ("running", "paused")
 
 
 async def _of_swarm(call: Call) -> list[Network]:
@@ -77,7 +77,7 @@ async def inspect(call: Call) -> web.StreamResponse:
     if (scope in ("", "local") or call.name() in PREDEFINED) and (
         local := await local_containers.bridge(call, call.name())
     ) is not None:
-        tasks = [one.task for one in await local_containers.all_of(call) if container.status(one) in _THERE]
+        tasks = [one.task for one in await local_containers.all_of(call) if container.status(one) in _ALIVE]
         return answer(responses.network(local) | {"Containers": responses.endpoints(local, tasks)})
     if scope not in ("", "swarm", "global"):
         raise NotFound(f"network {call.name()} not found")

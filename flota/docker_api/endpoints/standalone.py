@@ -64,13 +64,14 @@ async def create(call: Call) -> web.StreamResponse:
     first = await local_containers.bridge(call, network_mode(given))
     binding = first.spec.driver.options.get(BINDING_OPTION, "") if first is not None else ""
     lent = {
-        name: (await _lender(call, name)).task.spec.container.mounts for name, _ in lenders(given.part("HostConfig"))
+        name: (await _referenced(call, name)).task.spec.container.mounts
+        for name, _ in lenders(given.part("HostConfig"))
     }
     wanted = plain_container(call.query("name"), given, image.get("config") or {}, binding, lent)
     for network in wanted.task.spec.networks:
         name = network.target
         if name.startswith(SHARED):
-            other = (await _lender(call, name.removeprefix(SHARED))).task
+            other = (await _referenced(call, name.removeprefix(SHARED))).task
             network.target = SHARED + other.id
             hostname = other.spec.container.hostname
             # A hostname template is expanded only for its own container, so it cannot be copied.
@@ -83,7 +84,7 @@ async def create(call: Call) -> web.StreamResponse:
     for link in links(given.part("HostConfig")):
         await _link(call, link, wanted)
     if wanted.options.pid_namespace_of:
-        other_one = await _lender(call, wanted.options.pid_namespace_of)
+        other_one = await _referenced(call, wanted.options.pid_namespace_of)
         if other_one.plain is None:
             raise Unsupported("the PID namespace of a service's task cannot be joined: its service replaces it")
         wanted.options.pid_namespace_of = other_one.task.id
@@ -91,7 +92,7 @@ async def create(call: Call) -> web.StreamResponse:
     return answer({"Id": made.container.task.id, "Warnings": []}, 201)
 
 
-async def _lender(call: Call, name: str) -> container.Local:
+async def _referenced(call: Call, name: str) -> container.Local:
     """Find the container whose volumes, namespace or address the new container refers to.
 
     Raises 400 if it does not exist, because a 404 would make clients pull the image.
@@ -126,7 +127,7 @@ async def _link(call: Call, text: str, wanted: PlainContainer) -> None:
             if (name, alias) not in map(parse_link, network.links):
                 network.links.append(f"{name}:{alias}")
         return
-    [other] = await local_containers.with_images(call, [await _lender(call, name)])
+    [other] = await local_containers.with_images(call, [await _referenced(call, name)])
     if other.plain is None or not any(each.target == BRIDGE for each in other.task.spec.networks):
         raise HttpFailure(400, f"Cannot link to /{name}, as it does not belong to the default network")
     if alias not in (link.alias for link in wanted.links):
@@ -236,7 +237,7 @@ async def unlink(call: Call) -> web.StreamResponse:
 async def connect(call: Call) -> web.StreamResponse:
     """Connect a container to a network: at once if the container is running, otherwise at its next start."""
     given = await call.body()
-    local = await _to_be_wired(call, given.text("Container"))
+    local = await _find_standalone(call, given.text("Container"))
     endpoint, name = given.part("EndpointConfig"), call.name()
     request = ConnectContainerRequest(id=local.task.id, gateway_priority=gateway_priority(endpoint))
     request.attachment.CopyFrom(attachment(name, endpoint))
@@ -258,7 +259,7 @@ async def connect(call: Call) -> web.StreamResponse:
 async def disconnect(call: Call) -> web.StreamResponse:
     """Disconnect a container from a network: at once if the container is running, otherwise at its next start."""
     given = await call.body()
-    local = await _to_be_wired(call, given.text("Container"))
+    local = await _find_standalone(call, given.text("Container"))
     network = await _network(call, call.name())
     is_there = any(call.name() in (each.network_id, each.target) for each in local.task.networks)
     if network is None and not is_there and not await _is_worker(call):
@@ -269,7 +270,7 @@ async def disconnect(call: Call) -> web.StreamResponse:
     return nothing(200)
 
 
-async def _to_be_wired(call: Call, name: str) -> container.Local:
+async def _find_standalone(call: Call, name: str) -> container.Local:
     """The container whose networks are to be changed. Raises NotFound, Unsupported."""
     local = await local_containers.find(call, name)
     if local.plain is None:

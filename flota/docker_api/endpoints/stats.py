@@ -39,9 +39,9 @@ async def stats(call: Call) -> web.StreamResponse:
         return answer(idle)
     once = call.flag("one-shot")
     before: TaskStats | None = None
-    rounds = _rounds(call, local.task.id, stream=not once)
+    samples = _samples(call, local.task.id, stream=not once)
     try:
-        async for told in rounds:
+        async for told in samples:
             if not told.tasks:
                 # The container has exited in the meantime.
                 break
@@ -49,7 +49,7 @@ async def stats(call: Call) -> web.StreamResponse:
                 return answer(shape(told.tasks[0], before, id))
             before = told.tasks[0]
     finally:
-        rounds.cancel()
+        samples.cancel()
     return answer(idle)
 
 
@@ -66,9 +66,9 @@ async def _stream(call: Call, out: Streaming, id: str, idle: dict[str, Any]) -> 
             await out.line(idle)
             await asyncio.sleep(_INTERVAL)
             continue
-        rounds = _rounds(call, local.task.id, stream=True)
+        samples = _samples(call, local.task.id, stream=True)
         try:
-            async for told in rounds:
+            async for told in samples:
                 if not told.tasks:
                     break
                 await out.line(shape(told.tasks[0], before, id))
@@ -78,10 +78,10 @@ async def _stream(call: Call, out: Streaming, id: str, idle: dict[str, Any]) -> 
             if error.code() not in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND):
                 raise
         finally:
-            rounds.cancel()
+            samples.cancel()
 
 
-def _rounds(call: Call, task_id: str, *, stream: bool) -> Any:
+def _samples(call: Call, task_id: str, *, stream: bool) -> Any:
     request = StatsRequest(tasks=[task_id], stream=stream, interval=Duration(seconds=_INTERVAL))
     return call.backend.containers.StatsOf(request)
 

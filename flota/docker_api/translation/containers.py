@@ -14,7 +14,7 @@ _PRIVILEGES = {
     "AppArmor": ("Mode",),
 }
 # Privilege settings that are accepted. Disabling SELinux has no effect, since flota applies no SELinux labels.
-_SAID = (("Seccomp", "unconfined"), ("AppArmor", "disabled"), ("SELinuxContext", True))
+_ACCEPTED = (("Seccomp", "unconfined"), ("AppArmor", "disabled"), ("SELinuxContext", True))
 
 
 def refuse_unsupported(given: Fields) -> None:
@@ -26,7 +26,7 @@ def refuse_unsupported(given: Fields) -> None:
     for name, fields in _PRIVILEGES.items():
         # Clients also send empty fields and default values.
         for field in fields:
-            if (name, privileges.part(name).raw(field)) in _SAID:
+            if (name, privileges.part(name).raw(field)) in _ACCEPTED:
                 continue
             if privileges.part(name).raw(field) not in (None, "", False, "default"):
                 raise Unsupported(f"{privileges.at(name)}.{field} is not supported")

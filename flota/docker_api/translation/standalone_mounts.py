@@ -59,7 +59,7 @@ def _asked(host: Fields) -> Iterable[Mount]:
         yield bind(text)
     for raw in host.parts("Mounts"):
         yield (each := mount(raw))
-        each.tmpfs_options.extend(_options(each, _said(raw.part("TmpfsOptions"))))
+        each.tmpfs_options.extend(_options(each, _option_words(raw.part("TmpfsOptions"))))
     for target, options in host.labels("Tmpfs").items():
         yield tmpfs(target, options)
 
@@ -128,7 +128,7 @@ def tmpfs(target: str, options: str) -> Mount:
     return made
 
 
-def _said(given: Fields) -> list[str]:
+def _option_words(given: Fields) -> list[str]:
     """Convert options such as [["exec"], ["uid", "1000"]] to mount(8) syntax: ["exec", "uid=1000"]."""
     said = []
     for one in given.items("Options"):
