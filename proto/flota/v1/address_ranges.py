@@ -1,4 +1,4 @@
-"""Address ranges that a node has addresses in or routes to, and subnets that keep clear of them. Pure."""
+"""Address ranges in which a node has addresses or routes, and the choice of subnets that avoid them. Pure."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -9,14 +9,14 @@ from flota.v1.objects_pb2 import Node
 
 Range = IPv4Network | IPv6Network
 
-# A node with more reports wider ones.
+# A node with more ranges merges them into wider ones before it reports them.
 MAX_RANGES = 256
 # Shorter prefixes are default routes in disguise: VPNs add 0.0.0.0/1 and 128.0.0.0/1, or 2000::/3.
 _SHORTEST = 7
 
 
 def parsed(texts: Iterable[str]) -> list[Range]:
-    """The ranges and single addresses that a subnet could collide with; other texts are left out."""
+    """Parse the ranges and single addresses that a subnet could collide with. Other strings are skipped."""
     return [one for one in map(_parse, texts) if one is not None]
 
 
@@ -54,7 +54,7 @@ def reported(texts: Iterable[str]) -> list[str]:
 
 
 def ranges_of(node: Node) -> list[Range]:
-    """A node's ranges, and its address, which no interface has behind NAT. Older workers report no routes."""
+    """Return a node's ranges plus its address, which behind NAT is on no interface. Older workers report no routes."""
     told = node.description
     return parsed((*told.address_ranges, *told.subnets, told.data_path_address, node.status.address))
 

@@ -22,7 +22,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class AuditRecord(_message.Message):
-    """AuditRecord is one call that was to change something, done or refused."""
+    """AuditRecord records one mutating call, whether it succeeded or was refused."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -39,18 +39,18 @@ class AuditRecord(_message.Message):
     address: _builtins.str
     """Address that the call came from; empty for the leader itself."""
     call: _builtins.str
-    """UpdateService, say."""
+    """The RPC method, such as UpdateService."""
     subject: _builtins.str
-    """Name or id of what it was about."""
+    """Name or id of the object that the call concerned."""
     error: _builtins.str
-    """Why it was refused or failed; empty when it was done."""
+    """Why the call was refused or failed; empty on success."""
     index: _builtins.int
-    """The last Raft index before the call, which orders the log. If it is stored as 0, its page's version tells it."""
+    """The last Raft index before the call; it orders the log. A stored 0 is replaced by the version of the record's page."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditChange]:
-        """Of an update: the fields that it changed. If there is no room for all, the last entry has only the field "…"."""
+        """The fields that an update changed. If the list was truncated, its last entry has only the field "…"."""
 
     def __init__(
         self,
@@ -82,9 +82,9 @@ class AuditChange(_message.Message):
     OLD_FIELD_NUMBER: _builtins.int
     NEW_FIELD_NUMBER: _builtins.int
     field: _builtins.str
-    """Its path: replicated.replicas, task.container.env[LEVEL], users[ann].role."""
+    """The field's path, such as replicated.replicas, task.container.env[LEVEL] or users[ann].role."""
     old: _builtins.str
-    """Empty if it is not set; "(hidden)" if it may be confidential."""
+    """The previous value: empty if it was unset, "(hidden)" if it may be confidential."""
     new: _builtins.str
     def __init__(
         self,
@@ -103,7 +103,7 @@ Global___AuditChange: _TypeAlias = AuditChange  # noqa: Y015
 
 @_typing.final
 class AuditPage(_message.Message):
-    """AuditPage is how the store keeps them: some, in their order."""
+    """AuditPage is a stored batch of consecutive audit records."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -137,10 +137,10 @@ class ListAuditRequest(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """Only of this user, by name."""
+    """Return only the records of the user with this name."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
-        """Only from then on."""
+        """Return only records from this time on."""
 
     def __init__(
         self,

@@ -28,7 +28,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class BackupTarget(_message.Message):
-    """BackupTarget is a place for backups. Below it each volume has a restic repository, and so has the swarm."""
+    """BackupTarget is a storage location for backups. It contains one restic repository per volume, and one for the swarm."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -49,12 +49,12 @@ class BackupTarget(_message.Message):
     credentials_secret: _builtins.str
     """Name of the secret with the private key (SFTP) or with AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=… (S3)."""
     server_keys: _builtins.str
-    """What identifies the server: its public keys (SFTP), or certificates of its authority (S3; empty = the node's)."""
+    """The server's public keys (SFTP), or its CA certificates (S3; empty = the node's trusted CAs)."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def swarm(self) -> _specs_pb2.BackupPlan:
-        """When the swarm's own state is saved there, and what is kept. Unset = never."""
+        """Schedule and retention for backups of the swarm's own state to this target. Unset = no such backups."""
 
     def __init__(
         self,
@@ -111,19 +111,19 @@ class BackupStatus(_message.Message):
     volume: _builtins.str
     """Empty for the swarm's own state."""
     only_node_id: _builtins.str
-    """Only for a volume of which each node has its own."""
+    """Set only for a volume that exists separately on each node."""
     service: _builtins.str
-    """The service whose plan this follows, and that plan's schedule; empty for backups on request."""
+    """The service whose backup plan applies, and the plan's schedule; both empty for manual backups."""
     schedule: _builtins.str
     overdue: _builtins.bool
     """Set by the leader once overdue_at has passed."""
     node_id: _builtins.str
     warning: _builtins.str
     error: _builtins.str
-    """Why the last attempt failed, and when; empty after a success. `failures` counts those in a row."""
+    """The error and time of the last attempt, if it failed. `failures` counts consecutive failures."""
     failures: _builtins.int
     running: _builtins.bool
-    """Not stored: the leader adds it to its answers."""
+    """Not stored: the leader sets it in responses."""
     repository_id: _builtins.str
     """restic's id of the repository that has the newest backup, and the target's URL at that time."""
     repository_url: _builtins.str
@@ -133,7 +133,7 @@ class BackupStatus(_message.Message):
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def due_at(self) -> _timestamp_pb2.Timestamp:
-        """The first planned time that no backup has served yet, and when a backup for it is late."""
+        """The earliest scheduled time that has no backup yet, and the time at which that backup becomes overdue."""
 
     @_builtins.property
     def overdue_at(self) -> _timestamp_pb2.Timestamp: ...
@@ -151,7 +151,7 @@ class BackupStatus(_message.Message):
     def damaged_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def before_shrinking(self) -> Global___BackupSnapshot:
-        """The backup after which scheduled backups became empty or far smaller. Unset once they have grown again."""
+        """The last backup before scheduled backups became empty or far smaller. Unset once they have grown again."""
 
     @_builtins.property
     def restore_test(self) -> _objects_pb2.RestoreTest: ...
@@ -254,34 +254,34 @@ class BackupSnapshot(_message.Message):
     HOLE_BYTES_FIELD_NUMBER: _builtins.int
     FORMER_ORIGINS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """restic's."""
+    """restic's snapshot id."""
     cluster_id: _builtins.str
     node: _builtins.str
     """Hostname of the node that made it."""
     origin: _builtins.str
-    """Tells volumes apart that have had one name: when the volume was created. Retention stays within one origin
-    and its `former_origins`.
+    """The volume's creation time, which distinguishes volumes that have had the same name. Retention applies within one
+    origin and its `former_origins`.
     """
     size_bytes: _builtins.int
     """The sum of the files' sizes."""
     scheduled: _builtins.bool
-    """Only these are subject to retention."""
+    """Whether a schedule triggered the backup. Only scheduled backups are subject to retention."""
     set_id: _builtins.str
     """Backups of several volumes that were taken under one freeze share a set id. Each names the other volumes."""
     epoch: _builtins.int
-    """The volume's state (VolumeLineage). It orders the backups of one origin, as a clock may have been wrong. 0 = unknown.
-    The swarm's own backups have only a generation, which rises with each of them.
+    """The volume's version (VolumeLineage); 0 = unknown. It orders the backups of one origin, because timestamps may be
+    wrong. Backups of the swarm have only a generation, which increases with each backup.
     """
     generation: _builtins.int
     hole_bytes: _builtins.int
-    """How much of `size_bytes` was holes, which take no disk space."""
+    """The part of `size_bytes` that is holes in sparse files, which take no disk space."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def other_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def images(self) -> _containers.RepeatedCompositeFieldContainer[_recovery_pb2.BackupImage]:
-        """Of a backup of the swarm: the images that belong to it."""
+        """For a backup of the swarm: the images that were backed up with it."""
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -328,7 +328,7 @@ class SetBackupTargetRequest(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def target(self) -> Global___BackupTarget:
-        """With meta.version it replaces that version of the target of this name; without, the name must be free."""
+        """If meta.version is set, that version of the target with this name is replaced. Otherwise the name must be unused."""
 
     def __init__(
         self,
@@ -412,11 +412,11 @@ class BackupLocation(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     target: _builtins.str
-    """Empty = that of the volume's plan, else the only one."""
+    """Empty = the target of the volume's backup plan, or else the only target."""
     volume: _builtins.str
     """Empty for the swarm's own state."""
     node_id: _builtins.str
-    """Empty = the volume's node, else that of its last backup, else the leader's."""
+    """Empty = the volume's node, or else the node of its last backup, or else the leader's node."""
     def __init__(
         self,
         *,
@@ -445,7 +445,7 @@ class BackUpRequest(_message.Message):
     def location(self) -> Global___BackupLocation: ...
     @_builtins.property
     def options(self) -> _specs_pb2.BackupPlan:
-        """Its before, after, pause and live replace those of the volume's plan."""
+        """The fields before, after, pause and live override those of the volume's backup plan."""
 
     def __init__(
         self,
@@ -495,12 +495,12 @@ class BackUpResponse(_message.Message):
     FULLY_CHECKED_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
     warning: _builtins.str
-    """What a user should know about a backup that is complete."""
+    """A warning about a backup that did complete."""
     error: _builtins.str
-    """The backup is complete, but what follows it has failed: the command, the retention or the check."""
+    """The backup completed, but a later step failed: the `after` command, retention or the check."""
     target: _builtins.str
     repository_id: _builtins.str
-    """restic's. Workers before 0.3.0 report none."""
+    """restic's repository id. Workers before 0.3.0 report none."""
     fully_checked: _builtins.bool
     """The repository has passed a check of all its data."""
     @_builtins.property
@@ -560,7 +560,7 @@ class RemoveBackupsRequest(_message.Message):
     def location(self) -> Global___BackupLocation: ...
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ids, or their beginnings."""
+        """Snapshot ids or id prefixes."""
 
     def __init__(
         self,
@@ -586,16 +586,16 @@ class RestoreVolumeRequest(_message.Message):
     WHOLE_SET_FIELD_NUMBER: _builtins.int
     IN_PLACE_FIELD_NUMBER: _builtins.int
     snapshot_id: _builtins.str
-    """An id or its beginning. Empty = the newest, if all are of one origin."""
+    """A snapshot id or id prefix. Empty = the newest snapshot, provided that all have the same origin."""
     name: _builtins.str
-    """Of the new volume."""
+    """The name of the new volume."""
     whole_set: _builtins.bool
     """Also restore the other volumes of the backup's set, under their own names and on the same node."""
     in_place: _builtins.bool
     """Replace the data of the existing volumes, and restart their tasks. The former data is kept under other names."""
     @_builtins.property
     def location(self) -> Global___BackupLocation:
-        """Its node gets the new volume."""
+        """The new volume is created on the location's node."""
 
     def __init__(
         self,
@@ -673,11 +673,11 @@ class RestoreVolumeResponse(_message.Message):
 
     @_builtins.property
     def kept(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """With in_place: the volumes that have the former data, by the names of the restored ones."""
+        """With in_place: maps each restored volume's name to the volume that keeps its previous data."""
 
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """With in_place: the services whose tasks were stopped, and start again."""
+        """With in_place: the services whose tasks were stopped and are being restarted."""
 
     def __init__(
         self,
@@ -706,7 +706,7 @@ class VerifyRequest(_message.Message):
     """Replaces the verify_command of the volume's plan."""
     @_builtins.property
     def location(self) -> Global___BackupLocation:
-        """Its node runs the test; empty = any that has room. A copy has no target."""
+        """The location's node runs the test; empty = any node with enough capacity. For a volume copy, the target is empty."""
 
     def __init__(
         self,
@@ -735,7 +735,7 @@ class VerifyResponse(_message.Message):
     def test(self) -> _objects_pb2.RestoreTest: ...
     @_builtins.property
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """All volumes that the test had."""
+        """All volumes that the test used."""
 
     @_builtins.property
     def snapshot(self) -> Global___BackupSnapshot:
@@ -811,11 +811,11 @@ class PlanRecoveryRequest(_message.Message):
 
     @_builtins.property
     def replacements(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Ids of lost nodes → ids of the nodes that take their places."""
+        """Maps the id of each lost node to the id of its replacement."""
 
     @_builtins.property
     def choices(self) -> _containers.MessageMap[_builtins.int, _recovery_pb2.LostVolume]:
-        """By index in Recovery.volumes: their source, problem, target and snapshot_id replace the stored ones."""
+        """Keyed by index in Recovery.volumes. Each entry's source, problem, target and snapshot_id replace the stored values."""
 
     def __init__(
         self,
@@ -839,9 +839,9 @@ class RecoverVolumeRequest(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     REPLACE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """In Recovery.volumes."""
+    """An index into Recovery.volumes."""
     replace: _builtins.bool
-    """Delete a volume of this name that a new node has, instead of refusing."""
+    """If the new node already has a volume with this name, delete that volume instead of failing."""
     def __init__(
         self,
         *,
@@ -880,7 +880,7 @@ Global___StartRecoveredServicesRequest: _TypeAlias = StartRecoveredServicesReque
 
 @_typing.final
 class BackupRepository(_message.Message):
-    """BackupRepository is all that opening one takes."""
+    """BackupRepository contains everything needed to open a restic repository."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -892,14 +892,14 @@ class BackupRepository(_message.Message):
     IMAGES_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
     url: _builtins.str
-    """The target's."""
+    """The backup target's URL."""
     volume: _builtins.str
     """Empty for the swarm's own state."""
     password: _builtins.bytes
     credentials: _builtins.bytes
     server_keys: _builtins.str
     images: _builtins.bool
-    """The repository of images instead."""
+    """Open the target's image repository instead of a volume's."""
     read_only: _builtins.bool
     """Refuse every command that writes or takes a lock."""
     def __init__(
@@ -923,7 +923,7 @@ Global___BackupRepository: _TypeAlias = BackupRepository  # noqa: Y015
 
 @_typing.final
 class ExpectedRepositories(_message.Message):
-    """ExpectedRepositories tells a target from storage that is not mounted, or was swapped."""
+    """ExpectedRepositories is used to detect that a target's storage is not mounted, or was swapped."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -950,8 +950,9 @@ class ExpectedRepositories(_message.Message):
     IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By volume: the id of its repository, or empty if only its existence is known. If the volume to be saved is listed, its
-        repository must match. Otherwise one is created only if any listed repository matches, or none is listed.
+        """Maps a volume to its repository id, or to "" if only the repository's existence is known. If the volume to be saved
+        is listed, its repository must match. Otherwise a repository is created only if a listed one matches or the map is
+        empty.
         """
 
     def __init__(
@@ -983,7 +984,9 @@ class SaveVolumeRequest(_message.Message):
     LOST_HOSTS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     scheduled_by: _builtins.str
-    """The service whose schedule asks for it; empty on request. Retention stays within its backups."""
+    """The service whose schedule triggered the backup; empty for a manual one. Retention affects only this service's
+    backups.
+    """
     task_id: _builtins.str
     """The task in which the plan's commands run; empty if none runs."""
     check: _builtins.bool
@@ -998,7 +1001,7 @@ class SaveVolumeRequest(_message.Message):
     def expected(self) -> Global___ExpectedRepositories: ...
     @_builtins.property
     def others(self) -> _containers.RepeatedCompositeFieldContainer[Global___SaveVolumeRequest]:
-        """Further volumes to back up under the same freeze. None of them is live."""
+        """Further volumes to back up under the same freeze. None of them may use a `live` plan."""
 
     @_builtins.property
     def lost_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1077,7 +1080,7 @@ class RunTestRequest(_message.Message):
     def copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For /bin/sh. Each must exit with 0."""
+        """Commands for /bin/sh. Each must exit with 0."""
 
     @_builtins.property
     def monitor(self) -> _duration_pb2.Duration:
@@ -1104,7 +1107,9 @@ Global___RunTestRequest: _TypeAlias = RunTestRequest  # noqa: Y015
 
 @_typing.final
 class RunTestMessage(_message.Message):
-    """RunTestMessage is sent without an outcome once the repositories are no longer needed, and with one after the cleanup."""
+    """RunTestMessage is sent twice: without an outcome when the repositories are no longer needed, and with the outcome
+    after the cleanup.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -30,7 +30,7 @@ if _version_not_supported:
 
 
 class BackupsStub:
-    """What users call.
+    """The user-facing backup API.
     """
 
     def __init__(self, channel):
@@ -92,7 +92,7 @@ class BackupsStub:
 
 
 class BackupsServicer:
-    """What users call.
+    """The user-facing backup API.
     """
 
     def SetBackupTarget(self, request, context):
@@ -120,7 +120,7 @@ class BackupsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def BackUp(self, request, context):
-        """Answers when the backup is in its repository. A caller that leaves ends it.
+        """Returns when the backup is in its repository. Cancelling the call aborts the backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,14 +139,15 @@ class BackupsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RestoreVolume(self, request, context):
-        """Answers when the managers know the new volume.
+        """Returns when the new volume has been reported to the managers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def VerifyBackup(self, request, context):
-        """Run a restore test of the newest backup, or of a copy. FAILED_PRECONDITION says why it failed. A caller that leaves ends it.
+        """Runs a restore test of the newest backup, or of a volume copy. FAILED_PRECONDITION says why the test failed.
+        Cancelling the call aborts the test.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -220,7 +221,7 @@ def add_BackupsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Backups:
-    """What users call.
+    """The user-facing backup API.
     """
 
     @staticmethod
@@ -495,7 +496,8 @@ class Backups:
 
 
 class RecoveriesStub:
-    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress.
+    """The steps of `flota recover` after the swarm's state is restored. Each call is idempotent and returns the stored
+    progress.
     """
 
     def __init__(self, channel):
@@ -522,7 +524,8 @@ class RecoveriesStub:
 
 
 class RecoveriesServicer:
-    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress.
+    """The steps of `flota recover` after the swarm's state is restored. Each call is idempotent and returns the stored
+    progress.
     """
 
     def PlanRecovery(self, request, context):
@@ -532,7 +535,7 @@ class RecoveriesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RecoverVolume(self, request, context):
-        """Answers when the managers know the volume. A caller that leaves ends it.
+        """Returns when the volume has been reported to the managers. Cancelling the call aborts the restore.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -572,7 +575,8 @@ def add_RecoveriesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Recoveries:
-    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress.
+    """The steps of `flota recover` after the swarm's state is restored. Each call is idempotent and returns the stored
+    progress.
     """
 
     @staticmethod
@@ -658,7 +662,8 @@ class Recoveries:
 
 
 class NodeBackupsStub:
-    """What the leader asks of a node's worker (NodeCalls in tasks.proto). A node has the credentials only during the call.
+    """Backup calls from the leader to a node's worker (NodeCalls in tasks.proto). A node has the credentials only during a
+    call.
     """
 
     def __init__(self, channel):
@@ -700,7 +705,8 @@ class NodeBackupsStub:
 
 
 class NodeBackupsServicer:
-    """What the leader asks of a node's worker (NodeCalls in tasks.proto). A node has the credentials only during the call.
+    """Backup calls from the leader to a node's worker (NodeCalls in tasks.proto). A node has the credentials only during a
+    call.
     """
 
     def SaveVolume(self, request, context):
@@ -728,7 +734,7 @@ class NodeBackupsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SwapVolumes(self, request, context):
-        """May be repeated. After FAILED_PRECONDITION no volume has changed.
+        """Idempotent. If the call fails with FAILED_PRECONDITION, no volume has changed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -783,7 +789,8 @@ def add_NodeBackupsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NodeBackups:
-    """What the leader asks of a node's worker (NodeCalls in tasks.proto). A node has the credentials only during the call.
+    """Backup calls from the leader to a node's worker (NodeCalls in tasks.proto). A node has the credentials only during a
+    call.
     """
 
     @staticmethod

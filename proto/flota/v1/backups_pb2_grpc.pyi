@@ -33,7 +33,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BackupsStub:
-    """What users call."""
+    """The user-facing backup API."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -44,18 +44,20 @@ class BackupsStub:
     ListBackupTargets: _grpc.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.ListBackupTargetsResponse]
     ListBackupStatuses: _grpc.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.ListBackupStatusesResponse]
     BackUp: _grpc.UnaryUnaryMultiCallable[_backups_pb2.BackUpRequest, _backups_pb2.BackUpResponse]
-    """Answers when the backup is in its repository. A caller that leaves ends it."""
+    """Returns when the backup is in its repository. Cancelling the call aborts the backup."""
     ListBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.BackupLocation, _backups_pb2.ListBackupsResponse]
     RemoveBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupsRequest, _empty_pb2.Empty]
     RestoreVolume: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreVolumeRequest, _backups_pb2.RestoreVolumeResponse]
-    """Answers when the managers know the new volume."""
+    """Returns when the new volume has been reported to the managers."""
     VerifyBackup: _grpc.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]
-    """Run a restore test of the newest backup, or of a copy. FAILED_PRECONDITION says why it failed. A caller that leaves ends it."""
+    """Runs a restore test of the newest backup, or of a volume copy. FAILED_PRECONDITION says why the test failed.
+    Cancelling the call aborts the test.
+    """
     VerifyCopy: _grpc.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]
 
 @_typing.type_check_only
 class BackupsAsyncStub(BackupsStub):
-    """What users call."""
+    """The user-facing backup API."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     SetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.SetBackupTargetRequest, _backups_pb2.BackupTarget]  # type: ignore[assignment]
@@ -63,17 +65,19 @@ class BackupsAsyncStub(BackupsStub):
     ListBackupTargets: _aio.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.ListBackupTargetsResponse]  # type: ignore[assignment]
     ListBackupStatuses: _aio.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.ListBackupStatusesResponse]  # type: ignore[assignment]
     BackUp: _aio.UnaryUnaryMultiCallable[_backups_pb2.BackUpRequest, _backups_pb2.BackUpResponse]  # type: ignore[assignment]
-    """Answers when the backup is in its repository. A caller that leaves ends it."""
+    """Returns when the backup is in its repository. Cancelling the call aborts the backup."""
     ListBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.BackupLocation, _backups_pb2.ListBackupsResponse]  # type: ignore[assignment]
     RemoveBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupsRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     RestoreVolume: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreVolumeRequest, _backups_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
-    """Answers when the managers know the new volume."""
+    """Returns when the new volume has been reported to the managers."""
     VerifyBackup: _aio.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]  # type: ignore[assignment]
-    """Run a restore test of the newest backup, or of a copy. FAILED_PRECONDITION says why it failed. A caller that leaves ends it."""
+    """Runs a restore test of the newest backup, or of a volume copy. FAILED_PRECONDITION says why the test failed.
+    Cancelling the call aborts the test.
+    """
     VerifyCopy: _aio.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]  # type: ignore[assignment]
 
 class BackupsServicer(metaclass=_abc_1.ABCMeta):
-    """What users call."""
+    """The user-facing backup API."""
 
     @_abc_1.abstractmethod
     def SetBackupTarget(
@@ -109,7 +113,7 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.BackUpRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.BackUpResponse, _abc.Awaitable[_backups_pb2.BackUpResponse]]:
-        """Answers when the backup is in its repository. A caller that leaves ends it."""
+        """Returns when the backup is in its repository. Cancelling the call aborts the backup."""
 
     @_abc_1.abstractmethod
     def ListBackups(
@@ -131,7 +135,7 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.RestoreVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.RestoreVolumeResponse, _abc.Awaitable[_backups_pb2.RestoreVolumeResponse]]:
-        """Answers when the managers know the new volume."""
+        """Returns when the new volume has been reported to the managers."""
 
     @_abc_1.abstractmethod
     def VerifyBackup(
@@ -139,7 +143,9 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.VerifyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.VerifyResponse, _abc.Awaitable[_backups_pb2.VerifyResponse]]:
-        """Run a restore test of the newest backup, or of a copy. FAILED_PRECONDITION says why it failed. A caller that leaves ends it."""
+        """Runs a restore test of the newest backup, or of a volume copy. FAILED_PRECONDITION says why the test failed.
+        Cancelling the call aborts the test.
+        """
 
     @_abc_1.abstractmethod
     def VerifyCopy(
@@ -151,7 +157,9 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
 def add_BackupsServicer_to_server(servicer: BackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class RecoveriesStub:
-    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress."""
+    """The steps of `flota recover` after the swarm's state is restored. Each call is idempotent and returns the stored
+    progress.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -159,23 +167,27 @@ class RecoveriesStub:
     def __new__(cls, channel: _aio.Channel) -> RecoveriesAsyncStub: ...
     PlanRecovery: _grpc.UnaryUnaryMultiCallable[_backups_pb2.PlanRecoveryRequest, _recovery_pb2.Recovery]
     RecoverVolume: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RecoverVolumeRequest, _recovery_pb2.Recovery]
-    """Answers when the managers know the volume. A caller that leaves ends it."""
+    """Returns when the volume has been reported to the managers. Cancelling the call aborts the restore."""
     StartRecoveredServices: _grpc.UnaryUnaryMultiCallable[_backups_pb2.StartRecoveredServicesRequest, _recovery_pb2.Recovery]
     """Starts the services whose volumes and images are restored, and resumes backups, schedules and notifications."""
 
 @_typing.type_check_only
 class RecoveriesAsyncStub(RecoveriesStub):
-    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress."""
+    """The steps of `flota recover` after the swarm's state is restored. Each call is idempotent and returns the stored
+    progress.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     PlanRecovery: _aio.UnaryUnaryMultiCallable[_backups_pb2.PlanRecoveryRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
     RecoverVolume: _aio.UnaryUnaryMultiCallable[_backups_pb2.RecoverVolumeRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
-    """Answers when the managers know the volume. A caller that leaves ends it."""
+    """Returns when the volume has been reported to the managers. Cancelling the call aborts the restore."""
     StartRecoveredServices: _aio.UnaryUnaryMultiCallable[_backups_pb2.StartRecoveredServicesRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
     """Starts the services whose volumes and images are restored, and resumes backups, schedules and notifications."""
 
 class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
-    """The steps of `flota recover` after the swarm's state is restored. Each may be repeated, and answers with the stored progress."""
+    """The steps of `flota recover` after the swarm's state is restored. Each call is idempotent and returns the stored
+    progress.
+    """
 
     @_abc_1.abstractmethod
     def PlanRecovery(
@@ -190,7 +202,7 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.RecoverVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_recovery_pb2.Recovery, _abc.Awaitable[_recovery_pb2.Recovery]]:
-        """Answers when the managers know the volume. A caller that leaves ends it."""
+        """Returns when the volume has been reported to the managers. Cancelling the call aborts the restore."""
 
     @_abc_1.abstractmethod
     def StartRecoveredServices(
@@ -203,7 +215,9 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
 def add_RecoveriesServicer_to_server(servicer: RecoveriesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class NodeBackupsStub:
-    """What the leader asks of a node's worker (NodeCalls in tasks.proto). A node has the credentials only during the call."""
+    """Backup calls from the leader to a node's worker (NodeCalls in tasks.proto). A node has the credentials only during a
+    call.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -214,13 +228,15 @@ class NodeBackupsStub:
     ForgetSnapshots: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ForgetSnapshotsRequest, _empty_pb2.Empty]
     RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]
     SwapVolumes: _grpc.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]
-    """May be repeated. After FAILED_PRECONDITION no volume has changed."""
+    """Idempotent. If the call fails with FAILED_PRECONDITION, no volume has changed."""
     RequireFiles: _grpc.UnaryUnaryMultiCallable[_types_pb2.Volume, _empty_pb2.Empty]
     """Mounts the storage that the driver options name. FAILED_PRECONDITION if it has no files. Feature level 5."""
 
 @_typing.type_check_only
 class NodeBackupsAsyncStub(NodeBackupsStub):
-    """What the leader asks of a node's worker (NodeCalls in tasks.proto). A node has the credentials only during the call."""
+    """Backup calls from the leader to a node's worker (NodeCalls in tasks.proto). A node has the credentials only during a
+    call.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     SaveVolume: _aio.UnaryUnaryMultiCallable[_backups_pb2.SaveVolumeRequest, _backups_pb2.BackUpResponse]  # type: ignore[assignment]
@@ -228,12 +244,14 @@ class NodeBackupsAsyncStub(NodeBackupsStub):
     ForgetSnapshots: _aio.UnaryUnaryMultiCallable[_backups_pb2.ForgetSnapshotsRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     SwapVolumes: _aio.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]  # type: ignore[assignment]
-    """May be repeated. After FAILED_PRECONDITION no volume has changed."""
+    """Idempotent. If the call fails with FAILED_PRECONDITION, no volume has changed."""
     RequireFiles: _aio.UnaryUnaryMultiCallable[_types_pb2.Volume, _empty_pb2.Empty]  # type: ignore[assignment]
     """Mounts the storage that the driver options name. FAILED_PRECONDITION if it has no files. Feature level 5."""
 
 class NodeBackupsServicer(metaclass=_abc_1.ABCMeta):
-    """What the leader asks of a node's worker (NodeCalls in tasks.proto). A node has the credentials only during the call."""
+    """Backup calls from the leader to a node's worker (NodeCalls in tasks.proto). A node has the credentials only during a
+    call.
+    """
 
     @_abc_1.abstractmethod
     def SaveVolume(
@@ -269,7 +287,7 @@ class NodeBackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _objects_pb2.VolumeRestore,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
-        """May be repeated. After FAILED_PRECONDITION no volume has changed."""
+        """Idempotent. If the call fails with FAILED_PRECONDITION, no volume has changed."""
 
     @_abc_1.abstractmethod
     def RequireFiles(

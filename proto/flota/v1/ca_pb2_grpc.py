@@ -55,22 +55,24 @@ class NodeCaServicer:
     """Missing associated documentation comment in .proto file."""
 
     def IssueNodeCertificate(self, request, context):
-        """For a joiner: makes a node of its token's role. For a node: renews, with the role the store now has for it.
+        """For a joining node, creates a node with the token's role. For an existing node, renews its certificate with the
+        role that is currently stored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WithdrawNode(self, request, context):
-        """For a node that could not finish joining: removes the calling node from the cluster, so that nothing of the attempt
-        is left. A manager leaves the Raft group first. No error when it is gone already.
+        """Removes the calling node from the cluster after a failed join, so that the attempt leaves nothing behind. A manager
+        leaves the Raft group first. Succeeds if the node is already removed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def IssueServerCertificate(self, request, context):
-        """For what a manager serves to users beside gRPC, such as Docker's API. Each manager can sign.
+        """Issues a certificate for a manager's user-facing servers other than gRPC, such as the Docker API. Any manager can
+        sign.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -67,7 +67,7 @@ class NetworkChecksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CheckNetworks(self, request, context):
-        """One report per node that is not DOWN, as they come.
+        """Streams one report per node that is not DOWN, in order of arrival.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -81,7 +81,7 @@ class NetworkChecksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def HoldTrial(self, request, context):
-        """Nodes only: answers once when the node is on the trial networks, and leaves them when the call ends.
+        """Served by nodes only. The node joins the trial networks, sends one response, and leaves them when the call ends.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -1,11 +1,11 @@
-"""The labels by which Docker's clients, and what was made for them, know a task's container."""
+"""The labels by which Docker clients and tools identify a task's container."""
 
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import task_name
 
 
 def container_labels(task: Task) -> dict[str, str]:
-    """Its own, and those that Swarm gives it if it has a service."""
+    """Return the container's own labels, plus Swarm's labels if the task belongs to a service."""
     if not task.service_id:
         return dict(task.spec.container.labels)
     return dict(task.spec.container.labels) | {

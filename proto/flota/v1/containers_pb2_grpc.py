@@ -28,7 +28,7 @@ if _version_not_supported:
 
 
 class ContainersStub:
-    """All ids may be tasks' ids as well where a container can be either.
+    """Methods that apply to both standalone containers and tasks also accept task ids.
     """
 
     def __init__(self, channel):
@@ -170,7 +170,7 @@ class ContainersStub:
 
 
 class ContainersServicer:
-    """All ids may be tasks' ids as well where a container can be either.
+    """Methods that apply to both standalone containers and tasks also accept task ids.
     """
 
     def CreateContainer(self, request, context):
@@ -222,21 +222,21 @@ class ContainersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def WaitContainer(self, request, context):
-        """Of tasks, too, which end once.
+        """Also accepts tasks, which exit only once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchContainers(self, request, context):
-        """Of tasks, too.
+        """Includes the events of tasks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PauseContainer(self, request, context):
-        """Of tasks, too.
+        """Also accepts tasks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -249,8 +249,8 @@ class ContainersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ExecIn(self, request_iterator, context):
-        """As of the Tasks service, for any container of this machine. A container that does not run yet is attached to just
-        before it does.
+        """Like the methods of the Tasks service, but for any container on this machine. For a container that is not running
+        yet, the client is attached just before the start.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -281,7 +281,7 @@ class ContainersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReadArchive(self, request, context):
-        """Files of a container, running or not; volumes only of one that runs. NOT_FOUND: no such path.
+        """Copy files from or to a container. Volumes are accessible only while it runs. NOT_FOUND: no such path.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -294,7 +294,7 @@ class ContainersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ContainerChanges(self, request, context):
-        """What it wrote, all its files, and an image of them; of a task only while it runs.
+        """`docker diff`, sizes, `docker export` and `docker commit`. For a task, these work only while it runs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -319,7 +319,7 @@ class ContainersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListBridges(self, request, context):
-        """Networks of this machine alone: the predefined bridge, and those that people make with the driver bridge.
+        """Machine-local networks: the predefined bridge, and user-defined networks with the bridge driver.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -479,7 +479,7 @@ def add_ContainersServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Containers:
-    """All ids may be tasks' ids as well where a container can be either.
+    """Methods that apply to both standalone containers and tasks also accept task ids.
     """
 
     @staticmethod

@@ -429,7 +429,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PlanMaintenance(self, request, context):
-        """What a reboot or a drain of a node would do now. Changes nothing.
+        """Predicts the effects of rebooting or draining a node now. Changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -498,28 +498,28 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PauseUpdate(self, request, context):
-        """Holds a service's update, or rollback: slots that were begun are finished, no others are begun.
+        """Pauses a service's update or rollback. Slots in progress are finished, and no others are started.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PromoteUpdate(self, request, context):
-        """Accepts a service's canary: its update begins. FAILED_PRECONDITION: it has none.
+        """Promotes a service's canary, which starts the update. FAILED_PRECONDITION: the service has no canary.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResumeUpdate(self, request, context):
-        """Goes on with an update that a user or a failure has paused.
+        """Resumes an update that a user or a failure has paused.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResolveImage(self, request, context):
-        """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own.
+        """Calls Agent.ResolveImage on the leader's machine, for clients without a local worker.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -605,7 +605,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListUses(self, request, context):
-        """What uses a secret, config, network or image.
+        """Lists the objects that use a secret, config, network or image.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -799,14 +799,15 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CreateBackup(self, request, context):
-        """Answered by the manager that is asked, which keeps a copy of everything; without a quorum as of what it knows.
+        """Answered by the called manager from its own replica. Without a quorum, the backup has that replica's last known
+        state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Streams changes as they are committed. What a client waits with instead of asking again and again.
+        """Streams changes as they are committed, so that clients need not poll.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -48,7 +48,7 @@ class FloatingAddressesServicer:
     """
 
     def RenewAddresses(self, request, context):
-        """For nodes that were told of some, or to do so, again and again.
+        """Called periodically by nodes whose session message has floating_addresses or succeeds_to_floating_addresses.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -103,7 +103,7 @@ class FloatingAddresses:
 
 
 class SleepingServicesStub:
-    """Services that sleep: nodes say when requests came to their front doors, the leader decides.
+    """Scale to zero: nodes report when their reverse proxies received requests, and the leader decides when to scale.
     """
 
     def __init__(self, channel):
@@ -120,11 +120,12 @@ class SleepingServicesStub:
 
 
 class SleepingServicesServicer:
-    """Services that sleep: nodes say when requests came to their front doors, the leader decides.
+    """Scale to zero: nodes report when their reverse proxies received requests, and the leader decides when to scale.
     """
 
     def ReportRequests(self, request, context):
-        """For services with sleep_after: from time to time when there were requests, and at once when one waits.
+        """For services with sleep_after. Called periodically while there is traffic, and immediately when a request is
+        waiting.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -147,7 +148,7 @@ def add_SleepingServicesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SleepingServices:
-    """Services that sleep: nodes say when requests came to their front doors, the leader decides.
+    """Scale to zero: nodes report when their reverse proxies received requests, and the leader decides when to scale.
     """
 
     @staticmethod
@@ -278,39 +279,41 @@ class DispatcherServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Reports(self, request_iterator, context):
-        """Heartbeats, task status and confirmations as messages of one stream. A busy manager takes some ten calls a second,
-        and thousands of messages.
+        """Carries heartbeats, task status and confirmations on one stream. A busy manager handles only about ten calls per
+        second, but thousands of stream messages.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TellSilentNodes(self, request, context):
-        """A node that was silent for the time of three heartbeats is DOWN, unless it was heard of since in another way.
+        """A node that has sent nothing for three heartbeat periods is marked DOWN, unless it has reached the leader by
+        another path since.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Session(self, request, context):
-        """Registers the caller; the stream lives as long as the session. When it breaks, the node is DISCONNECTED at once,
-        and DOWN when its heartbeats have run out. ALREADY_EXISTS: another machine is this node, and the caller is its clone.
+        """Registers the caller. The stream lasts as long as the session. If it breaks, the node is DISCONNECTED immediately,
+        and DOWN when its heartbeat timeout expires. ALREADY_EXISTS: the caller is a clone of the machine that is this
+        node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EndSession(self, request, context):
-        """The node says goodbye: it is DOWN at once and its tasks go elsewhere. For a node that leaves or stops its tasks;
-        a worker that merely restarts, and leaves its containers running, calls AnnounceRestart.
+        """Marks the node DOWN immediately, so that its tasks are rescheduled. Called by a node that leaves or stops its
+        tasks. A worker that only restarts, and leaves its containers running, calls AnnounceRestart instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AnnounceRestart(self, request, context):
-        """The worker stops in order and its containers run on: they stay in service, and none is replaced, for five minutes.
-        Ends the session. Answers when the store has it.
+        """Announces a graceful worker restart, and ends the session. The node's containers stay in service and are not
+        replaced for five minutes. Returns when the change is committed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -323,80 +326,83 @@ class DispatcherServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UpdateTaskStatus(self, request, context):
-        """Answers when the store has it. Only tasks of the calling node.
+        """Returns when the updates are committed. Accepts only tasks of the calling node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Assignments(self, request, context):
-        """What the node shall have: first a complete set, then changes, for as long as the session lives. One stream per
-        session: a second one ends the first.
+        """Streams the node's assignments while the session lasts: first a complete set, then changes. A second stream in the
+        same session closes the first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ConfirmAssignments(self, request, context):
-        """Messages up to this one that asked to be confirmed are in force on the node. A task that is told to stop hears of it
-        when all nodes that could send to it have said so (or have had a second for it).
+        """Confirms that the node has applied all messages up to this one. A stopping task is sent its shutdown only after all
+        nodes that could route to it have confirmed, or after one second.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AttachNetwork(self, request, context):
-        """Credentials for the registry of a task's image that are good now, from a helper on the leader (registry tokens run
-        out, those in a spec do so too). NOT_FOUND: no such task of this node.
-        A place on an attachable network. NOT_FOUND: no such network. FAILED_PRECONDITION: it is not attachable.
+        """Attaches a standalone container to a network. NOT_FOUND: no such network. FAILED_PRECONDITION: it is not
+        attachable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetRegistryAuth(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns fresh credentials for the registry of a task's image, from a credential helper on the leader. They are
+        needed because the registry tokens in a spec expire. NOT_FOUND: this node has no such task.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetImageHolders(self, request, context):
-        """Which nodes have an image, as far as they have told this leader. A worker is told of images that its tasks need.
+        """Returns the nodes that have reported an image to this leader. A worker may ask only about images that its tasks
+        need.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ClaimLayer(self, request, context):
-        """The caller begins to fetch a layer of a registry for a task: which nodes to ask for it. It is named to later callers.
+        """Announces that the caller is fetching a registry layer for a task, and returns the nodes to ask for it. The caller
+        is offered as a source to later callers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetVolumeUsers(self, request, context):
-        """Which of its volumes a node must not remove.
+        """Returns the services that use the caller's volumes. The node must not remove those volumes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetNeededImages(self, request, context):
-        """Which of its images a node must not remove.
+        """Returns which of the caller's images are still needed and must not be removed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetImageAccess(self, request, context):
-        """Whether a node that asks the caller for an image may have it.
+        """Returns whether a node that requests an image from the caller is allowed to have it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportClone(self, request, context):
-        """From the daemon of a machine that was refused as a clone of the calling node, every few seconds while it stays one.
+        """Called every few seconds by the daemon of a machine that was refused as a clone of the calling node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

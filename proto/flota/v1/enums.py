@@ -8,9 +8,9 @@ _MESSAGES = "flota.v1."
 
 
 def settle_enums() -> None:
-    """Protobuf looks `TaskState.TASK_STATE_RUNNING` up by name at every use: a twentieth of a busy manager's time.
+    """Cache the enum values of all imported flota.v1 messages as attributes.
 
-    Settled are those of all messages that this process has imported.
+    Protobuf looks up `TaskState.TASK_STATE_RUNNING` by name at every use, which takes 5 % of a busy manager's time.
     """
     for name, module in list(sys.modules.items()):
         if name.startswith(_MESSAGES) and name.endswith("_pb2"):

@@ -28,7 +28,7 @@ _LEVEL_OF_RELEASE = {"0.1.": 3, "0.2.": 4, "0.3.": 5}
 
 
 class Feature(NamedTuple):
-    """Something that releases below `level` do not understand. `what` names it in errors."""
+    """A feature that releases below `level` do not understand. `what` is its name in errors."""
 
     level: int
     what: str
@@ -115,7 +115,7 @@ def used_by(spec: Message, stored: Message | None = None) -> Iterator[Feature]:
     """The features that the fields set in a spec declare with `(since)`, except for fields that equal `stored`."""
     for field, value in spec.ListFields():
         before = None if stored is None else getattr(stored, field.name)
-        # An explicit zero equals the value of an unset field, and yet is a change.
+        # An explicit zero compares equal to an unset field, but still counts as a change.
         if stored is not None and value == before and (not field.has_presence or stored.HasField(field.name)):
             continue
         if feature := _feature_of(field):

@@ -27,7 +27,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class FollowSpec(_message.Message):
-    """FollowSpec names secrets by name, so that they can be rotated."""
+    """FollowSpec refers to secrets by name, so that they can be rotated."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -68,19 +68,19 @@ class FollowSpec(_message.Message):
     url: _builtins.str
     branch: _builtins.str
     git_secret: _builtins.str
-    """TOKEN or USER:TOKEN for HTTP, a private key for SSH."""
+    """The secret with the git credentials: TOKEN or USER:TOKEN for HTTP, a private key for SSH."""
     age_secret: _builtins.str
-    """Identities of age, for files that are encrypted with SOPS."""
+    """The secret with the age identities that decrypt SOPS files."""
     webhook_secret: _builtins.str
-    """What webhooks are signed with."""
+    """The secret with the key that webhooks are signed with."""
     registry_secret: _builtins.str
-    """A config.json of Docker, with logins of registries."""
+    """The secret with a Docker config.json that has registry logins."""
     known_hosts: _builtins.str
-    """Lines of ssh's known_hosts; without them the key that the server shows first is kept."""
+    """Lines in ssh's known_hosts format. If empty, the server's key is trusted on first use."""
     prune: _builtins.bool
     undo_drift: _builtins.bool
     variables_secret: _builtins.str
-    """An env file."""
+    """The secret with an env file."""
     holds_failures: _builtins.bool
     """Hold a release that fails, instead of rolling it back."""
     @_builtins.property
@@ -89,7 +89,7 @@ class FollowSpec(_message.Message):
 
     @_builtins.property
     def every(self) -> _duration_pb2.Duration:
-        """Unset = a minute."""
+        """The poll interval; unset = one minute."""
 
     @_builtins.property
     def variables(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -127,7 +127,7 @@ class FollowStatus(_message.Message):
 
     @_typing.final
     class Run(_message.Message):
-        """A deploy or rollback that was decided; its run is accepted afterwards."""
+        """A deploy or rollback that the leader has decided on. It is recorded before its stack run is accepted."""
 
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -164,20 +164,20 @@ class FollowStatus(_message.Message):
         id: _builtins.str
         commit: _builtins.str
         revision: _builtins.int
-        """The revision that it goes back to."""
+        """The revision to roll back to."""
         goes_back: _builtins.bool
         undoes_drift: _builtins.bool
-        """It goes back only in the fields that were changed by hand."""
+        """The run reverts only the fields that were changed manually."""
         rebuilds: _builtins.bool
-        """It deploys the running commit again for a lost image, and the newer commit that has failed stays failed."""
+        """The run redeploys the running commit to rebuild a lost image. A newer failed commit stays marked as failed."""
         state: _stack_pb2.Release.State.ValueType
-        """The state of its release while that is held or rolls back, and the reason."""
+        """The state of the run's release while it is held or rolling back, and the reason."""
         reason: _builtins.str
         @_builtins.property
         def built(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
         @_builtins.property
         def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-            """The stack's services before the commit: going back removes none of them."""
+            """The stack's services before the commit. A rollback removes none of them."""
 
         def __init__(
             self,
@@ -232,7 +232,7 @@ class FollowStatus(_message.Message):
         commit: _builtins.str
         stage: Global___FollowStatus.Preparation.Stage.ValueType
         node: _builtins.str
-        """The name of the node that builds it."""
+        """The name of the node that builds the commit."""
         def __init__(
             self,
             *,
@@ -355,7 +355,7 @@ class FollowStatus(_message.Message):
     MIXED_FIELD_NUMBER: _builtins.int
     PREPARATION_FIELD_NUMBER: _builtins.int
     error: _builtins.str
-    """Why the last look led to nothing that should have happened. It is tried again."""
+    """The error of the last poll, which will be retried."""
     commit: _builtins.str
     """The last commit that converged, and its revision."""
     revision: _builtins.int
@@ -364,7 +364,7 @@ class FollowStatus(_message.Message):
     failure: _builtins.str
     drift_checked: _builtins.str
     asked: _builtins.int
-    """Rises with each request to look now; and its value at the last look that is over."""
+    """`asked` increases with each sync request. `answered` is the value that `asked` had at the last completed poll."""
     answered: _builtins.int
     outdated: _builtins.bool
     """The spec has changed: `commit` is read again."""
@@ -378,29 +378,33 @@ class FollowStatus(_message.Message):
     """Whether an unset variable fails a commit. False until a stack of an earlier release has been read once."""
     @_builtins.property
     def looked_at(self) -> _timestamp_pb2.Timestamp:
-        """When the repository last answered. Stored every ten minutes; lists have the leader's own knowledge."""
+        """When the repository was last polled successfully. Stored only every ten minutes; list responses have the current
+        value.
+        """
 
     @_builtins.property
     def run(self) -> Global___FollowStatus.Run: ...
     @_builtins.property
     def drift(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What differs from `revision`, for people; and a digest of the services' versions at which that was found."""
+        """Human-readable differences from `revision`, and a digest of the service versions at which they were found."""
 
     @_builtins.property
     def built(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Digest of a build's inputs → its image, for `commit`: another leader builds nothing anew that has not changed."""
+        """Maps the digest of each build's inputs to its image, for `commit`, so that a new leader does not rebuild unchanged
+        images.
+        """
 
     @_builtins.property
     def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """`kept` of the run of `commit`: those that the commit has dropped are no drift."""
+        """Run.kept of the run that deployed `commit`. Services in this list that the commit dropped do not count as drift."""
 
     @_builtins.property
     def failed_at(self) -> _timestamp_pb2.Timestamp:
-        """When the run of the last failed commit ended, or its rollback: what failed before is reported as the commit's failure."""
+        """When the last failed commit's run or rollback ended. Earlier failures are attributed to that commit."""
 
     @_builtins.property
     def build_output(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The last lines of the build by which `failed_commit` failed."""
+        """The last lines of the failed build of `failed_commit`."""
 
     @_builtins.property
     def unfinished(self) -> _containers.MessageMap[_builtins.str, _stack_pb2.FieldPaths]:
@@ -408,11 +412,13 @@ class FollowStatus(_message.Message):
 
     @_builtins.property
     def rolled_back(self) -> _containers.MessageMap[_builtins.str, _stack_pb2.FieldPaths]:
-        """By service: the fields that a user has rolled back. They are no drift."""
+        """By service: the fields that a user has rolled back. They do not count as drift."""
 
     @_builtins.property
     def unset_variables(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The unset variables that the stack already ran with then, and their FILE:LINE. They do not fail a commit."""
+        """The variables that were already unset when checks_variables was turned on, with their FILE:LINE. They do not fail a
+        commit.
+        """
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -424,7 +430,7 @@ class FollowStatus(_message.Message):
 
     @_builtins.property
     def preparation(self) -> Global___FollowStatus.Preparation:
-        """Never stored: the leader adds it to its answers."""
+        """Never stored: the leader sets it in responses."""
 
     def __init__(
         self,
@@ -482,7 +488,7 @@ class FollowedStack(_message.Message):
     def spec(self) -> Global___FollowSpec: ...
     @_builtins.property
     def owner(self) -> _users_pb2.Owner:
-        """The user whose rights the repository has. Clients see only the name."""
+        """The user with whose permissions commits are deployed. Clients see only the name."""
 
     @_builtins.property
     def status(self) -> Global___FollowStatus: ...
@@ -506,7 +512,7 @@ Global___FollowedStack: _TypeAlias = FollowedStack  # noqa: Y015
 
 @_typing.final
 class FollowStackRequest(_message.Message):
-    """Begins to follow, or changes how. Refused unless the branch can be read."""
+    """Starts following a repository, or changes the settings. Fails unless the branch can be read."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -551,7 +557,7 @@ Global___FollowStackResponse: _TypeAlias = FollowStackResponse  # noqa: Y015
 
 @_typing.final
 class UnfollowStackRequest(_message.Message):
-    """The stack runs on as it is."""
+    """The stack keeps running unchanged."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -622,7 +628,7 @@ Global___ListFollowedStacksResponse: _TypeAlias = ListFollowedStacksResponse  # 
 
 @_typing.final
 class SyncStackRequest(_message.Message):
-    """Looks now, and tries a commit again that has failed."""
+    """Polls the repository now, and retries a failed commit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -663,7 +669,7 @@ Global___SyncStackResponse: _TypeAlias = SyncStackResponse  # noqa: Y015
 
 @_typing.final
 class SuspendStackRequest(_message.Message):
-    """Suspends or resumes the following. A deploy that has begun continues."""
+    """Suspends or resumes following the repository. A deploy in progress continues."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -671,7 +677,7 @@ class SuspendStackRequest(_message.Message):
     SUSPENDED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     suspended: _builtins.bool
-    """False resumes it."""
+    """False = resume."""
     def __init__(
         self,
         *,
@@ -708,7 +714,7 @@ Global___SuspendStackResponse: _TypeAlias = SuspendStackResponse  # noqa: Y015
 
 @_typing.final
 class StackWebhookRequest(_message.Message):
-    """A webhook's request, as it came. It only makes the leader look; a wrong signature is NOT_FOUND, as a wrong name is."""
+    """An unmodified webhook request. It only triggers a poll. A wrong signature fails with NOT_FOUND, like a wrong name."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -754,7 +760,7 @@ Global___StackWebhookResponse: _TypeAlias = StackWebhookResponse  # noqa: Y015
 
 @_typing.final
 class ReadCommitRequest(_message.Message):
-    """ReadCommitRequest goes to the child process that fetches a commit and makes a stack of it."""
+    """ReadCommitRequest is sent to the child process that fetches a commit and converts it to a stack spec."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -845,7 +851,7 @@ class ReadCommitRequest(_message.Message):
     age_identities: _builtins.bytes
     registry_logins: _builtins.bytes
     is_admin: _builtins.bool
-    """Otherwise its builds are confined to the stack."""
+    """If false, builds are confined to the stack."""
     folder: _builtins.str
     """A folder on disk, which is empty or has the checkout of an earlier request; and a folder in memory."""
     private_folder: _builtins.str
@@ -874,8 +880,8 @@ class ReadCommitRequest(_message.Message):
     def allowed_unset(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Node]:
-        """Only if the nodes differ in architecture: all of them, the placements of the stack's services by name, and whether
-        all managers know ContainerSpec.image_variants.
+        """Set only if the nodes differ in architecture: all nodes, the placements of the stack's services by name, and
+        whether all managers support ContainerSpec.image_variants.
         """
 
     @_builtins.property
@@ -968,7 +974,7 @@ class ReadCommitResponse(_message.Message):
     commit: _builtins.str
     """Empty if nothing could be fetched."""
     error: _builtins.str
-    """Why there is no stack; and whether that may pass without another commit."""
+    """Why no stack could be read, and whether the error may be transient."""
     may_pass: _builtins.bool
     needs_build: _builtins.bool
     """There is no stack, because an image has to be built and the request has no socket."""

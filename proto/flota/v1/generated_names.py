@@ -1,4 +1,4 @@
-"""Generated names for services and containers without one, in Docker's style: two words that are easy to say."""
+"""Generated names for unnamed services and containers, in Docker's style: two words that are easy to say."""
 
 from collections.abc import Callable
 from random import Random
@@ -18,7 +18,7 @@ _SECOND = (
 
 
 def made_up_name(rng: Random, taken: Callable[[str], bool]) -> str:
-    """A name that is not taken; a number is added once the words alone have become hard to find."""
+    """Return an unused name. After ten collisions, a number is appended."""
     for attempt in range(1, 1_000_000):
         name = f"{rng.choice(_FIRST)}-{rng.choice(_SECOND)}"
         if attempt > 10:

@@ -1,4 +1,4 @@
-"""Identifiers: 25 characters of base36, as SwarmKit makes them (128 random bits)."""
+"""Identifiers in SwarmKit's format: 128 random bits as 25 characters of base36."""
 
 import re
 from random import Random, SystemRandom
@@ -24,11 +24,11 @@ def new_id(random: Random = _system_random) -> str:
 
 
 def container_id(task_id: str) -> str:
-    """What a task's container is called: 64 digits, as clients of Docker know containers from tasks by.
+    """Return the id of a task's container: 64 hex digits, by which Docker clients tell container ids from task ids.
 
-    Containers without a service have a name of that form from the beginning, which is their task's, too.
+    A standalone container's task id already has that form, and is returned unchanged.
     """
-    # Not at the top: it loads OpenSSL, which the command line's reads do not need.
+    # Imported lazily: it loads OpenSSL, which read-only CLI commands do not need.
     import hashlib
 
     return task_id if _CONTAINER_ID.fullmatch(task_id) else hashlib.sha256(task_id.encode()).hexdigest()

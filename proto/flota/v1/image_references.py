@@ -1,6 +1,6 @@
-"""Names of images: [HOST[:PORT]/]PATH[:TAG][@DIGEST], as people write them and in full.
+"""Image references, [HOST[:PORT]/]PATH[:TAG][@DIGEST], in familiar and fully qualified form.
 
-The grammar is that of the distribution project's reference package, and so is what is left out: `busybox` stands for
+The grammar and the defaults are those of the distribution project's reference package: `busybox` stands for
 `docker.io/library/busybox:latest`. Pure.
 """
 
@@ -24,7 +24,7 @@ _LATEST = "latest"
 
 @dataclass(frozen=True, order=True)
 class ImageReference:
-    """A name in full. `str` gives all of it, `familiar` what people call it."""
+    """A fully qualified image reference. `str` returns the full form, `familiar` the short form."""
 
     host: str
     path: str
@@ -33,7 +33,7 @@ class ImageReference:
 
     @classmethod
     def parse(cls, text: str) -> "ImageReference":
-        """Raises ValueError that says what is wrong with the text."""
+        """Parse a reference. Raises ValueError with the reason if it is invalid."""
         found = _REFERENCE.fullmatch(text)
         if found is None:
             hint = "repository names are lower case; " if text != text.lower() else ""
@@ -51,16 +51,16 @@ class ImageReference:
 
     @property
     def name(self) -> str:
-        """Without tag and digest: docker.io/library/busybox."""
+        """The full name without tag and digest, such as docker.io/library/busybox."""
         return f"{self.host}/{self.path}"
 
     @property
     def familiar_name(self) -> str:
-        """The same as people write it: busybox."""
+        """The short name without tag and digest, such as busybox."""
         if self.host != _HUB:
             return self.name
         short = self.path.removeprefix(_OFFICIAL)
-        # Not when that would be read as another name.
+        # Skip a short form that would be parsed as a different name.
         for candidate in (short, self.path):
             if ImageReference.parse(candidate).name == self.name:
                 return candidate
@@ -68,11 +68,11 @@ class ImageReference:
 
     @property
     def familiar(self) -> str:
-        """What people call it: busybox:latest."""
+        """The short reference, such as busybox:latest."""
         return self.familiar_name + self._suffix()
 
     def tagged(self) -> "ImageReference":
-        """With the tag that is meant when neither tag nor digest is given."""
+        """Return the reference with the tag `latest` if it has neither tag nor digest."""
         return self if self.tag or self.digest else replace(self, tag=_LATEST)
 
     def __str__(self) -> str:

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class NodeImagesStub:
-    """On every node of a cluster, for the others. RESOURCE_EXHAUSTED: it gives to as many as it can at the moment.
+    """Served by every node to the other nodes. RESOURCE_EXHAUSTED: the node is at its limit of concurrent transfers.
     """
 
     def __init__(self, channel):
@@ -53,7 +53,7 @@ class NodeImagesStub:
 
 
 class NodeImagesServicer:
-    """On every node of a cluster, for the others. RESOURCE_EXHAUSTED: it gives to as many as it can at the moment.
+    """Served by every node to the other nodes. RESOURCE_EXHAUSTED: the node is at its limit of concurrent transfers.
     """
 
     def GetHeldImage(self, request, context):
@@ -69,7 +69,8 @@ class NodeImagesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RelayLayer(self, request, context):
-        """A layer of a registry, also while it arrives here. FAILED_PRECONDITION: what was sent has turned out to be damaged.
+        """Streams a registry layer, even while this node is still downloading it. FAILED_PRECONDITION: the data already sent
+        turned out to be corrupt.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -102,7 +103,7 @@ def add_NodeImagesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NodeImages:
-    """On every node of a cluster, for the others. RESOURCE_EXHAUSTED: it gives to as many as it can at the moment.
+    """Served by every node to the other nodes. RESOURCE_EXHAUSTED: the node is at its limit of concurrent transfers.
     """
 
     @staticmethod

@@ -45,7 +45,7 @@ class LoadServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ReportLoad(self, request, context):
-        """For nodes with something to say of tasks or services that are marked as `measured`.
+        """Called by nodes that have measurements of tasks or services marked as `measured`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -316,7 +316,7 @@ class Local:
 
 
 class AgentStub:
-    """Agent is the worker process's own socket; the daemon passes calls on.
+    """Agent is served on the worker process's socket. The daemon forwards calls to it.
     """
 
     def __init__(self, channel):
@@ -483,12 +483,12 @@ class AgentStub:
 
 
 class AgentServicer:
-    """Agent is the worker process's own socket; the daemon passes calls on.
+    """Agent is served on the worker process's socket. The daemon forwards calls to it.
     """
 
     def WatchSession(self, request, context):
-        """Each word a manager sends over the worker's session, the last one first. The daemon follows it: a changed role or
-        a certificate to rotate means a new certificate, a changed list of managers is kept for the next start.
+        """Streams the worker's session messages, starting with the most recent one. The daemon renews its certificate when
+        the role changes or a rotation is requested, and saves the list of managers for its next start.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -515,16 +515,17 @@ class AgentServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RemoveAllTasks(self, request, context):
-        """For a node that leaves: ends the session, stops all tasks and removes whatever they left. Returns when it is done;
-        the worker takes no tasks from then on.
+        """For a leaving node: ends the session, stops all tasks and removes their resources. Returns when that is done. The
+        worker accepts no tasks afterwards.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request, context):
-        """Tasks go to other nodes, as from a drained one; what is left and containers without a service are stopped, each with
-        its own signal and grace. Returns when no program runs. Forgotten when the machine boots.
+        """Moves tasks to other nodes, as in a drain. The remaining tasks and standalone containers are stopped with their own
+        signal and grace period. Returns when no container is running. The handover state is cleared when the machine
+        boots.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -543,7 +544,7 @@ class AgentServicer:
         raise NotImplementedError('Method not implemented!')
 
     def BuildImage(self, request_iterator, context):
-        """FAILED_PRECONDITION when an instruction fails. The build ends with the call.
+        """FAILED_PRECONDITION: an instruction failed. Cancelling the call aborts the build.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -556,7 +557,7 @@ class AgentServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PruneBuildCache(self, request, context):
-        """FAILED_PRECONDITION while a build goes on.
+        """FAILED_PRECONDITION while a build is running.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -618,7 +619,7 @@ class AgentServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetDiskUsage(self, request, context):
-        """What takes the space on this node's disk. Counts all files, which takes its time.
+        """Reports this node's disk usage. It counts all files, which is slow.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -632,7 +633,7 @@ class AgentServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CheckRegistryAuth(self, request, context):
-        """Whether the registry takes these credentials: PERMISSION_DENIED if it does not.
+        """Checks the credentials against the registry. PERMISSION_DENIED: the registry rejects them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -663,28 +664,28 @@ class AgentServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetSignatures(self, request, context):
-        """What a registry has of signatures; nothing is proved by that.
+        """Fetches an image's signatures from its registry, without verifying them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PrefetchImages(self, request, context):
-        """Get the images that a task of this spec needs, as that task would. Answers when they are here.
+        """Fetches images in the same way as a task would. Returns when they are on the node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResolveImage(self, request, context):
-        """What a registry has under a name, without pulling it.
+        """Resolves a reference in its registry, without pulling the image.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTasks(self, request, context):
-        """The tasks of this machine, also while no manager can be reached.
+        """Lists this machine's tasks, even while no manager is reachable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -857,7 +858,7 @@ def add_AgentServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Agent:
-    """Agent is the worker process's own socket; the daemon passes calls on.
+    """Agent is served on the worker process's socket. The daemon forwards calls to it.
     """
 
     @staticmethod
@@ -1699,7 +1700,7 @@ class Agent:
 
 
 class ManagerHereStub:
-    """ManagerHere is the manager process's own socket; only the daemon calls it.
+    """ManagerHere is served on the manager process's socket. Only the daemon calls it.
     """
 
     def __init__(self, channel):
@@ -1721,7 +1722,7 @@ class ManagerHereStub:
 
 
 class ManagerHereServicer:
-    """ManagerHere is the manager process's own socket; only the daemon calls it.
+    """ManagerHere is served on the manager process's socket. Only the daemon calls it.
     """
 
     def WatchManager(self, request, context):
@@ -1731,7 +1732,7 @@ class ManagerHereServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListConditions(self, request, context):
-        """What the manager process keeps failing to do, whether or not it leads.
+        """Lists the persistent failures of the manager process, whether or not it is the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1759,7 +1760,7 @@ def add_ManagerHereServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ManagerHere:
-    """ManagerHere is the manager process's own socket; only the daemon calls it.
+    """ManagerHere is served on the manager process's socket. Only the daemon calls it.
     """
 
     @staticmethod

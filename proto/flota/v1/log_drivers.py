@@ -1,8 +1,9 @@
-"""The supported log drivers and options, with Docker's names: checked before a deploy, then by the worker.
+"""The supported log drivers and options, with Docker's names. They are validated before a deploy, and again by the
+worker.
 
-Every driver's lines are kept in files for `service logs`. Those in REMOTE are sent to a collector from these files.
-Options for how a program waits for its collector (`mode`, `fluentd-async` …) have no effect, because none waits.
-Pure; raises ValueError in words for people.
+Every driver's lines are kept in files for `service logs`. The REMOTE drivers forward lines from these files to a
+collector. Options that control blocking (`mode`, `fluentd-async` …) have no effect, because a container never waits for
+its collector. Pure; raises ValueError with user-facing messages.
 """
 
 import re
@@ -18,14 +19,14 @@ REMOTE = (SYSLOG, GELF, FLUENTD, LOKI)
 NAMES = (JSON_FILE, LOCAL, JOURNALD, *REMOTE, NONE)
 
 _ATTRIBUTES = frozenset({"labels", "labels-regex", "env", "env-regex", "tag"})
-# Docker's for every driver: how words go from a container to its log.
+# The delivery and cache options that Docker accepts for every driver.
 _EVERY = frozenset({"mode", "max-buffer-size", "cache-disabled", "cache-max-size", "cache-max-file", "cache-compress"})
 _FILES = frozenset({"max-size", "max-file", "compress"}) | _EVERY
 _OPTIONS = {
     JSON_FILE: _FILES | _ATTRIBUTES,
     LOCAL: _FILES,
     JOURNALD: _FILES | _ATTRIBUTES,
-    # No driver named: the first one. conmon's own name for it.
+    # Aliases of json-file: the empty default, and conmon's name for its file driver.
     "": _FILES | _ATTRIBUTES,
     "k8s-file": _FILES | _ATTRIBUTES,
     SYSLOG: _FILES | _ATTRIBUTES | {
@@ -53,7 +54,7 @@ FACILITIES = (
     "", "", "", "", "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7",
 )  # fmt: skip
 FORMATS = ("rfc3164", "rfc5424", "rfc5424micro")
-# What a tag's template may ask for.
+# The fields that a tag template may use.
 TAG_FIELDS = ("ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName")
 _FIELD = re.compile(r"\{\{[^}]*?\.(\w+)")
 _SWITCHES = {"": False, "true": True, "1": True, "t": True, "false": False, "0": False, "f": False}
@@ -62,7 +63,7 @@ _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*=[^=]*")
 
 
 class Address(NamedTuple):
-    """Where a collector is: a host and a port, or the path of a socket."""
+    """A collector's address: a host and port, or a socket path."""
 
     scheme: str
     host: str = ""
@@ -71,7 +72,7 @@ class Address(NamedTuple):
 
 
 class LogDriverError(ValueError):
-    """For people; `option` is at fault, or the driver itself (empty)."""
+    """A user-facing error. `option` is the invalid option, or empty if the driver itself is invalid."""
 
     def __init__(self, message: str, option: str = "") -> None:
         super().__init__(message)
@@ -79,11 +80,11 @@ class LogDriverError(ValueError):
 
 
 def check(driver: Driver) -> None:
-    """A driver, its options and their values. Raises LogDriverError."""
+    """Validate a driver's name, options and values. Raises LogDriverError."""
     if driver.name not in _OPTIONS and driver.name != NONE:
         raise LogDriverError(f"unknown log driver {driver.name!r}: nodes have {', '.join(NAMES)}")
     if driver.name == NONE:
-        # Whatever is said of no log.
+        # The `none` driver ignores its options.
         return
     known, options = _OPTIONS[driver.name], driver.options
     for option in sorted(options):
@@ -107,7 +108,7 @@ def _tried(option: str, function: Callable[..., object], *arguments: object) -> 
 
 
 def size(option: str, value: str) -> int:
-    """Bytes; 0 = no limit ("-1")."""
+    """Parse a size in bytes. "-1" means no limit, and returns 0."""
     text = value.strip().lower()
     if text == "-1":
         return 0
@@ -119,7 +120,7 @@ def size(option: str, value: str) -> int:
 
 
 def count(option: str, value: str) -> int:
-    """At least 1."""
+    """Parse a positive integer."""
     text = value.strip()
     if not text.isdigit() or not text.isascii() or not int(text):
         raise ValueError(f"invalid {option} {text!r} of the log: a number of at least 1 is needed")
@@ -127,7 +128,7 @@ def count(option: str, value: str) -> int:
 
 
 def switch(option: str, value: str) -> bool:
-    """Nothing said: false."""
+    """Parse a boolean. An empty value is false."""
     text = value.strip().lower()
     if text not in _SWITCHES:
         raise ValueError(f"invalid {option} {value!r} of the log: true or false is needed")
@@ -135,7 +136,7 @@ def switch(option: str, value: str) -> bool:
 
 
 def syslog_address(options: Mapping[str, str]) -> Address:
-    """Without one: this machine's own."""
+    """Return the syslog address. The default is the local /dev/log."""
     text = options.get("syslog-address", "")
     if not text:
         return Address("unixgram", path="/dev/log")
@@ -143,12 +144,12 @@ def syslog_address(options: Mapping[str, str]) -> Address:
 
 
 def gelf_address(options: Mapping[str, str]) -> Address:
-    """Always given."""
+    """Return the GELF address, which is required."""
     return _address("gelf-address", options.get("gelf-address", ""), ("udp", "tcp"), 0)
 
 
 def fluentd_address(options: Mapping[str, str]) -> Address:
-    """Without one: this machine's port 24224."""
+    """Return the Fluentd address. The default is 127.0.0.1:24224."""
     text = options.get("fluentd-address", "") or "127.0.0.1"
     return _address("fluentd-address", text if "://" in text else f"tcp://{text}", ("tcp", "tls", "unix"), 24224)
 
@@ -174,7 +175,7 @@ def external_labels(options: Mapping[str, str]) -> dict[str, str]:
 
 
 def _address(option: str, text: str, schemes: tuple[str, ...], port: int) -> Address:
-    """`port`: what counts without one; 0 = it has to be given."""
+    """Parse a collector's address. `port` is the default port; 0 means that a port is required."""
     wanted = f"{'://, '.join(schemes)}:// and {'HOST:PORT' if port == 0 else 'HOST[:PORT]'}"
     if any(scheme.startswith("unix") for scheme in schemes):
         wanted += " or a path"
@@ -245,7 +246,7 @@ _VALUES: dict[str, Callable[[str, str], object]] = {
     "gelf-compression-type": _one_of("gzip", "zlib", "none"),
     "gelf-compression-level": _level,
 }
-# By driver: what is asked of all options together, and which one is at fault then.
+# By driver: checks that read several options, keyed by the option to blame if the check fails.
 _TOGETHER: dict[str, dict[str, Callable[[Mapping[str, str]], object]]] = {
     SYSLOG: {"syslog-address": syslog_address, "syslog-facility": facility},
     GELF: {

@@ -125,9 +125,9 @@ class LogBrokerServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ListenSubscriptions(self, request, context):
-        """What a worker listens to: a subscriber wants logs that it may have. A selected service stands for tasks of it that
-        the worker has now and, with follow, gets later. One stream per node: a second one ends the first. When the stream
-        ends, so does everything it asked for; what is still wanted is asked again on the next one.
+        """Streams subscriptions to a worker that may have the selected logs. A selected service covers its current tasks on
+        the worker and, with follow, later ones. A node's second stream closes its first. When a stream ends, so do its
+        subscriptions; the leader resends the active ones on the next stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -25,5 +25,5 @@ def four_bytes(address: str | ipaddress.IPv4Address | ipaddress.IPv6Address) -> 
 
 
 def mac_text(packed: bytes) -> str:
-    """Six bytes as people write them."""
+    """Format six bytes as colon-separated hex."""
     return packed.hex(":")

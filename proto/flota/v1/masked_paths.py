@@ -1,4 +1,4 @@
-"""What containers do not see, and cannot write to, of /proc and /sys: Docker's lists."""
+"""The paths in /proc and /sys that are masked or read-only in containers. The lists are Docker's."""
 
 MASKED = (
     "/proc/asound",

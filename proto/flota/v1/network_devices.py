@@ -1,13 +1,13 @@
-"""The nodes' network devices, to which networks in the LAN refer by name (their option `parent`). Pure.
+"""The nodes' network devices, which macvlan and ipvlan networks name in their `parent` option. Pure.
 
-A parent like eth0.20 is VLAN 20 on eth0: its node makes the device where it is missing, as Docker does.
+A parent such as eth0.20 is VLAN 20 on eth0. As in Docker, the node creates that device if it is missing.
 """
 
 from collections.abc import Collection
 
-# A node with more says nothing of them.
+# A node with more devices than this reports none.
 MAX_DEVICES = 200
-# Of single containers and virtual machines, flota's and others': they come and go too often to tell managers of them.
+# Name prefixes of per-container and per-VM devices. They change too often to be reported to the managers.
 _SHORT_LIVED = ("veth", "fl-", "cali", "lxc", "tap", "vnet")
 _VLANS = range(1, 4095)
 
@@ -21,13 +21,13 @@ def vlan_of(name: str) -> tuple[str, int] | None:
 
 
 def reported(names: Collection[str]) -> list[str]:
-    """The devices that a node tells managers of."""
+    """Return the devices that a node reports to the managers."""
     told = sorted(filter(_is_reported, names))
     return told if len(told) <= MAX_DEVICES else []
 
 
 def has_device(devices: Collection[str], parent: str) -> bool:
-    """Whether a node that reported `devices` can have tasks on `parent`. True if it does not tell."""
+    """Whether a node that reported `devices` can have tasks on `parent`. True if the report cannot tell."""
     if not devices or not _is_reported(parent) or parent in devices:
         return True
     vlan = vlan_of(parent)

@@ -25,7 +25,7 @@ class Entry(NamedTuple):
     protocol: str
 
     def matches(self, name: str, stack: str) -> bool:
-        """Whether it names the service `name` of `stack` (empty: of none).
+        """Whether the entry matches the service `name` in `stack`, which is empty for a service outside of stacks.
 
         The stack's label decides, because `monitoring_test_web` may belong to `monitoring` or to `monitoring_test`.
         """
@@ -42,7 +42,7 @@ def has_net_admin(container: ContainerSpec) -> bool:
 
 @lru_cache(maxsize=4096)
 def parse_entry(text: str) -> Entry | None:
-    """None if the text is not an entry."""
+    """Parse an `allow_from` entry. Return None if it is invalid."""
     if (found := _ENTRY.fullmatch(text)) is None:
         return None
     sender, first, last, protocol = found.groups("")

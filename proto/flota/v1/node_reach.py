@@ -12,12 +12,12 @@ from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeTunnels
 
-# Where this node reaches another one, given its id and the address that it has advertised.
+# Maps another node's id and advertised address to the address at which this node reaches it.
 WayTo = Callable[[str, str], str]
-# UDP, of the tunnels between nodes; the two ports below it are those of encrypted networks.
+# The UDP port of the tunnels between nodes. The two ports below it are for encrypted networks.
 TUNNEL_PORT = 51822
-# Nodes' addresses within these tunnels. Reserved (RFC 1112, section 4) and unique local. Some clouds do use the
-# reserved range, so only the single addresses are routed into tunnels.
+# The ranges of nodes' addresses inside the tunnels: reserved IPv4 (RFC 1112, section 4) and unique local IPv6. Some
+# clouds use the reserved range, so only individual addresses are routed into tunnels.
 TUNNEL_RANGES = {4: "240.0.0.0/6", 6: "fd7a:f109::/96"}
 # All unique local addresses that flota uses for itself: within tunnels, on uplinks, as next hops.
 OWN_RANGE_IPV6 = "fd7a:f100::/28"
@@ -38,33 +38,33 @@ _PRIVATE = tuple(
 
 @lru_cache(maxsize=65536)
 def is_private(address: str) -> bool:
-    """Raises ValueError for what is no address."""
+    """Whether the address is not routed on the Internet. Raises ValueError for an invalid address."""
     return any(ip_address(address) in network for network in _PRIVATE)
 
 
 def has_tunnels(policy: NodeTunnels.ValueType) -> bool:
-    """A swarm of an earlier release has none until it is told to: its firewalls and tasks expect plain VXLAN."""
+    """Whether the policy enables tunnels. An upgraded swarm must opt in: its firewalls and tasks expect plain VXLAN."""
     return policy in (NodeTunnels.NODE_TUNNELS_REQUIRED, NodeTunnels.NODE_TUNNELS_OPTIONAL)
 
 
 def is_tunnel_address(text: str) -> bool:
-    """Whether it is a node's address within tunnels."""
+    """Whether the address is in the range that nodes use inside tunnels."""
     address = _parsed(text)
     return address is not None and _contains(TUNNEL_RANGES[address.version], address)
 
 
 def is_lookalike(node_id: str, address: str) -> bool:
-    """Whether a node's real IPv4 address is in the range of those within tunnels."""
+    """Whether a node's real IPv4 address happens to be in the tunnel address range."""
     return address.startswith("24") and is_tunnel_address(address) and address != tunnel_address_of(node_id)
 
 
 def tunnel_address_of(node_id: str, version: int = 4) -> str:
-    """A node's address within tunnels: every node comes to the same result without asking."""
+    """Return a node's address inside tunnels. It is derived from the id, so every node computes the same one."""
     return _in_range(TUNNEL_RANGES[version], node_id)
 
 
 def probe_address_of(node_id: str) -> str:
-    """The address that only a tunnel to the node itself leads to."""
+    """Return the node's probe address, which is reachable only through a direct tunnel, never through the relay."""
     return _in_range(PROBE_RANGE, node_id)
 
 
@@ -91,19 +91,20 @@ def data_path_of(node: Node) -> str:
 
 
 def is_hidden(node: Node) -> bool:
-    """Whether the node is behind a router that hides it: managers see it at an address that is not its own."""
+    """Whether the node is behind a many-to-one NAT: managers see it at an address that is not its own."""
     reach, seen = node.description.reach, _parsed(node.status.address)
     own = _parsed(reach.local_address)
     if own is None or seen is None or reach.translated or not reach.leads_to_managers:
         return False
     if own == seen or own.version != seen.version or not is_private(str(own)) or node.HasField("manager_status"):
         return False
-    # From its own subnet: another of its addresses, or a load balancer in front of the managers.
+    # An address in the node's own subnet is not NAT: it is a second address, or a load balancer in front of the
+    # managers.
     return not any(_contains(subnet, seen) for subnet in node.description.subnets)
 
 
 def is_translated(node: Node) -> bool:
-    """Whether the node is behind a 1:1 NAT, and does not just wait for the interface with its private address."""
+    """Whether the node is behind a 1:1 NAT, rather than waiting for its private interface to appear."""
     address = node_address(node.description.data_path_address)
     if not node.description.reach.translated or not address:
         return False
@@ -117,12 +118,12 @@ def is_inside(node: Node) -> bool:
 
 
 def open_address_of(node: Node) -> str:
-    """Where nodes in other places may open a tunnel to the node; empty if they cannot."""
+    """Return the address at which nodes at other sites can open a tunnel to the node, or "" if they cannot."""
     if is_hidden(node):
         return ""
     if not is_inside(node):
         return node_address(data_path_of(node))
-    # They reach a manager already.
+    # If the node is a manager, other sites already reach it at its manager address.
     return node_address(node.manager_status.address.rpartition(":")[0].strip("[]"))
 
 

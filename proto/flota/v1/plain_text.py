@@ -2,11 +2,11 @@
 
 import re
 
-# Control characters but for tab and new line, and those that turn the direction of writing.
+# Control characters except tab and newline, and bidirectional formatting characters.
 _ORDERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 _INSTEAD = "\N{REPLACEMENT CHARACTER}"
 
 
 def plain(text: str) -> str:
-    """Each such character becomes a sign that there was one."""
+    """Replace each character that a terminal would interpret with U+FFFD."""
     return text if text.isascii() and text.isprintable() else _ORDERS.sub(_INSTEAD, text)

@@ -9,12 +9,12 @@ if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Node
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-# What a 64-bit processor runs beside its own.
+# The 32-bit architectures that each 64-bit CPU can also run.
 ALSO = {"amd64": ("386",), "arm64": ("arm",)}
 
 
 def normal_architecture(name: str) -> str:
-    """One word for each architecture: x86_64 is amd64, aarch64 is arm64."""
+    """Return the canonical architecture name: x86_64 becomes amd64, and aarch64 becomes arm64."""
     return _ARCHITECTURES.get(name.lower(), name.lower())
 
 
@@ -34,7 +34,7 @@ def is_mixed(nodes: Iterable[Node]) -> bool:
 
 
 def platform_fits(platforms: Iterable[tuple[str, str]], node: Node) -> bool:
-    """Whether one of the platforms (os, architecture) is the node's; empty words match anything, and so do none."""
+    """Whether the node can run any of the (os, architecture) pairs. An empty string or list matches any node."""
     own = node.description.platform
     here = normal_architecture(own.architecture)
     asked = [(os, normal_architecture(architecture)) for os, architecture in platforms]

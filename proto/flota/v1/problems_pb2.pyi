@@ -86,13 +86,13 @@ class Problem(_message.Message):
     fix: _builtins.str
     """The command that fixes the problem or, if there is none, shows its cause."""
     pending: _builtins.bool
-    """It is younger than the delay of its code, and may still clear by itself. It raises no alarm yet."""
+    """The problem is younger than the delay for its code, and may still clear by itself. It raises no alarm yet."""
     episode: _builtins.str
     """A different value marks a new failure of the same object: `since` restarts, and the acknowledgement ends."""
     muted: _builtins.bool
-    """Notifiers are not told: its service has `--notify off`, or another problem reports the same failure."""
+    """No notification is sent, because the service has `--notify off` or another problem reports the same failure."""
     admin_only: _builtins.bool
-    """Only admins see it and, if its object is a user, that user."""
+    """Only admins see the problem. If its object is a user, that user sees it too."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -101,7 +101,7 @@ class Problem(_message.Message):
 
     @_builtins.property
     def acknowledgement(self) -> Global___Acknowledgement:
-        """In answers, set only while it is in effect."""
+        """In responses, set only while the acknowledgement is in effect."""
 
     def __init__(
         self,
@@ -176,7 +176,7 @@ class AcknowledgeProblemsRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     name: _builtins.str
-    """Only those of the object with this name; empty = all."""
+    """Acknowledge only the problems of the object with this name; empty = all."""
     reason: _builtins.str
     @_builtins.property
     def duration(self) -> _duration_pb2.Duration:

@@ -57,8 +57,8 @@ class RaftTransportServicer:
     """
 
     def Stream(self, request_iterator, context):
-        """One stream per ordered pair of managers; the receiver answers only to say goodbye. A node that the cluster has as a
-        worker is told so, that it may fall silent, and nothing that it says is taken.
+        """One stream per ordered pair of managers. The receiver replies only when it closes the stream. If the cluster has
+        demoted the caller to a worker, its messages are ignored and it is notified, so that it can stop sending.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

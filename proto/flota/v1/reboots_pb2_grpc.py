@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class NodeRebootsStub:
-    """NodeReboots is answered by a node, to the leader (NodeCalls).
+    """NodeReboots is served by a node, and called by the leader (NodeCalls).
     """
 
     def __init__(self, channel):
@@ -43,11 +43,11 @@ class NodeRebootsStub:
 
 
 class NodeRebootsServicer:
-    """NodeReboots is answered by a node, to the leader (NodeCalls).
+    """NodeReboots is served by a node, and called by the leader (NodeCalls).
     """
 
     def Reboot(self, request, context):
-        """Runs the node's reboot command. FAILED_PRECONDITION: it has none, or the command has failed.
+        """Runs the node's reboot command. FAILED_PRECONDITION: the node has no such command, or the command failed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +70,7 @@ def add_NodeRebootsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NodeReboots:
-    """NodeReboots is answered by a node, to the leader (NodeCalls).
+    """NodeReboots is served by a node, and called by the leader (NodeCalls).
     """
 
     @staticmethod

@@ -135,7 +135,7 @@ class LostVolume(_message.Message):
     class _SourceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[LostVolume._Source.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         SOURCE_UNSPECIFIED: LostVolume._Source.ValueType  # 0
-        """None is chosen; `problem` says why."""
+        """No source is chosen; `problem` says why."""
         SOURCE_BACKUP: LostVolume._Source.ValueType  # 1
         SOURCE_EMPTY: LostVolume._Source.ValueType  # 2
         SOURCE_EXISTING: LostVolume._Source.ValueType  # 3
@@ -145,7 +145,7 @@ class LostVolume(_message.Message):
 
     class Source(_Source, metaclass=_SourceEnumTypeWrapper): ...
     SOURCE_UNSPECIFIED: LostVolume.Source.ValueType  # 0
-    """None is chosen; `problem` says why."""
+    """No source is chosen; `problem` says why."""
     SOURCE_BACKUP: LostVolume.Source.ValueType  # 1
     SOURCE_EMPTY: LostVolume.Source.ValueType  # 2
     SOURCE_EXISTING: LostVolume.Source.ValueType  # 3
@@ -178,16 +178,20 @@ class LostVolume(_message.Message):
     """With SOURCE_BACKUP."""
     snapshot_id: _builtins.str
     node_id: _builtins.str
-    """The node that restores it, from the start of the restore on."""
+    """The node that restores the volume. Set when the restore starts."""
     done: _builtins.bool
     template: _builtins.str
-    """If its name depends on its node: the mount's source and the task's slot, from which the new name is expanded."""
+    """If the volume's name depends on its node: the mount's source and the task's slot, from which the new name is
+    expanded.
+    """
     slot: _builtins.int
     removing: _builtins.str
-    """While the recovery removes a volume of this name from a new node: its name, which its services do not protect then."""
+    """The name of a volume that the recovery is removing from a new node. Meanwhile, its services do not protect it from
+    removal.
+    """
     @_builtins.property
     def volume(self) -> _types_pb2.Volume:
-        """As its node described it."""
+        """The volume as the lost node last described it."""
 
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -228,7 +232,7 @@ Global___LostVolume: _TypeAlias = LostVolume  # noqa: Y015
 
 @_typing.final
 class BackupImage(_message.Message):
-    """BackupImage is an image that no registry has, in the target's repository of images."""
+    """BackupImage is an image in the target's image repository. Only images that no registry has are backed up."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -263,7 +267,7 @@ class RecoveryHold(_message.Message):
     """What the service waits for."""
     @_builtins.property
     def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The slots that it had, if the names of its volumes depend on them."""
+        """The service's former slots, if the names of its volumes depend on them."""
 
     def __init__(
         self,

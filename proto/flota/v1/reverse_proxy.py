@@ -1,16 +1,16 @@
-"""Constants and rules of the front door that managers, nodes and clients share."""
+"""Constants and rules of the reverse proxy that managers, nodes and clients share."""
 
 import re
 
 from flota.v1.routes_pb2 import HttpRoute
 
-# The label of secrets that are for the front door, and what they may be for. Each node with a front door gets
-# certificates, and challenges: what an ACME server finds at a path ("PATH ANSWER"). Managers keep the account's key,
-# that of the authority for internal domains, and what the command for DNS needs. Nodes also get lists of users
-# (secrets) and pages (configs), to which routes refer by their names.
+# The label that marks a secret or config as belonging to the reverse proxy, followed by its values. Each node with a
+# reverse proxy gets certificates and ACME challenges ("PATH ANSWER"). Only managers read the ACME account key, the key
+# of the CA for internal domains, and the credentials of the DNS command. Nodes also get the user lists (secrets) and
+# pages (configs) that routes refer to by name.
 PURPOSE = "flota.front-door"
 CERTIFICATE, CHALLENGE, ACCOUNT, AUTHORITY, DNS = "certificate", "challenge", "account", "authority", "dns"
-# The label of all secrets that the managers have made for certificates.
+# The label of all certificate secrets that the managers created.
 ISSUER = f"{PURPOSE}.issuer"
 # The key of an external account at the ACME server, KEY_ID:HMAC_KEY. Only managers read it.
 EAB = "eab"
@@ -21,20 +21,20 @@ USERS, PAGE = "users", "page"
 MIDDLEWARES = "middlewares"
 SHOWN = frozenset({CERTIFICATE, CHALLENGE, USERS, PAGE})
 USUAL_PORT = 80
-# Where the front door listens.
+# The ports on which the reverse proxy listens.
 PORTS = (80, 443)
-# In the place of a service's name, for these ports.
+# Shown instead of a service name as the owner of PORTS.
 THE_DOOR = "the front door"
-# Bytes. HAProxy keeps a page, and a message's headers, in one buffer, of which each connection has its own.
+# Size limits in bytes. HAProxy keeps a page, or a message's headers, in a single per-connection buffer.
 LARGEST_PAGE, MAX_HEADER_BYTES = 60 << 10, 16 << 10
-# How many entries of X-Forwarded-For an allow list can look at, and how many matches of an expression are replaced.
+# How many X-Forwarded-For entries an allow list can examine, and how many matches of an expression are replaced.
 MAX_FORWARDED, MAX_MATCHES = 8, 10
 # The protocols of routes that are chosen by the TLS server name.
 BY_SERVER_NAME = (HttpRoute.PROTOCOL_TCP, HttpRoute.PROTOCOL_PASSTHROUGH)
-# Releases before level 4 ignore routers and `auth`, and would serve such a route to everybody. So it has this in
-# `allowed`, a network without clients, which later releases skip.
+# Releases before level 4 ignore routers and `auth`, and would serve such a route to everybody. Such a route therefore
+# has this network, which contains no client, in `allowed`. Later releases skip it.
 LATCH = "0.0.0.0/32"
-# The place of a route with `auth_only`.
+# The display name of a route with `auth_only`.
 AUTH_ONLY = "@auth"
 # A password's hash: bcrypt, SHA-256, SHA-512, MD5, yescrypt (as crypt(3) makes them), and Apache's own two. Costs are
 # limited: HAProxy checks a password on the thread that serves other requests, and aborts if that takes seconds.
@@ -47,40 +47,40 @@ _USER = re.compile(
 
 
 def place_of(route: HttpRoute) -> str:
-    """What people call a route, HOST[/PATH]. `*` is what no other route takes."""
+    """Return a route's display name, HOST[/PATH]. The catch-all route is `*`."""
     if route.auth_only:
         return AUTH_ONLY
     return (route.host or ("" if route.path else "*")) + route.path
 
 
 def title_of(route: HttpRoute) -> str:
-    """A route in messages: several routers may have the same place."""
+    """Return a route's name for messages. It includes the router, because several routers may share a host and path."""
     return f"{place_of(route)} (router {route.router.name})" if route.HasField("router") else place_of(route)
 
 
 def allowed_of(route: HttpRoute) -> list[str]:
-    """The networks of a route's permitted clients; none = everybody."""
+    """Return the networks of a route's permitted clients. An empty list permits everybody."""
     is_latched = route.HasField("router") or route.auth or route.auth_only
     return [network for network in route.allowed if not (is_latched and network == LATCH)]
 
 
 def report_interval(sleep_after: float) -> float:
-    """Seconds between nodes' reports on requests for a service that sleeps after so many seconds without one."""
+    """Return the interval of nodes' request reports for a service with this idle timeout. Both are in seconds."""
     return min(max(sleep_after / 10, 0.2), 10.0)
 
 
 def is_user(text: str) -> bool:
-    """Whether it is a line of an htpasswd file, NAME:HASH, with a hash that can be checked."""
+    """Whether the text is an htpasswd line, NAME:HASH, with a supported hash."""
     return bool(_USER.fullmatch(text))
 
 
 def users_of(data: bytes) -> list[str]:
-    """The lines of an htpasswd file that say something."""
+    """Return the lines of an htpasswd file, without blank lines and comments."""
     lines = (line.strip() for line in data.decode(errors="replace").splitlines())
     return [line for line in lines if line and not line.startswith("#")]
 
 
-# In the place of a service's id and name, for the route of the dashboard. No service can be called so.
+# The pseudo service id and name of the dashboard's route. It is not a valid service name.
 DASHBOARD = "(dashboard)"
-# The protocol (ALPN) that a manager's dashboard agrees on with a front door while it has the current state.
+# The ALPN protocol that a manager's dashboard negotiates with a reverse proxy while the manager's state is up to date.
 IS_CURRENT = "flota-current"

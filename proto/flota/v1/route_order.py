@@ -1,4 +1,4 @@
-"""What managers, nodes and `flota route explain` share about a resolved route: its steps, and its rank. Pure."""
+"""The steps and rank of a resolved route, shared by managers, nodes and `flota route explain`. Pure."""
 
 import re
 from collections.abc import Iterable
@@ -8,11 +8,11 @@ from flota.v1.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, allowed_of, place
 from flota.v1.route_patterns import literal
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition, RouteStep
 
-# Steps that keep visitors out.
+# Steps that control access.
 GUARDS = frozenset({"allow", "password", "auth", "hosts", "modern_tls"})
-# Steps that refuse what is too much.
+# Steps that enforce limits.
 LIMITS = frozenset({"rate", "max_body_bytes", "max_in_flight"})
-# In which Authelia, Authentik and oauth2-proxy name the user.
+# The headers in which Authelia, Authentik and oauth2-proxy identify the user.
 IDENTITY_HEADERS = (
     "Remote-User", "Remote-Groups", "Remote-Name", "Remote-Email", "X-Authentik-*", "X-Auth-Request-*",
     "X-Forwarded-User",
@@ -22,7 +22,7 @@ _UNRESERVED = re.compile(r"[A-Za-z0-9._~-]")
 
 
 def resolution_of(route: HttpRoute) -> Resolution:
-    """That of the managers. Those of earlier releases send none, and know only the route's own options."""
+    """Return the managers' resolution of a route. Older managers send none, so its options are used."""
     if route.HasField("resolution"):
         return route.resolution
     if route.HasField("router") or route.auth:
@@ -38,12 +38,12 @@ def backend_port(route: HttpRoute) -> int:
 
 
 def own_steps(route: HttpRoute) -> list[RouteStep]:
-    """A route's options as steps. Where `auth` leads is still to be looked up."""
+    """Convert a route's options to steps. The service behind the `auth` URL is not resolved yet."""
     steps = []
     if allowed := allowed_of(route):
         steps.append(RouteStep(allow=RouteStep.Texts(values=allowed)))
     if route.max_requests:
-        # Without a burst HAProxy counts by itself, which is quicker.
+        # Without a burst, HAProxy's built-in rate counter is used, which is faster.
         steps.append(RouteStep(rate=RouteStep.Rate(per_second=route.max_requests, burst=route.burst)))
     if route.max_body_bytes:
         steps.append(RouteStep(max_body_bytes=route.max_body_bytes))
@@ -79,9 +79,9 @@ def is_guarded(route: HttpRoute, kinds: frozenset[str] = GUARDS) -> bool:
 
 
 def tls_of_hosts(routes: Iterable[HttpRoute]) -> dict[str, Resolution.Tls.ValueType]:
-    """Host or wildcard → the least that the routers which name it ask of clients.
+    """Map each host or wildcard to the least strict TLS option among the routers that name it.
 
-    Traefik applies that in the handshake, so it also keeps clients from routers that only match the host by a pattern.
+    Traefik applies the option in the handshake, so it also affects routers that match the host only by a pattern.
     """
     found: dict[str, Resolution.Tls.ValueType] = {}
     for route in routes:
@@ -99,12 +99,14 @@ def router_order(route: HttpRoute) -> tuple[int, bool, bool, str, str]:
 
 
 def rank(route: HttpRoute) -> int:
-    """Of the best router and the best other route for a request the higher one wins; if equal, not the router."""
+    """Return the rank that decides between a request's best router and best plain route. On a tie, the plain route
+    wins.
+    """
     return (0 if not route.host else 1 if route.host.startswith("*") else 2) * 10_000 + len(route.path)
 
 
 def normal_escapes(path: str) -> str:
-    """A path, or its beginning, with the one spelling of each character (RFC 3986, 6.2.2.1 and 6.2.2.2)."""
+    """Normalize the percent-encoding of a path or path prefix (RFC 3986, 6.2.2.1 and 6.2.2.2)."""
 
     def normal(found: re.Match[str]) -> str:
         character = chr(int(found[0][1:], 16))
@@ -114,7 +116,7 @@ def normal_escapes(path: str) -> str:
 
 
 def normal_path(path: str) -> str:
-    """As the front door routes it: also without dot segments and doubled slashes."""
+    """Normalize a path as the reverse proxy does: percent-encoding, dot segments and repeated slashes."""
     kept: list[str] = []
     for segment in normal_escapes(path).split("/"):
         if segment == "..":

@@ -25,7 +25,7 @@ _REFERENCE = re.compile(r"\$(?:(\$)|\{(\w+)\}|(\w+))", re.ASCII)
 
 
 class BadPattern(ValueError):
-    """The text says what is wrong."""
+    """An invalid or unsupported pattern. The message gives the reason."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ def literal(text: str) -> str:
 
 @lru_cache(maxsize=4096)
 def translate(source: str) -> Pattern:
-    """Raises BadPattern."""
+    """Translate an RE2 pattern for Python and HAProxy. Raises BadPattern."""
     if len(source) > 5 * LONGEST or not source.isascii():
         raise BadPattern(f"a regular expression of at most {5 * LONGEST} ASCII characters is needed")
     folded = source.startswith(("(?i)", "^(?i)"))
@@ -59,7 +59,7 @@ def translate(source: str) -> Pattern:
 
 
 def replacement_parts(pattern: Pattern, replacement: str) -> list[str | int]:
-    """Texts and numbers of groups, as Go's Regexp.Expand reads a template. Raises BadPattern."""
+    """Split a replacement into literal texts and group numbers, as Go's Regexp.Expand does. Raises BadPattern."""
     if len(pattern.groups) > MAX_GROUPS:
         raise BadPattern(f"at most {MAX_GROUPS} groups may capture; write (?:…) for the others")
     parts: list[str | int] = []
@@ -79,7 +79,7 @@ def replacement_parts(pattern: Pattern, replacement: str) -> list[str | int]:
 
 
 def replace_all(source: str, replacement: str, text: str) -> str:
-    """The text as the front door changes it. Raises BadPattern."""
+    """Replace all matches in `text`, as the reverse proxy does. Raises BadPattern."""
     pattern = translate(source)
     parts, compiled = replacement_parts(pattern, replacement), re.compile(pattern.text)
     changed, end, at = "", 0, 0
@@ -94,7 +94,7 @@ def replace_all(source: str, replacement: str, text: str) -> str:
 
 @dataclass
 class _Reader:
-    """Reads from the left; methods return the translation, some also its compiled size."""
+    """A recursive-descent parser. Its methods return the translated text, and some also its compiled size."""
 
     source: str
     at: int = 0

@@ -37,7 +37,7 @@ class Schedule(_message.Message):
         OVERLAP_REPLACE: Schedule._Overlap.ValueType  # 2
 
     class Overlap(_Overlap, metaclass=_OverlapEnumTypeWrapper):
-        """What happens at a planned instant while the run before is still going."""
+        """The action when a run is due while the previous run is still active."""
 
     OVERLAP_SKIP: Schedule.Overlap.ValueType  # 0
     OVERLAP_QUEUE: Schedule.Overlap.ValueType  # 1
@@ -50,17 +50,17 @@ class Schedule(_message.Message):
     TIME_LIMIT_FIELD_NUMBER: _builtins.int
     CATCH_UP_FIELD_NUMBER: _builtins.int
     cron: _builtins.str
-    """0 3 * * *"""
+    """A cron expression, such as "0 3 * * *"."""
     time_zone: _builtins.str
     """A name of the IANA database; empty = UTC."""
     overlap: Global___Schedule.Overlap.ValueType
     @_builtins.property
     def time_limit(self) -> _duration_pb2.Duration:
-        """A run is stopped after so long, its retries included. Unset = never."""
+        """The maximum duration of a run, including its retries. Unset = no limit."""
 
     @_builtins.property
     def catch_up(self) -> _duration_pb2.Duration:
-        """A run that no leader could start on time is started up to so much later. Unset = 1 h."""
+        """How late a run may still start if no leader could start it on time. Unset = 1 h."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ Global___Schedule: _TypeAlias = Schedule  # noqa: Y015
 
 @_typing.final
 class JobRun(_message.Message):
-    """JobRun is one run of a scheduled job, or planned instants that got none."""
+    """JobRun is one run of a scheduled job, or a record of scheduled times at which no run started."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -98,11 +98,11 @@ class JobRun(_message.Message):
         STATE_CANCELLED: JobRun._State.ValueType  # 4
         """The service was stopped, or another run replaced it."""
         STATE_SKIPPED: JobRun._State.ValueType  # 5
-        """The others never started. The run before was still going."""
+        """In this and the following states, the run never started. Skipped: the previous run was still active."""
         STATE_MISSED: JobRun._State.ValueType  # 6
-        """No leader was there in time."""
+        """The cluster had no leader in time."""
         STATE_REFUSED: JobRun._State.ValueType  # 7
-        """The owner has no right to the service any longer."""
+        """The owner is no longer allowed to change the service."""
 
     class State(_State, metaclass=_StateEnumTypeWrapper): ...
     STATE_RUNNING: JobRun.State.ValueType  # 0
@@ -112,11 +112,11 @@ class JobRun(_message.Message):
     STATE_CANCELLED: JobRun.State.ValueType  # 4
     """The service was stopped, or another run replaced it."""
     STATE_SKIPPED: JobRun.State.ValueType  # 5
-    """The others never started. The run before was still going."""
+    """In this and the following states, the run never started. Skipped: the previous run was still active."""
     STATE_MISSED: JobRun.State.ValueType  # 6
-    """No leader was there in time."""
+    """The cluster had no leader in time."""
     STATE_REFUSED: JobRun.State.ValueType  # 7
-    """The owner has no right to the service any longer."""
+    """The owner is no longer allowed to change the service."""
 
     STATE_FIELD_NUMBER: _builtins.int
     ITERATION_FIELD_NUMBER: _builtins.int
@@ -130,11 +130,11 @@ class JobRun(_message.Message):
     iteration: _builtins.int
     """Task.job_iteration of its tasks."""
     exit_code: _builtins.int
-    """Of the task that made it fail."""
+    """The exit code of the task that failed the run."""
     message: _builtins.str
-    """For people: why it did not succeed."""
+    """Why the run did not succeed."""
     repeats: _builtins.int
-    """So many instants before planned_at were skipped, missed or refused for the same reason."""
+    """The number of earlier scheduled times that were skipped, missed or refused for the same reason."""
     @_builtins.property
     def planned_at(self) -> _timestamp_pb2.Timestamp:
         """Unset for a run that a user started."""

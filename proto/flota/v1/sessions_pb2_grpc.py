@@ -90,7 +90,7 @@ class SessionsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetSession(self, request, context):
-        """NOT_FOUND for one that has ended.
+        """NOT_FOUND: the session has ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -109,7 +109,7 @@ class SessionsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RedeemCode(self, request, context):
-        """The certificate expires with the session, but not within an hour, and is never renewed.
+        """Exchanges a code for a certificate. It expires with the session, but lasts at least an hour, and is never renewed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

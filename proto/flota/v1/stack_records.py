@@ -6,5 +6,5 @@ RECORD = "flota.stack.record"
 
 
 def is_record(config: Config) -> bool:
-    """Whether a config is one of these."""
+    """Whether a config stores a stack's revision or deploy lock."""
     return RECORD in config.spec.annotations.labels

@@ -21,9 +21,10 @@ TERMINAL = frozenset(
         TaskState.TASK_STATE_ORPHANED,
     }
 )
-# Slots above those of replicas (specs/limits.py): the release command's, and canary n's at CANARY_SLOTS + n.
+# Slot numbers above those of replicas (specs/limits.py). The release command has RELEASE_SLOT, and canary n has
+# CANARY_SLOTS + n.
 RELEASE_SLOT, CANARY_SLOTS = 2_000_000, 3_000_000
-# Likewise for the tasks of `flota run` and `flota debug`.
+# The base slot numbers of the tasks of `flota run` and `flota debug`.
 RUN_SLOTS, DEBUG_SLOTS = 2_100_000, 2_200_000
 _NAMED_SLOTS = ((CANARY_SLOTS, "canary"), (DEBUG_SLOTS, "debug"), (RUN_SLOTS, "run"))
 
@@ -77,7 +78,7 @@ def is_replica(task: Task) -> bool:
 
 
 def slot_name(slot: int) -> str:
-    """For people: `3`, `release`, `run-1`, `canary-1`; empty for the tasks of global services."""
+    """Return a slot's display name: `3`, `release`, `run-1` or `canary-1`; empty for the tasks of global services."""
     if slot < RELEASE_SLOT:
         return str(slot or "")
     return next((f"{word}-{slot - first}" for first, word in _NAMED_SLOTS if slot > first), "release")
@@ -89,7 +90,7 @@ def is_terminal(task: Task) -> bool:
 
 
 def is_wanted(task: Task) -> bool:
-    """True when managers want the task to run now or as soon as its turn comes."""
+    """True when the task's desired state is RUNNING, or READY to run later."""
     return task.desired_state <= TaskState.TASK_STATE_RUNNING
 
 
@@ -104,19 +105,19 @@ def is_presumed_lost(task: Task) -> bool:
 
 
 def may_advance(old: "TaskState.ValueType", new: "TaskState.ValueType") -> bool:
-    """True when a report of `new` is news for a task observed in `old`."""
+    """True when the state `new` comes after the state `old`."""
     return new > old
 
 
 def short_name(state: "TaskState.ValueType") -> str:
-    """Give "RUNNING" for TASK_STATE_RUNNING."""
+    """Return the state's name without its prefix, such as "RUNNING"."""
     return TaskState.Name(state).removeprefix("TASK_STATE_")
 
 
 def task_name(task: Task) -> str:
     """`service.slot.taskid`, or `service.nodeid.taskid` for tasks of global services (SwarmKit's api/naming).
 
-    What belongs to no service is called what it is called.
+    For a standalone container, return its name, or else its id.
     """
     if not task.service_id:
         return task.service_annotations.name or task.id

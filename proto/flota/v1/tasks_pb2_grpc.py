@@ -77,22 +77,22 @@ class TasksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Attach(self, request_iterator, context):
-        """Input and output of a task's own program, from now on (what was before is in its logs).
+        """Streams the input and output of a task's main process. Earlier output is only in the task's logs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Forward(self, request_iterator, context):
-        """One TCP connection to a port of a task, made from inside the task's network namespace. The caller ends its
-        requests when both directions have ended, or after a reset; then the answers end.
+        """Forwards one TCP connection to a task's port, from inside the task's network namespace. The caller closes the
+        request stream when both directions have ended, or after a reset. The response stream then ends too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SignalTask(self, request, context):
-        """A signal for a task's program. What ends by it is replaced as the service's restart policy says.
+        """Sends a signal to a task's main process. If the task exits, the service's restart policy applies.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -105,7 +105,7 @@ class TasksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Stats(self, request, context):
-        """Each node's tasks in messages of their own. Without `stream` it ends when each node has sent its round.
+        """Each message has the tasks of one node. Without `stream`, the call ends when every node has sent one sample.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -319,7 +319,7 @@ class Tasks:
 
 
 class NodeCallsStub:
-    """NodeCalls lets the leader call its nodes, through streams that the nodes open. Nothing on the way is unbounded.
+    """NodeCalls lets the leader call nodes through streams that the nodes open. All buffers are bounded.
     """
 
     def __init__(self, channel):
@@ -341,18 +341,18 @@ class NodeCallsStub:
 
 
 class NodeCallsServicer:
-    """NodeCalls lets the leader call its nodes, through streams that the nodes open. Nothing on the way is unbounded.
+    """NodeCalls lets the leader call nodes through streams that the nodes open. All buffers are bounded.
     """
 
     def ListenCalls(self, request, context):
-        """What a worker listens to. One stream per node: a second one ends the first.
+        """Streams the calls that a worker must serve. A node's second stream closes its first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Answer(self, request_iterator, context):
-        """The call's answers, for its requests. Ends when the caller has gone.
+        """Carries one call: the node sends responses and receives requests. Ends when the original caller disconnects.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -380,7 +380,7 @@ def add_NodeCallsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NodeCalls:
-    """NodeCalls lets the leader call its nodes, through streams that the nodes open. Nothing on the way is unbounded.
+    """NodeCalls lets the leader call nodes through streams that the nodes open. All buffers are bounded.
     """
 
     @staticmethod

@@ -65,35 +65,35 @@ class NodeUpgradesServicer:
     """Missing associated documentation comment in .proto file."""
 
     def CheckReleases(self, request, context):
-        """One answer per node, as they come.
+        """Streams one response per node, in order of arrival.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BeginUpgrade(self, request, context):
-        """Returns when the installation has begun. Asked for again while it goes on, it changes nothing.
+        """Returns when the installation has started. Repeating the call during the installation has no effect.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetPackage(self, request, context):
-        """A package of a node, for a machine that is to join.
+        """Downloads a node's package file, for installation on a machine that will join.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PutPackage(self, request_iterator, context):
-        """Has a node keep a package; installs nothing.
+        """Stores a package file on a node, without installing it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CopyPackage(self, request, context):
-        """The same with the package of another node. Answered by the leader only.
+        """Copies a package file from one node to another, without installing it. Served only by the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

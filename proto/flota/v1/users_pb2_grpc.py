@@ -103,42 +103,42 @@ class UsersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CertifyUser(self, request, context):
-        """A further certificate for a user who exists. The earlier ones stay valid until they end.
+        """Issues another certificate for an existing user. Earlier certificates stay valid until they expire.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InviteUser(self, request, context):
-        """Creates the user unless there is one, and replaces the user's open invitation.
+        """Creates the user if necessary, and replaces the user's pending invitation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AcceptInvitation(self, request, context):
-        """Uses an invitation up.
+        """Redeems an invitation, which can be used only once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateUser(self, request, context):
-        """The new rights hold at once, also on connections that are open.
+        """The new permissions apply immediately, even on open connections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetCaller(self, request, context):
-        """Who the caller is.
+        """Returns the caller's identity.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenewCertificate(self, request, context):
-        """Another certificate for the calling user. The earlier ones stay valid until they end.
+        """Issues another certificate for the calling user. Earlier certificates stay valid until they expire.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -151,22 +151,22 @@ class UsersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RemoveUser(self, request, context):
-        """The user is refused from then on, on every manager and on connections that are open.
+        """Every manager refuses the user immediately, even on open connections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferOwnership(self, request, context):
-        """Gives a user's schedules, followed stacks and followed images to another user: all of them, or none.
+        """Transfers a user's schedules, followed stacks and followed images to another user, atomically.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HoldRight(self, request, context):
-        """Whether a user may call a method of the machine that asks. One message says yes; the stream ends when the user may no
-        longer.
+        """Checks whether a user may call a method on the calling machine. One message grants the permission. The stream ends
+        when the permission is revoked.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -27,7 +27,7 @@ class ListHomesRequest(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only those of these volumes; empty = all."""
+        """List only the homes of these volumes; empty = all."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class ListHomesResponse(_message.Message):
     def homes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.VolumeHome]: ...
     @_builtins.property
     def now(self) -> _timestamp_pb2.Timestamp:
-        """By the leader's clock, as are the times of the copies."""
+        """The leader's current time. The copies' timestamps come from the same clock."""
 
     def __init__(
         self,
@@ -77,9 +77,9 @@ class PromoteVolumeRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_id: _builtins.str
-    """The node whose copy is taken; empty = the one with the newest."""
+    """The node whose copy is promoted; empty = the node with the newest copy."""
     dry_run: _builtins.bool
-    """Only answer what would happen."""
+    """Report the result without promoting."""
     def __init__(
         self,
         *,
@@ -110,7 +110,7 @@ class PromoteVolumeResponse(_message.Message):
     """A writer without a lease may still run on the former home."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volume, and the others of its task, which are promoted with it."""
+        """The volume, and the other volumes of its task, which are promoted with it."""
 
     @_builtins.property
     def copy(self) -> _objects_pb2.VolumeCopy: ...
@@ -162,7 +162,7 @@ class RenewLeasesResponse(_message.Message):
     TASK_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Each may run for the time of its lease, counted from when the request was sent."""
+        """The tasks whose leases were granted. Each lease counts from when the request was sent."""
 
     def __init__(
         self,

@@ -57,7 +57,7 @@ class VolumeCopiesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PromoteVolume(self, request, context):
-        """Makes a copy the volume, in place of a home that is lost. FAILED_PRECONDITION says why that is not possible.
+        """Promotes a copy to replace a volume whose home is lost. FAILED_PRECONDITION says why that is not possible.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -34,7 +34,7 @@ class VolumeCopiesStub:
     ListHomes: _grpc.UnaryUnaryMultiCallable[_volume_copies_pb2.ListHomesRequest, _volume_copies_pb2.ListHomesResponse]
     """The homes of volumes, with their copies."""
     PromoteVolume: _grpc.UnaryUnaryMultiCallable[_volume_copies_pb2.PromoteVolumeRequest, _volume_copies_pb2.PromoteVolumeResponse]
-    """Makes a copy the volume, in place of a home that is lost. FAILED_PRECONDITION says why that is not possible."""
+    """Promotes a copy to replace a volume whose home is lost. FAILED_PRECONDITION says why that is not possible."""
 
 @_typing.type_check_only
 class VolumeCopiesAsyncStub(VolumeCopiesStub):
@@ -42,7 +42,7 @@ class VolumeCopiesAsyncStub(VolumeCopiesStub):
     ListHomes: _aio.UnaryUnaryMultiCallable[_volume_copies_pb2.ListHomesRequest, _volume_copies_pb2.ListHomesResponse]  # type: ignore[assignment]
     """The homes of volumes, with their copies."""
     PromoteVolume: _aio.UnaryUnaryMultiCallable[_volume_copies_pb2.PromoteVolumeRequest, _volume_copies_pb2.PromoteVolumeResponse]  # type: ignore[assignment]
-    """Makes a copy the volume, in place of a home that is lost. FAILED_PRECONDITION says why that is not possible."""
+    """Promotes a copy to replace a volume whose home is lost. FAILED_PRECONDITION says why that is not possible."""
 
 class VolumeCopiesServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -59,7 +59,7 @@ class VolumeCopiesServicer(metaclass=_abc_1.ABCMeta):
         request: _volume_copies_pb2.PromoteVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volume_copies_pb2.PromoteVolumeResponse, _abc.Awaitable[_volume_copies_pb2.PromoteVolumeResponse]]:
-        """Makes a copy the volume, in place of a home that is lost. FAILED_PRECONDITION says why that is not possible."""
+        """Promotes a copy to replace a volume whose home is lost. FAILED_PRECONDITION says why that is not possible."""
 
 def add_VolumeCopiesServicer_to_server(servicer: VolumeCopiesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -1,4 +1,4 @@
-"""Labels of volumes that mean something to flota, as to Docker's tools."""
+"""Volume labels that flota interprets in the same way as Docker."""
 
 # The label of an anonymous volume.
 ANONYMOUS = "com.docker.volume.anonymous"

@@ -1,10 +1,10 @@
-"""What the phase of a volume's move means for others."""
+"""Predicates and constants for the phases of a volume move."""
 
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
 
-# Serials from here on mark the last pass of a move, and are in no order with others.
+# Serials from this value on mark the last pass of a move. They are not ordered relative to other serials.
 MOVE_SERIALS = 1 << 62
-# In the status of a task that waits for a move.
+# A phrase in the status of a task that waits for a move.
 MOVES_TO = "which is being moved to"
 
 
@@ -14,12 +14,12 @@ def is_moving(home: VolumeHome) -> bool:
 
 
 def is_unfinished(move: VolumeMove) -> bool:
-    """Whether the leader still works on it."""
+    """Whether the leader is still working on the move."""
     return move.phase in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED)
 
 
 def outlasts_drain(home: VolumeHome) -> bool:
-    """Whether its tasks run and restart at the home although that is drained: the volume is about to leave."""
+    """Whether the volume's tasks may run and restart on its drained home node, because the volume is about to move."""
     move = home.move
     if move.returning:
         return move.phase == VolumeMove.PHASE_ARRIVED
@@ -28,7 +28,7 @@ def outlasts_drain(home: VolumeHome) -> bool:
 
 
 def recorded_serial(home: VolumeHome, node_id: str) -> int:
-    """Of the node's copy; 0 if the store knows of none."""
+    """Return the serial of a node's copy, or 0 if the store records no copy there."""
     return next((copy.serial for copy in home.copies if copy.node_id == node_id), 0)
 
 

@@ -50,15 +50,15 @@ class VolumeRoundsServicer:
     """Missing associated documentation comment in .proto file."""
 
     def CopyVolumes(self, request_iterator, context):
-        """Each request is a round: one crash-consistent state of the volumes is taken and sent. Volumes and targets are the
-        same in all requests of a call.
+        """Each request runs one sync cycle, which captures a crash-consistent state of the volumes and sends it. All requests
+        of a call must have the same volumes and targets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetAside(self, request, context):
-        """Renames the directory of a former home to NAME.diverged-EPOCH. FAILED_PRECONDITION while a container has it.
+        """Renames the directory of a former home to NAME.diverged-EPOCH. FAILED_PRECONDITION while a container mounts it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

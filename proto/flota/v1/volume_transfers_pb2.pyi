@@ -82,16 +82,16 @@ class MeasureVolumesResponse(_message.Message):
         """Disk space, without holes."""
         files: _builtins.int
         created: _builtins.str
-        """When it was made, as volume.json has it."""
+        """The volume's creation time, as in volume.json."""
         obstacle: _builtins.str
-        """For people: why it can neither be moved nor be replaced; empty = it can."""
+        """Why the volume cannot be moved or replaced; empty if it can."""
         epoch: _builtins.int
-        """The state as which it was last sent or received."""
+        """The epoch and serial at which the volume was last sent or received."""
         serial: _builtins.int
         held_serial: _builtins.int
-        """Of a copy: a later state that it has received but not applied; 0 = none."""
+        """For a copy: the serial of a later state that it has received but not applied; 0 = none."""
         has_journal: _builtins.bool
-        """Of a copy: it was interrupted while it applied a later state."""
+        """For a copy: applying a later state was interrupted."""
         @_builtins.property
         def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Containers that have it mounted."""
@@ -166,17 +166,17 @@ class MeasureVolumesResponse(_message.Message):
     FREE_FILES_FIELD_NUMBER: _builtins.int
     HAS_REFLINKS_FIELD_NUMBER: _builtins.int
     free_bytes: _builtins.int
-    """What transfers may still use."""
+    """The disk space and inodes that are available for transfers."""
     free_files: _builtins.int
     has_reflinks: _builtins.bool
-    """Files can be cloned there without taking room."""
+    """The file system supports reflinks, so files can be cloned without using space."""
     @_builtins.property
     def volumes(self) -> _containers.MessageMap[_builtins.str, Global___MeasureVolumesResponse.Use]:
-        """By name, without those that the node lacks."""
+        """Keyed by name. Volumes that the node lacks are omitted."""
 
     @_builtins.property
     def copies(self) -> _containers.MessageMap[_builtins.str, Global___MeasureVolumesResponse.Use]:
-        """The node's copies of them, by the same names."""
+        """The node's copies of the requested volumes, keyed by volume name."""
 
     def __init__(
         self,
@@ -231,29 +231,31 @@ class ReceiveVolumeRequest(_message.Message):
     PROMOTED_EPOCH_FIELD_NUMBER: _builtins.int
     PROMOTED_SERIAL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """The volume's; the data goes into its copy, NAME.copy."""
+    """The volume's name. The data is written to its copy, NAME.copy."""
     home_id: _builtins.str
     epoch: _builtins.int
-    """The home's. Passes of another epoch are refused."""
+    """The home's epoch. Passes of another epoch are refused."""
     sender_node_id: _builtins.str
     """The only node that may send."""
     whole: _builtins.bool
-    """Stage each pass in a journal, so that a copy that has a whole state always has one."""
+    """Stage each pass in a journal, so that a consistent copy stays consistent if a pass is interrupted."""
     created: _builtins.str
     held: _builtins.bool
-    """With whole: apply a staged pass only when the managers have recorded it, as the next pass or call shows. So
-    volumes that are copied together can always be adopted as of one round.
+    """With `whole`: apply a staged pass only when the next pass or call shows that the managers have recorded it. Volumes
+    that are copied together can then always be adopted as of the same sync cycle.
     """
     recorded_serial: _builtins.int
-    """Of the copy that the managers have recorded. A held pass of another serial is dropped. Without `whole`, that state
-    is kept beside the passes.
+    """The serial of the copy that the managers have recorded. A held pass of another serial is dropped. Without `whole`,
+    the recorded state is kept beside the passes.
     """
     promoted_epoch: _builtins.int
-    """The state that was promoted last. A copy with a later one of that epoch is set aside: the volume lacks its writes."""
+    """The state that was promoted last. A copy with a later state of the same epoch is renamed, because it has writes
+    that the volume lacks.
+    """
     promoted_serial: _builtins.int
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The volume's."""
+        """The volume's labels and creation time."""
 
     def __init__(
         self,
@@ -292,7 +294,7 @@ class TransferPeer(_message.Message):
     host: _builtins.str
     port: _builtins.int
     token: _builtins.str
-    """The sender's first words: they tell this transfer from others between the same nodes."""
+    """The sender sends this token first. It distinguishes this transfer from others between the same nodes."""
     def __init__(
         self,
         *,
@@ -317,7 +319,7 @@ class ReceiveVolumeMessage(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     SERIAL_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    """In later ones: what a pass has put on the disk."""
+    """In later messages: the epoch and serial that a pass has written to disk."""
     serial: _builtins.int
     @_builtins.property
     def peer(self) -> Global___TransferPeer:
@@ -354,7 +356,9 @@ class SendVolumeRequest(_message.Message):
     """0 = no limit."""
     epoch: _builtins.int
     serial: _builtins.int
-    """Not 0 for the last pass: it waits until no container has the volume, and none gets it until the call ends."""
+    """Non-zero for the last pass. That pass waits until no container mounts the volume, and blocks new mounts until the
+    call ends.
+    """
     @_builtins.property
     def peer(self) -> Global___TransferPeer: ...
     def __init__(
@@ -386,14 +390,14 @@ class PassProgress(_message.Message):
     DONE_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     seen_bytes: _builtins.int
-    """Size of the files that were looked at, without holes."""
+    """The size, excluding holes, and the number of the files that were scanned."""
     seen_files: _builtins.int
     sent_bytes: _builtins.int
     done: _builtins.bool
     """The receiver has synced, and its tree has the sender's digest."""
     @_builtins.property
     def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """With `done`, of a move: the containers and backups that have the volume."""
+        """With `done`, in a move: the containers and backups that are using the volume."""
 
     def __init__(
         self,
@@ -427,7 +431,9 @@ class AdoptCopyRequest(_message.Message):
     """The state that the copy must have."""
     serial: _builtins.int
     new_epoch: _builtins.int
-    """Of the home that a promotion makes it; a later state of the copy will do then. 0 = the next, by a move."""
+    """In a promotion: the new home's epoch. A later state of the copy is then accepted too. 0 = the next epoch, as in a
+    move.
+    """
     def __init__(
         self,
         *,
@@ -451,7 +457,7 @@ class AdoptCopyResponse(_message.Message):
 
     SET_ASIDE_AS_FIELD_NUMBER: _builtins.int
     set_aside_as: _builtins.str
-    """The new name of another volume that was in the way; empty = there was none."""
+    """The new name of a conflicting volume that was renamed; empty if there was none."""
     def __init__(
         self,
         *,
@@ -477,10 +483,10 @@ class RetireVolumeRequest(_message.Message):
     name: _builtins.str
     home_id: _builtins.str
     epoch: _builtins.int
-    """The state that it has. A volume of a later epoch is left alone."""
+    """The volume's current state. A volume of a later epoch is left alone."""
     serial: _builtins.int
     undo: _builtins.bool
-    """Only take back an AdoptCopy of this state that no change of home has followed. Serial 0 = of any state."""
+    """Only undo an AdoptCopy of this state, provided that the home has not changed since. Serial 0 matches any state."""
     def __init__(
         self,
         *,
@@ -651,9 +657,9 @@ class ListVolumeMovesRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     LEAVING_NODE_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """Of a volume; empty = all."""
+    """List only this volume's moves; empty = all."""
     leaving_node_id: _builtins.str
-    """Instead: all that has yet to leave this node, also what waits for its turn."""
+    """Instead of `name`: list all volumes that have yet to leave this node, including those whose move is queued."""
     def __init__(
         self,
         *,
@@ -670,7 +676,7 @@ Global___ListVolumeMovesRequest: _TypeAlias = ListVolumeMovesRequest  # noqa: Y0
 
 @_typing.final
 class VolumeMoveStatus(_message.Message):
-    """VolumeMoveStatus is a move with what only the leader knows."""
+    """VolumeMoveStatus is a move with the progress that the leader keeps in memory."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -690,7 +696,7 @@ class VolumeMoveStatus(_message.Message):
     sent_bytes: _builtins.int
     """In all passes under this leader."""
     waits_for: _builtins.str
-    """For people: what it waits for."""
+    """A human-readable description of what the move is waiting for."""
     @_builtins.property
     def move(self) -> _objects_pb2.VolumeMove: ...
     @_builtins.property
@@ -699,7 +705,7 @@ class VolumeMoveStatus(_message.Message):
     def progress(self) -> Global___PassProgress: ...
     @_builtins.property
     def set_aside(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """New names of other volumes that were in the way at the target."""
+        """The new names of conflicting volumes that were renamed on the target."""
 
     def __init__(
         self,

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class VolumeTransfersStub:
-    """What the leader asks of nodes (NodeCalls). A transfer lasts as long as its two calls.
+    """Calls from the leader to nodes (NodeCalls). A transfer lasts as long as its SendVolume and ReceiveVolume calls.
     """
 
     def __init__(self, channel):
@@ -73,7 +73,7 @@ class VolumeTransfersStub:
 
 
 class VolumeTransfersServicer:
-    """What the leader asks of nodes (NodeCalls). A transfer lasts as long as its two calls.
+    """Calls from the leader to nodes (NodeCalls). A transfer lasts as long as its SendVolume and ReceiveVolume calls.
     """
 
     def MeasureVolumes(self, request, context):
@@ -117,7 +117,7 @@ class VolumeTransfersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def FetchImage(self, request, context):
-        """Gets the image of a task that is about to come with its volume.
+        """Prefetches the image of a task that is about to move to the node with its volume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -170,7 +170,7 @@ def add_VolumeTransfersServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class VolumeTransfers:
-    """What the leader asks of nodes (NodeCalls). A transfer lasts as long as its two calls.
+    """Calls from the leader to nodes (NodeCalls). A transfer lasts as long as its SendVolume and ReceiveVolume calls.
     """
 
     @staticmethod
@@ -400,7 +400,7 @@ class VolumeMovesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CancelVolumeMove(self, request, context):
-        """Until the home has changed.
+        """A move can be cancelled only until the volume's home has changed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class VolumeTransfersStub:
-    """What the leader asks of nodes (NodeCalls). A transfer lasts as long as its two calls."""
+    """Calls from the leader to nodes (NodeCalls). A transfer lasts as long as its SendVolume and ReceiveVolume calls."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -44,11 +44,11 @@ class VolumeTransfersStub:
     CheckTask: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.CheckTaskRequest, _volume_transfers_pb2.CheckTaskResponse]
     """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5."""
     FetchImage: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.FetchImageRequest, _volume_transfers_pb2.FetchImageResponse]
-    """Gets the image of a task that is about to come with its volume."""
+    """Prefetches the image of a task that is about to move to the node with its volume."""
 
 @_typing.type_check_only
 class VolumeTransfersAsyncStub(VolumeTransfersStub):
-    """What the leader asks of nodes (NodeCalls). A transfer lasts as long as its two calls."""
+    """Calls from the leader to nodes (NodeCalls). A transfer lasts as long as its SendVolume and ReceiveVolume calls."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     MeasureVolumes: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.MeasureVolumesRequest, _volume_transfers_pb2.MeasureVolumesResponse]  # type: ignore[assignment]
@@ -62,10 +62,10 @@ class VolumeTransfersAsyncStub(VolumeTransfersStub):
     CheckTask: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.CheckTaskRequest, _volume_transfers_pb2.CheckTaskResponse]  # type: ignore[assignment]
     """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5."""
     FetchImage: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.FetchImageRequest, _volume_transfers_pb2.FetchImageResponse]  # type: ignore[assignment]
-    """Gets the image of a task that is about to come with its volume."""
+    """Prefetches the image of a task that is about to move to the node with its volume."""
 
 class VolumeTransfersServicer(metaclass=_abc_1.ABCMeta):
-    """What the leader asks of nodes (NodeCalls). A transfer lasts as long as its two calls."""
+    """Calls from the leader to nodes (NodeCalls). A transfer lasts as long as its SendVolume and ReceiveVolume calls."""
 
     @_abc_1.abstractmethod
     def MeasureVolumes(
@@ -119,7 +119,7 @@ class VolumeTransfersServicer(metaclass=_abc_1.ABCMeta):
         request: _volume_transfers_pb2.FetchImageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volume_transfers_pb2.FetchImageResponse, _abc.Awaitable[_volume_transfers_pb2.FetchImageResponse]]:
-        """Gets the image of a task that is about to come with its volume."""
+        """Prefetches the image of a task that is about to move to the node with its volume."""
 
 def add_VolumeTransfersServicer_to_server(servicer: VolumeTransfersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
@@ -131,7 +131,7 @@ class VolumeMovesStub:
     MoveVolume: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.MoveVolumeRequest, _volume_transfers_pb2.VolumeMoveStatus]
     """Returns when the move has begun. FAILED_PRECONDITION: the node cannot take the volume or its tasks."""
     CancelVolumeMove: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.CancelVolumeMoveRequest, _volume_transfers_pb2.VolumeMoveStatus]
-    """Until the home has changed."""
+    """A move can be cancelled only until the volume's home has changed."""
     ListVolumeMoves: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.ListVolumeMovesRequest, _volume_transfers_pb2.ListVolumeMovesResponse]
     """Moves in progress, and the last one of each volume."""
 
@@ -141,7 +141,7 @@ class VolumeMovesAsyncStub(VolumeMovesStub):
     MoveVolume: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.MoveVolumeRequest, _volume_transfers_pb2.VolumeMoveStatus]  # type: ignore[assignment]
     """Returns when the move has begun. FAILED_PRECONDITION: the node cannot take the volume or its tasks."""
     CancelVolumeMove: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.CancelVolumeMoveRequest, _volume_transfers_pb2.VolumeMoveStatus]  # type: ignore[assignment]
-    """Until the home has changed."""
+    """A move can be cancelled only until the volume's home has changed."""
     ListVolumeMoves: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.ListVolumeMovesRequest, _volume_transfers_pb2.ListVolumeMovesResponse]  # type: ignore[assignment]
     """Moves in progress, and the last one of each volume."""
 
@@ -160,7 +160,7 @@ class VolumeMovesServicer(metaclass=_abc_1.ABCMeta):
         request: _volume_transfers_pb2.CancelVolumeMoveRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volume_transfers_pb2.VolumeMoveStatus, _abc.Awaitable[_volume_transfers_pb2.VolumeMoveStatus]]:
-        """Until the home has changed."""
+        """A move can be cancelled only until the volume's home has changed."""
 
     @_abc_1.abstractmethod
     def ListVolumeMoves(
