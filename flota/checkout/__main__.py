@@ -1,4 +1,4 @@
-"""A ReadCommitRequest on standard input, a ReadCommitResponse on standard output."""
+"""Reads a ReadCommitRequest from standard input and writes a ReadCommitResponse to standard output."""
 
 import asyncio
 import os
@@ -10,9 +10,9 @@ from flota.checkout.fetching import LARGEST
 from flota.checkout.reading import read_commit
 from flota.v1.following_pb2 import ReadCommitRequest
 
-# Seconds after which it ends by itself, should the manager have been killed.
+# Maximum lifetime of this process in seconds, in case the manager has been killed.
 _LIFE = 3600
-# Bytes of memory, for it and for each git: a repository must not push the manager out of its machine.
+# Memory limit in bytes for this process and each git process: a repository must not starve the manager of memory.
 _MEMORY = 2 << 30
 
 

@@ -40,16 +40,16 @@ class NeedsBuild(Exception):
 async def build_all(
     stack: Stack, checkout: Checkout, request: ReadCommitRequest, output: BuildOutput
 ) -> dict[str, str]:
-    """Set the services' images, and return the images by the digests of their inputs.
+    """Build the images, set them in the services, and return them keyed by the digest of their inputs.
 
-    Raises NeedsBuild, and what `run_builds` does.
+    Raises NeedsBuild, and any error of `run_builds`.
     """
     for one in stack.builds:
         _check(one, checkout, request.is_admin)
         output.hide(*one.secrets.values())
     built: dict[str, str] = {}
     swarm = Swarm(normal_architecture(os.uname().machine), request.nodes, request.placements, request.has_variants)
-    # With the stack's earlier images, which are the bases that need no new build.
+    # Include the stack's earlier images: they are the base images that need no rebuild.
     named = (image for one in stack.builds for image in images_read_by(one, swarm))
     base_images = references_of([*named, *request.built.values()])
     session = Session(f"unix://{request.socket}")
@@ -79,7 +79,7 @@ async def build_all(
 async def _build(session: Session, stack: str, one: Build, options: Options, output: BuildOutput) -> str:
     name = f"{namespace_of(stack)}{_as_name(one.service)}:latest"
     options.references[:] = [name]
-    # Not the folder, which is another one for each commit.
+    # The folder cannot be the key, because it differs for each commit.
     options.context_key = f"git {stack} {one.service}"
     own = BuildOutput()
     try:
@@ -105,7 +105,10 @@ def _folders(one: Build) -> list[Path]:
 
 
 def _check(one: Build, checkout: Checkout, is_admin: bool) -> None:
-    """Links inside a context are sent as links; these are the paths that are opened."""
+    """Refuse a build that reads outside the checkout or needs submodules, SSH or a forbidden network.
+
+    Only the paths that are opened are checked: symlinks inside a context are sent as symlinks.
+    """
     folders, dockerfile = _folders(one), _dockerfile(one)
     for path in (
         *folders,
@@ -128,9 +131,9 @@ def _check(one: Build, checkout: Checkout, is_admin: bool) -> None:
 
 
 def _digest(one: Build, options: Options, top: Path) -> str:
-    """Cover all inputs of a build, including the images of other builds, but not the files' times.
+    """Hash all inputs of a build, including the images of other builds, but not the files' modification times.
 
-    Files have the time of the checkout, so a changed file is newer than anything that an earlier build made of it.
+    Files get the time of the checkout, so a changed file is newer than any output that an earlier build made from it.
     """
     architecture = architecture_in(options.platform) or normal_architecture(os.uname().machine)
     settings = repr((one, architecture, sorted(options.image_ids.items()), sorted(options.contexts.items())))

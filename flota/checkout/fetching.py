@@ -1,6 +1,6 @@
-"""Fetches one commit into an empty folder: nothing is kept that a force-push could contradict.
+"""Fetches one commit into an empty folder. Nothing is cached, so a force-push cannot leave stale data.
 
-A folder that already has a checkout keeps it: the leader reads a commit again when it has a node for its builds.
+An existing checkout in the folder is reused: the leader reads a commit again once it has a node for the builds.
 """
 
 import os
@@ -10,16 +10,16 @@ from pathlib import Path
 from flota.base.git import Remote
 from flota.stacks.errors import ComposeError
 
-# Bytes of the fetched pack and of the files, their number, and seconds for each step.
+# Limits: bytes of the fetched pack and of the files, number of files, and seconds per git command.
 LARGEST, _MAX_FILES, _LIMIT = 1 << 30, 200_000, 300.0
-# As in Linux.
+# The same limit as Linux has for resolving a path.
 _MAX_LINKS = 40
 _OUTSIDE = "it leads out of the repository"
 
 
 @dataclass
 class Checkout:
-    """The files of one commit are below `top`, once `fill` has returned."""
+    """A checkout of one commit. Its files are under `top` once `fill` has returned."""
 
     remote: Remote
     folder: Path
@@ -38,7 +38,7 @@ class Checkout:
         self.commit = (await self._git("rev-parse", "FETCH_HEAD^{commit}")).decode().strip()
 
     async def fill(self) -> None:
-        """Raises GitError, ComposeError (too large)."""
+        """Write the commit's files to `top`. Raises GitError, ComposeError (too large)."""
         listing = await self._git("ls-tree", "-r", "-l", "-z", self.commit)
         entries = [entry.split(b"\t", 1) for entry in listing.split(b"\0") if entry]
         sizes = [about.split()[-1] for about, _ in entries]
@@ -50,8 +50,8 @@ class Checkout:
             await self._git(f"--work-tree={self.top}", "read-tree", "--reset", "-u", self.commit)
 
     def inside(self, path: str | Path) -> Path:
-        """The file that a path leads to. Raises ValueError if the way leaves the checkout, OSError."""
-        # Not realpath: it gives up at a loop of links or a long name, and returns a path that still has links.
+        """Resolve the symlinks in a path. Raises ValueError if the path leaves the checkout, or OSError."""
+        # realpath is unsafe here: on a symlink loop or a long name it returns a path that still contains symlinks.
         if not Path(path).is_relative_to(self.top):
             raise ValueError(_OUTSIDE)
         found, left, links = self.top, list(reversed(Path(path).relative_to(self.top).parts)), 0

@@ -1,35 +1,35 @@
-"""The last lines of a build that failed. Everybody who may read logs sees them, so they lack what was encrypted."""
+"""The last output lines of a failed build. Anyone who may read logs sees them, so decrypted values are redacted."""
 
 import re
 
 _LINES, _MAX_LINE, _KEPT_BYTES = 20, 200, 64 << 10
-# A shorter value is no secret, and would be found in every line.
+# Shorter values are not redacted: they would match in every line.
 _SHORTEST_SECRET = 4
 _COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
-# Of a line of an env file, YAML or JSON.
+# Matches the value in a line of an env, YAML or JSON file.
 _VALUE = re.compile(rb"[=:]\s*(.+)")
 
 
 class BuildOutput:
-    """Of the build that runs, or has failed."""
+    """The output of a running or failed build."""
 
     def __init__(self) -> None:
         self._tail = bytearray()
         self._hidden: set[bytes] = set()
 
     def hide(self, *secrets: bytes) -> None:
-        """Never show a line of these."""
+        """Redact every line of these secrets from the output."""
         lines = (line.strip(b" \t\"',") for secret in secrets for line in secret.splitlines())
         self._hidden.update(line for line in lines if len(line) >= _SHORTEST_SECRET)
 
     def hide_values(self, text: bytes) -> None:
-        """For a decrypted file, whose values a build may get as arguments."""
+        """Redact a decrypted file's lines and also its bare values, which a build may receive as arguments."""
         self.hide(text, *_VALUE.findall(text))
 
     def add(self, output: bytes) -> None:
         self._tail += output
         if len(self._tail) > 2 * _KEPT_BYTES:
-            # Whole lines: the rest of a secret would not be recognized.
+            # Cut at a line boundary: a truncated secret would not be redacted.
             self._tail = self._tail[-_KEPT_BYTES:].partition(b"\n")[2]
 
     def take(self, other: "BuildOutput") -> None:

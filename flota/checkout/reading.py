@@ -1,4 +1,4 @@
-"""Makes a stack of a commit. Files come from its checkout alone, variables from `stack follow` and its `.env`."""
+"""Turns a commit into a stack. Files come only from the checkout; variables come from `stack follow` and `.env`."""
 
 import json
 import os
@@ -25,16 +25,16 @@ from flota.stacks.translation.stack import translate
 from flota.v1.following_pb2 import ReadCommitRequest, ReadCommitResponse
 from flota.v1.types_pb2 import Mount
 
-# What says nothing about the commit.
+# Transient errors, which the commit did not cause.
 _PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED)
-# The number of unset variables that an error names.
+# The maximum number of unset variables that an error lists.
 _MAX_NAMED = 8
 _BUILD_FAILED = "the build failed: "
 _PLAIN_VARIABLES = "viewers can read the variables from encrypted files until a commit after all nodes are upgraded"
 
 
 async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
-    """The stack with its images built, or why there is none."""
+    """Return the commit's stack with its images built, or the error."""
     spec, private = request.spec, Path(request.private_folder)
     remote = Remote(spec.url, request.git_credentials, spec.known_hosts, private, nested=True)
     checkout = Checkout(remote, Path(request.folder))
@@ -64,7 +64,7 @@ async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
 
 
 def _keep_logins(config: bytes, home: Path) -> None:
-    """Where the client looks for them. Only logins: Docker's file can also name programs to run."""
+    """Write the registry logins where the client reads them. Other keys are dropped: they can name programs to run."""
     try:
         logins = {"auths": json.loads(config)["auths"]} if config else {}
     except (ValueError, KeyError, TypeError):
@@ -74,7 +74,7 @@ def _keep_logins(config: bytes, home: Path) -> None:
 
 
 def _variables(request: ReadCommitRequest, output: BuildOutput) -> dict[str, str]:
-    """The variables that `stack follow` has given. Raises GitError: the secret is at fault, not the commit."""
+    """Return the variables set by `stack follow`. Raises GitError, because the secret is at fault, not the commit."""
     given, secret = dict(request.spec.variables), request.spec.variables_secret
     try:
         read = read_variables(request.variables_file.decode(), secret, given)

@@ -1,4 +1,4 @@
-"""Applies an action to several objects: all are tried, each failure prints a line, any makes the exit status 1."""
+"""Applies an action to several objects. All are tried; each failure prints a line and sets exit status 1."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 async def for_each(session: Session, wanted: Iterable[str], act: Callable[[str], Awaitable[str]]) -> None:
-    """Call `act` for each and print what it returns. Raises CommandFailed with all that went wrong."""
+    """Call `act` for each name and print its result. Raises CommandFailed with all failures."""
     import grpc
 
     from flota.client.names import explained
@@ -34,7 +34,7 @@ async def for_each(session: Session, wanted: Iterable[str], act: Callable[[str],
 
 
 async def remove_each(session: Session, wanted: Iterable[str], remove: Callable[[str], Awaitable[None]]) -> None:
-    """Call `remove` for each and print its name. Raises CommandFailed with all that went wrong."""
+    """Call `remove` for each name and print the name. Raises CommandFailed with all failures."""
 
     async def act(each: str) -> str:
         await remove(each)

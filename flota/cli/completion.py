@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 Completer = Callable[["click.Context", "click.Parameter", str], list[str]]
 
-# Timeouts in seconds, for this machine and for another; FLOTA_COMPLETION_SECONDS overrides them.
+# Timeouts in seconds for a local and a remote daemon. FLOTA_COMPLETION_SECONDS overrides both.
 _TIMEOUT, _TIMEOUT_ELSEWHERE = 1.0, 3.0
 
 

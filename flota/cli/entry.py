@@ -1,4 +1,4 @@
-"""The `flota` program. It answers the commonest completions before anything else is loaded."""
+"""The entry point of `flota`. It answers the most common shell completions before importing anything else."""
 
 import gc
 import os
@@ -15,6 +15,6 @@ def main() -> int:
     from flota.cli.main import main as run
 
     status = run()
-    # Python's last search for garbage, just before the process ends, would take a seventh of a short command's time.
+    # Skip Python's final garbage collection, which would take a seventh of a short command's run time.
     gc.freeze()
     return status

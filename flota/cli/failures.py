@@ -1,8 +1,8 @@
-"""Errors of the command line: one line on standard error, and an exit status.
+"""Command line errors: one line on standard error, and an exit status.
 
-1: the command failed; 125: the command line is wrong, as with Docker (2 means changes in `stack diff`); 130:
-interrupted. docs/reference/cli.md has the table. For a bug in flota it prints one line and how to get the traceback
-(FLOTA_DEBUG=1). Never imports gRPC: if a call failed, gRPC is already there.
+Status 1 means that the command failed, 125 a usage error (as in Docker; `stack diff` uses 2 for changes), and 130 an
+interrupt. docs/reference/cli.md has the table. A bug in flota prints one line that says how to get the traceback
+(FLOTA_DEBUG=1). This module never imports gRPC: after a failed call, gRPC is already loaded.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ import click
 
 from flota.client.errors import ClientError, InvalidInput
 
-# What protobuf says of a number that a message's field cannot hold.
+# The prefix of protobuf's error for a number that does not fit its field.
 _OUT_OF_RANGE = "Value out of range: "
 
 FAILED = 1
 USAGE = 125
 INTERRUPTED = 130
-# What a shell reports for SIGPIPE.
+# The exit status that a shell reports for SIGPIPE.
 OUTPUT_CLOSED = 141
 
 
@@ -41,7 +41,7 @@ class BadFlag(CommandFailed, InvalidInput):
 
 
 def discard_output() -> None:
-    """After the reader of the output (head, less) has closed the pipe, so that the flush at exit does not fail."""
+    """Redirect standard output to /dev/null after its reader has closed the pipe, so that the final flush succeeds."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -81,7 +81,7 @@ def describe(error: BaseException) -> tuple[str, int]:
     if isinstance(error, ValueError) and str(error).startswith(_OUT_OF_RANGE):
         return f"flota: the number {str(error).removeprefix(_OUT_OF_RANGE)} is too large or too small", USAGE
     if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
-        # The text itself may be a password.
+        # Do not quote the text: it may be a password.
         return "flota: an argument, a variable or a file name is not valid UTF-8", USAGE
     return f"flota: this is a defect of flota: {type(error).__name__}: {error} (FLOTA_DEBUG=1 shows where)", FAILED
 
@@ -103,6 +103,6 @@ def fail_with(failures: Iterable[str]) -> None:
 
 
 def require_linux(what: str) -> None:
-    """For commands that work on this computer as on a node. Raises CommandFailed."""
+    """Raise CommandFailed unless this machine runs Linux."""
     if sys.platform != "linux":
         raise CommandFailed(f"{what} needs Linux: run the command on a node, or on another Linux machine")

@@ -1,7 +1,7 @@
 """Command groups that import a command's module only when the command is used.
 
-`flota --help` must not pay for gRPC, YAML or messages, so a group knows its commands as (module, attribute, one line of
-help) and nothing more. Examples stand at the end of each command's help.
+`flota --help` must not import gRPC, YAML or protobuf messages, so a group stores only each command's module, attribute
+and one-line help. Examples appear at the end of each command's help.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Command(click.Command):
         return super().parse_args(ctx, _plain_flags(self, ctx, args))
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the examples below the options, as they are."""
+        """Write the examples below the options, without wrapping them."""
         super().format_epilog(ctx, formatter)
         if self.examples:
             with formatter.section("Examples"):
@@ -49,7 +49,7 @@ class Command(click.Command):
 
 
 def _plain_flags(command: click.Command, ctx: click.Context, args: list[str]) -> list[str]:
-    """--flag=true written --flag, --flag=false written --no-flag; the container's own arguments stay as they are."""
+    """Rewrite --flag=true to --flag and --flag=false to --no-flag. The container's arguments are left unchanged."""
     options = {name: option for option in command.params if isinstance(option, click.Option) for name in option.opts}
     plain: list[str] = []
     rest = iter(args)

@@ -27,8 +27,8 @@ async def inspect_each(
 ) -> None:
     """Print each object that `find` finds: `shape` converts it to JSON, `pretty` (if given) to text.
 
-    `uses` lists what uses an object: JSON has that as UsedBy, and `pretty` gets it as a second argument.
-    Raises BadFlag for a bad template, CommandFailed when something was not found.
+    `uses` lists an object's users, which appear as UsedBy in JSON and are passed to `pretty` as a second argument.
+    Raises BadFlag for a bad template, CommandFailed if an object was not found.
     """
     if pretty is not None and form:
         raise BadFlag("--pretty and --format cannot be combined: choose one")
@@ -45,7 +45,7 @@ async def inspect_each(
 
 
 async def uses_of(session: Session, kind: str, *references: str) -> list[str]:
-    """What uses an object: "service web". A leader of an earlier release names nothing."""
+    """Return the users of an object, such as "service web". A leader of an earlier release returns none."""
     from flota.client.compat.calls import unless_unimplemented
     from flota.v1.control_pb2 import ListUsesRequest, ListUsesResponse
 

@@ -22,7 +22,7 @@ from flota.client.addresses import DEFAULT_HOST
 class Settings(NamedTuple):
     """Settings common to all commands."""
 
-    # -H and --context as given: client.targets says where a command goes.
+    # -H and --context as typed. client.targets resolves them to an address.
     host: str = ""
     context: str = ""
     # "stale", or empty for linearizable reads.

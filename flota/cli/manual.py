@@ -62,7 +62,7 @@ def walk(context: click.Context, command: click.Command) -> Iterator[tuple[click
 
 
 def name_of(context: click.Context) -> str:
-    """flota-service-create"""
+    """Return the page's name, such as flota-service-create."""
     return context.command_path.replace(" ", "-")
 
 

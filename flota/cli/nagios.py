@@ -25,7 +25,7 @@ _COUNTED = ("critical", "warning", "pending", "acknowledged")
 
 
 def run_check() -> int:
-    """Print the result, and return the exit status. A swarm that cannot be asked is critical."""
+    """Print the result and return the exit status. An unreachable swarm is critical."""
     problems: list[Problem] = []
 
     @talks
@@ -62,5 +62,5 @@ def result(listed: Sequence[Problem]) -> tuple[int, list[str]]:
 
 
 def _plain(text: str) -> str:
-    """A vertical bar would begin the performance data."""
+    """Put the text on one line and replace vertical bars, which would start the performance data."""
     return " ".join(text.replace("|", "¦").split())

@@ -68,11 +68,11 @@ async def overview(session: Session) -> tuple[dict[str, Any], list[Problem]]:
 
 
 async def _backups(session: Session) -> list[dict[str, Any]]:
-    """The backups of volumes with their last restore test that passed, the oldest test first."""
+    """Return the volumes' backup statuses with their last successful restore test, oldest test first."""
     try:
         statuses = (await session.backups.ListBackupStatuses(Empty(), timeout=_BACKUPS_TIMEOUT)).statuses
     except (FlotaError, grpc.RpcError):
-        # Only a leader answers, and the status is needed most when there is none.
+        # Only a leader serves this call, and `flota status` must work without one.
         return []
     return [
         {
@@ -93,7 +93,7 @@ def _is_reachable(node: Node) -> bool:
 
 
 def _stacks(services: Iterable[Service], statuses: Mapping[str, ServiceStatus]) -> list[dict[str, Any]]:
-    """Those that lack tasks first."""
+    """Return the service and task counts per stack. Stacks with missing tasks come first."""
     stacks: dict[str, dict[str, Any]] = {}
     for service in services:
         name, status = service.spec.annotations.labels.get(STACK_LABEL, ""), statuses.get(service.id, ServiceStatus())

@@ -1,6 +1,6 @@
-"""Completes names after the everyday commands without click, protobuf or gRPC: `flota service logs w<Tab>`.
+"""Completes names for common commands, such as `flota service logs w<Tab>`, without click, protobuf or gRPC.
 
-It takes only lines without flags or quotes, for this machine's daemon. Everything else goes to click and completion.py,
+It handles only lines without flags or quotes, for the local daemon. Everything else goes to click and completion.py,
 which give the same answers; a test compares the two.
 """
 
@@ -21,8 +21,8 @@ ARGUMENTS = {
     "node update": ("node", False),
     **{f"{kind} {word}": (kind, True) for kind in ("network", "secret") for word in ("inspect", "rm")},
 }
-# By kind: the call that lists it, and the numbers of the fields that lead from its answer to the names. The numbers of
-# released fields never change.
+# By kind: the list RPC, and the path of protobuf field numbers from its response to the names. The numbers of released
+# fields never change.
 _ANNOTATIONS = (1, 3, 1)
 _LISTS = {
     "service": ("ListServices", (*_ANNOTATIONS, 1)),
@@ -32,14 +32,14 @@ _LISTS = {
     "node": ("ListNodes", (1, 4, 1)),
 }
 _STACK_LABEL = b"com.docker.stack.namespace"
-# An entry as click's script for each shell reads it.
+# The format of one completion, as click's script for each shell expects it.
 _ENTRIES = {"bash_complete": "plain,{}", "zsh_complete": "plain\n{}\n_", "fish_complete": "plain,{}"}
 # Seconds; FLOTA_COMPLETION_SECONDS overrides it.
 TIMEOUT = 1.0
 
 
 def complete(instruction: str) -> bool:
-    """Print the completions; False, with nothing printed, for a line that click has to complete."""
+    """Print the completions. Return False, without printing, for a line that click must complete."""
     host = choose()[0]
     if instruction not in _ENTRIES or not host.startswith("unix:///") or (typed := _typed(instruction)) is None:
         return False
@@ -58,13 +58,13 @@ def complete(instruction: str) -> bool:
 
 
 def _typed(instruction: str) -> tuple[list[str], str] | None:
-    """The whole words after `flota`, and the one at the cursor; None when one is a flag or is quoted."""
+    """Return the complete words after `flota` and the word at the cursor, or None if any is a flag or quoted."""
     line, cursor = os.environ.get("COMP_WORDS", ""), os.environ.get("COMP_CWORD", "")
     words = line.split()[1:]
     if any(sign in line + cursor for sign in "\"'\\=") or any(word.startswith("-") for word in words):
         return None
     if instruction == "fish_complete":
-        # Fish names the word itself, the others its place.
+        # Fish passes the current word in COMP_CWORD; the other shells pass its index.
         return words[:-1] if words[-1:] == [cursor] else words, cursor
     if not cursor.isdecimal() or (place := int(cursor) - 1) < 0:
         return None
@@ -81,7 +81,7 @@ def _names(socket: str, kinds: list[str]) -> set[str] | None:
     except (ValueError, OverflowError):
         return None
     if answer is None:
-        # A daemon that is silent would be so a second time.
+        # After a timeout, do not fall back to click: it would time out too.
         return set() if time.monotonic() - began >= timeout_seconds else None
     names = {"self"} if "node" in kinds else set()
     for kind in kinds:

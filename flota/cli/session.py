@@ -16,7 +16,7 @@ from flota.client.targets import target_of
 __all__ = ["Session", "reads", "talks", "warn"]
 
 P = ParamSpec("P")
-# Names on a command line from which gRPC, which asks for many at once, is quicker despite its import.
+# From this many arguments on, gRPC's concurrent calls save more time than its import costs.
 _MANY = 100
 
 
@@ -32,7 +32,7 @@ def _warn_stale(reason: str) -> None:
 def talks(
     function: Callable[Concatenate[Session, P], Awaitable[None]],
 ) -> Callable[P, None]:
-    """A click callback that opens a Session, runs `function(session, …)` and closes the session."""
+    """Decorate an async command: the click callback opens a Session, runs `function(session, …)` and closes it."""
 
     @functools.wraps(function)
     def callback(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -56,7 +56,7 @@ def talks(
 
 
 def reads(function: Callable[Concatenate[Session, P], Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    """`talks` for a command that makes only unary calls and uses nothing of asyncio: it starts in half the time."""
+    """Like `talks`, but starts in half the time. For commands that make only unary calls and do not use asyncio."""
 
     @functools.wraps(function)
     def callback(*args: P.args, **kwargs: P.kwargs) -> None:

@@ -1,1 +1,1 @@
-"""flota's Python API, below the command line and the dashboard (docs/reference/python.md). Nothing here prints."""
+"""flota's Python API, used by the command line and the dashboard (docs/reference/python.md). It never prints."""

@@ -1,4 +1,4 @@
-"""Addresses as -H and FLOTA_HOST take them: a socket, or one or more managers over TLS or SSH."""
+"""Parses the addresses in -H and FLOTA_HOST: a socket, or one or more managers over TLS or SSH."""
 
 from __future__ import annotations
 
@@ -9,19 +9,22 @@ from flota.client.target_selection import DEFAULT_HOST as DEFAULT_HOST
 
 TCP, SSH = "tcp://", "ssh://"
 MANAGER_PORT = 2377
-# The first line of `flota dial-stdio` has this, then the id of the machine's swarm, if any. What a login script prints
-# before it is skipped.
+# The first line of `flota dial-stdio` is this prefix, followed by the machine's swarm ID, if any. Earlier output, from
+# a login script, is skipped.
 GREETING = b"flota-dial-stdio-1 "
-# After the swarm's id, from a manager that has no leader.
+# Appended to the swarm ID by a manager that has no leader.
 WITHOUT_LEADER = b" no-leader"
-# What it writes to standard error when it has had nothing else to send for so many seconds.
+# The heartbeat that `flota dial-stdio` writes to standard error after this many idle seconds.
 BEAT, BEAT_SECONDS = b"\0", 1.0
-# Neither a user nor a host begins with "-": ssh would read it as an option.
+# A user or host must not begin with "-", which ssh would read as an option.
 _MACHINE = r"(?:(\w[\w.@+\\-]*)@)?(\w[\w.-]*|\[[0-9a-fA-F:.]+(?:%[\w.-]+)?\])(?::([0-9]{1,5}))?"
 
 
 def address_of(host: str) -> str:
-    """unix:///path, tcp://HOST:PORT[,…] or ssh://[USER@]HOST[:PORT][,…]. Raises InvalidInput for other addresses."""
+    """Normalize an address to unix:///path, tcp://HOST:PORT[,…] or ssh://[USER@]HOST[:PORT][,…].
+
+    Raises InvalidInput for other addresses.
+    """
     if host.startswith(TCP):
         parts = (parts_of(one) for one in machines_of(host))
         return TCP + ",".join(f"{name}:{port or MANAGER_PORT}" for _, name, port in parts)

@@ -1,8 +1,7 @@
-"""A session for commands that only read from this machine's daemon: its calls block, and need no event loop.
+"""A session for commands that only read from the local daemon. Its calls block and need no event loop.
 
-Each call is tried with flota.rpc.blocking_read. From the first one that does not simply succeed, an ordinary session
-makes
-them, so errors and warnings are the same as everywhere.
+Each call is first tried with flota.rpc.blocking_read. After the first one that fails, an ordinary session makes all
+calls, so errors and warnings are the same as in other commands.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _READS = ("Get", "List", "Info")
 
 
 class DirectSession(Session):
-    """Use it through `run`. It has no streams, and its coroutines must not use asyncio: `gather` is here for that."""
+    """A Session without streams, used through `run`. Coroutines must call `gather` instead of using asyncio."""
 
     def __init__(self, target: Target, warn: Callable[[str], None], on_stale: Callable[[str], None]) -> None:
         super().__init__(target, "", warn, on_stale)
@@ -37,7 +36,7 @@ class DirectSession(Session):
         self._runner: asyncio.Runner | None = None
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` to its end. A failed call leaves it as a ClientError."""
+        """Run `work` to completion. A failed call is raised as a ClientError."""
         try:
             with self.typed_errors():
                 work.send(None)
@@ -53,7 +52,7 @@ class DirectSession(Session):
 
     @property
     def channel(self) -> grpc.aio.Channel:
-        """For the generated stubs of other services."""
+        """A channel substitute for the generated stubs of other services."""
         return cast("grpc.aio.Channel", _Channel(self))
 
     @functools.cached_property
@@ -65,7 +64,7 @@ class DirectSession(Session):
         return cast("LocalAsyncStub", _Stub(self, "local", "Local"))
 
     async def gather(self, *calls: Awaitable[Any]) -> list[Any]:
-        """One after the other."""
+        """Run the calls sequentially and return their results."""
         try:
             return [await call for call in calls]
         finally:
@@ -74,7 +73,7 @@ class DirectSession(Session):
                     call.close()
 
     async def call(self, path: str, parse: Callable[[bytes], Any], request: Any, **options: Any) -> Any:
-        """`options` are those of gRPC's calls. Raises AioRpcError."""
+        """Make a unary call. `options` are gRPC's call options. Raises AioRpcError."""
         data = request.SerializeToString()
         if self._runner is None:
             only_reads = path.rpartition("/")[2].startswith(_READS)
@@ -95,7 +94,7 @@ class DirectSession(Session):
 
 
 class _Stub:
-    """A service's methods, from its descriptor: the generated stub imports gRPC."""
+    """A stub built from a service's descriptor, because the generated stub would import gRPC."""
 
     def __init__(self, session: DirectSession, file: str, service: str) -> None:
         self._session = session
@@ -116,6 +115,6 @@ class _Channel:
         return functools.partial(self._session.call, path, response_deserializer)
 
     def unary_stream(self, path: str, **_: Any) -> None:
-        """A stub asks for all its methods when it is made."""
+        """Do nothing. This exists because a generated stub binds all its methods on creation."""
 
     stream_unary = stream_stream = unary_stream

@@ -25,7 +25,7 @@ _File = BuildImageRequest.UnchangedFiles.File
 
 
 class Unchanged:
-    """Finds the files that the node has kept from an earlier build. `kept` is that of its question."""
+    """Finds the files that the node still has from an earlier build. `kept` holds the fingerprints that it sent."""
 
     def __init__(self, kept: bytes) -> None:
         self._kept = {kept[at : at + FINGERPRINT_BYTES] for at in range(0, len(kept), FINGERPRINT_BYTES)}
@@ -33,7 +33,7 @@ class Unchanged:
         self.files: list[_File] = []
 
     def leave_out(self, files: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
-        """Yield the paths and names of the other files. Raises OSError."""
+        """Yield the (path, name) of each file that the node lacks, and record the others. Raises OSError."""
         for path, name in files:
             is_file = self._kept and stat.S_ISREG((status := os.lstat(path)).st_mode)
             if is_file and (found := fingerprint(path, name, status)) in self._kept:
@@ -68,7 +68,7 @@ def tar_of(
 
 
 def digest_of(directory: Path, dockerfile: Path | None) -> bytes:
-    """Cover names, modes, links and contents of all files of the context, but not their times. Raises ClientError."""
+    """Hash the names, modes, links and contents of the context's files, but not their times. Raises ClientError."""
     digest = hashlib.sha256()
     with _as_client_errors(directory):
         for path, name in _files(directory, "", dockerfile, [EVERYTHING]):
@@ -107,7 +107,7 @@ def _entries(files: Iterable[tuple[str, str]]) -> Iterator[bytes]:
         for path, name in files:
             entry = describing.gettarinfo(path, name)
             if entry is None:
-                # A socket: Docker makes an empty file of it.
+                # A socket, which Docker sends as an empty file.
                 entry, status = tarfile.TarInfo(name), os.lstat(path)
                 entry.mode, entry.mtime = stat.S_IMODE(status.st_mode), status.st_mtime
             entry.uid = entry.gid = 0
@@ -126,7 +126,7 @@ def _chosen(directory: Path, ignored: Ignored, selection: Selection, always: set
     def fail(error: OSError) -> None:
         raise error
 
-    # Excluded directories: they are sent, with their own modes, only for something in them.
+    # Excluded directories. One is sent, with its own mode, only if something inside it is included.
     skipped: set[str] = set()
     for place, directories, files in os.walk(directory, onerror=fail):
         inside = os.path.relpath(place, directory)

@@ -141,7 +141,7 @@ def read_dockerfile(directory: Path, path: Path | None) -> bytes:
 
 
 def _ssh_agent(session: Session, name: str, given: str) -> str:
-    """The absolute path of an agent's socket. Raises ClientError."""
+    """Return the absolute path of an SSH agent's socket. Raises ClientError."""
     if session.elsewhere:
         raise ClientError(f"ssh {name}: the node cannot reach an agent of this machine: use docker build --ssh")
     path = os.path.expanduser(given) or os.environ.get("SSH_AUTH_SOCK")
@@ -159,7 +159,7 @@ def default_dockerfile(directory: Path) -> Path:
 
 
 def _found(directory: Path, path: Path) -> tuple[str, bytes]:
-    """The Dockerfile's path in the context (empty if it is outside or behind a link), and its text.
+    """Return the Dockerfile's path in the context ("" if it is outside or behind a symlink) and its text.
 
     Raises ClientError.
     """

@@ -12,7 +12,7 @@ _MAX_LINKS = 40
 
 
 class Selection:
-    """The names below `directory` that the paths need. A link is resolved as if `directory` were the root."""
+    """The set of names below `directory` that `paths` need. Symlinks resolve as if `directory` were the root."""
 
     def __init__(self, directory: Path, paths: Iterable[str], ignored: Ignored) -> None:
         """Raises OSError, and ValueError for an invalid pattern."""
@@ -20,7 +20,7 @@ class Selection:
         self._ignored = ignored
         # Names that are needed with everything below them; the empty name is the whole context.
         self._trees: set[str] = set()
-        # Directories and links on the way to those.
+        # The directories and symlinks traversed to reach those names.
         self._passed: set[str] = set()
         for path in paths:
             self._follow("", path.split("/"), len(path.split("/")), 0)
@@ -31,7 +31,7 @@ class Selection:
         return not self._trees.isdisjoint(accumulate(name.split("/"), "{}/{}".format))
 
     def _follow(self, folder: str, parts: list[str], patterns: int, links: int) -> None:
-        """Resolve `parts` from `folder`. The last `patterns` of them may have wildcards; the others are a link's."""
+        """Resolve `parts` from `folder`. The last `patterns` parts may have wildcards; the rest come from a symlink."""
         if not parts:
             self._trees.add(folder)
             return

@@ -1,7 +1,7 @@
-"""Contexts: the swarms that a user works with, by name, and which of them is in use.
+"""Contexts: the user's named connections to swarms, and which one is current.
 
-Each is a directory of ~/.config/flota/contexts with context.json and, for a user's certificate, ca.pem, cert.pem and
-key.pem. Files are replaced whole, so commands that run at the same time never read half of one.
+Each is a directory in ~/.config/flota/contexts with context.json and, for a user's certificate, ca.pem, cert.pem and
+key.pem. Files are replaced atomically, so concurrent commands never read a partial file.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ _FILE = "context.json"
 
 
 class Context(NamedTuple):
-    """`hosts` are managers of one swarm: all ssh://[USER@]HOST[:PORT], or all tcp://HOST:PORT.
+    """A saved connection to one swarm.
 
-    `learned` are the managers that the swarm itself has named; they are tried after `hosts`. `swarm` is the id that
-    machines over SSH must have; over TLS the root certificate tells swarms apart. `sso` is the URL at which the user
-    gets the next certificate by single sign-on.
+    `hosts` are its managers: all ssh://[USER@]HOST[:PORT], or all tcp://HOST:PORT. `learned` are the managers that the
+    swarm has reported; they are tried after `hosts`. `swarm` is the ID that machines reached over SSH must have (over
+    TLS the root certificate identifies the swarm). `sso` is the single sign-on URL for renewing the certificate.
     """
 
     name: str
@@ -40,7 +40,7 @@ class Context(NamedTuple):
 
     @property
     def address(self) -> str:
-        """All managers, as -H takes them."""
+        """All managers, as a value for -H."""
         return address_of(",".join(dict.fromkeys((*self.hosts, *self.learned))))
 
     @property
@@ -53,13 +53,13 @@ def home() -> Path:
 
 
 def check_name(name: str) -> None:
-    """Raises InvalidInput."""
+    """Raise InvalidInput unless `name` is a valid context name."""
     if not re.fullmatch(_NAME, name):
         raise InvalidInput(f"invalid context name {name!r}: letters, digits, _ . + and -, up to 63, are allowed")
 
 
 def check_free(name: str) -> None:
-    """Raises InvalidInput, Conflict."""
+    """Raise Conflict if the name is taken, or InvalidInput if it is invalid."""
     if name == DEFAULT or (_directory(name) / _FILE).exists():
         raise Conflict(f"context {name} exists: choose another name, or remove it (flota context rm {name})")
 
@@ -70,12 +70,12 @@ def _directory(name: str) -> Path:
 
 
 def names() -> list[str]:
-    """Of the stored contexts, sorted."""
+    """Return the names of the stored contexts, sorted."""
     return sorted(path.parent.name for path in (home() / "contexts").glob(f"*/{_FILE}"))
 
 
 def load(name: str) -> Context:
-    """Raises Missing, or ClientError for a damaged file."""
+    """Read a context. Raises Missing, or ClientError for a corrupt file."""
     path = _directory(name) / _FILE
     try:
         stored = json.loads(path.read_bytes())
@@ -136,12 +136,12 @@ def use(name: str) -> None:
 
 
 def replace_file(path: Path, data: bytes) -> None:
-    """Write a file whole or not at all. A new one is for its owner alone; another keeps its owner and mode."""
+    """Write a file atomically. A new file gets mode 0600; an existing one keeps its owner and mode."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     new = path.with_name(f".{path.name}.{os.urandom(6).hex()}")
     try:
         with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            # Root may renew the files of a user, by sudo.
+            # Keep the owner: root may be renewing a user's files under sudo.
             with suppress(FileNotFoundError, PermissionError):
                 former = path.stat()
                 os.fchown(file.fileno(), former.st_uid, former.st_gid)

@@ -1,4 +1,4 @@
-"""A user's key and certificates: as files, or with the managers' addresses as one value for a secret variable."""
+"""A user's key and certificates, as files or packed with the managers' addresses into FLOTA_CREDENTIALS."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from flota.client.addresses import TCP, address_of
 from flota.client.errors import ClientError, InvalidInput
 
 _PREFIX = "FLTCRD-1-"
-# Bytes of an unpacked value; one with RSA roots has about 10,000.
+# Size limit in bytes for an unpacked value. One with RSA roots has about 10,000.
 _LARGEST = 1 << 20
 FILES = ("ca.pem", "cert.pem", "key.pem")
 
 
 class Credentials(NamedTuple):
-    """PEM, in the order of FILES."""
+    """The root certificate, certificate and key in PEM, in the order of FILES."""
 
     root: bytes
     certificate: bytes
@@ -30,7 +30,7 @@ class Credentials(NamedTuple):
 
 
 def read(directory: Path, address: str) -> Credentials:
-    """Raises ClientError."""
+    """Read the credential files in `directory`. Raises ClientError."""
     try:
         return Credentials(*((directory / name).read_bytes() for name in FILES))
     except OSError as error:
@@ -41,13 +41,13 @@ def read(directory: Path, address: str) -> Credentials:
 
 
 def pack(address: str, credentials: Credentials) -> str:
-    """One word of letters, digits, - and _, which CI systems can mask."""
+    """Encode the address and credentials using only letters, digits, - and _, so that CI systems can mask them."""
     data = zlib.compress(json.dumps([address, *(part.decode() for part in credentials)]).encode(), 9)
     return _PREFIX + base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
 def unpack(value: str) -> tuple[str, Credentials]:
-    """Read what `pack` wrote. Raises InvalidInput, which never repeats the value."""
+    """Decode the result of `pack`. Raises InvalidInput, whose message never contains the value."""
     try:
         if not value.startswith(_PREFIX):
             raise ValueError

@@ -36,7 +36,7 @@ class NotConverged(ClientError):
 
 
 class NodeOnly(Refused):
-    """The request is for one node's own daemon, and the session is not with one."""
+    """The request needs a specific node's daemon, but the session is connected to a swarm as a whole."""
 
 
 def status_of(error: BaseException) -> str:

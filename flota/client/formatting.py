@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from flota.v1.audit_pb2 import AuditChange
 
 SHORT_ID = 12
-# Longer words are no typing errors, and comparing them is slow.
+# No suggestion is made for longer names: they are not typos, and comparing them is slow.
 _MAX_NAME = 128
 _MINUTE, _HOUR = 60, 3600
 # Limit in hours, unit, hours per unit.
@@ -27,7 +27,7 @@ def short_id(identifier: str, no_trunc: bool = False) -> str:
 
 
 def duration_in_words(seconds: float) -> str:
-    """About how long, in Docker's words."""
+    """Return an approximate duration in Docker's wording."""
     count = int(seconds)
     if count < 1:
         return "Less than a second"
@@ -67,7 +67,7 @@ def ellipsis(text: str, length: int) -> str:
 
 
 def capital(text: str) -> str:
-    """Running, Drain: Docker's words in tables begin with a capital letter."""
+    """Capitalize the first letter, as Docker's tables do: Running, Drain."""
     return text[:1].upper() + text[1:]
 
 
@@ -98,7 +98,7 @@ def labels_text(labels: Mapping[str, str]) -> str:
 
 
 def suggestion(wanted: str, names: Iterable[str]) -> str:
-    """The words that offer the nearest name; empty when none is near. A stack's `shop_web` is near to `web`."""
+    """Return "; did you mean …?" with the most similar name, or "". A stack's `shop_web` is similar to `web`."""
     from difflib import get_close_matches
 
     known = sorted({name for name in names if name and name != wanted})

@@ -1,9 +1,8 @@
-"""Resolves tags to digests before a service is created or changed, so that all nodes run the same image, whenever they
-pull it. Docker's client does the same (QueryRegistry).
+"""Resolves tags to digests before a service is created or changed, as Docker's client does (QueryRegistry).
 
-This machine's worker asks the registry; the leader's does for a client on another machine. For an image that was built
-or loaded on a node it returns the id, by which other nodes fetch it from there. If there is neither, the tag stays,
-with Docker's warning if the image is from a registry.
+All nodes then run the same image, whenever they pull it. The local worker queries the registry, or the leader's worker
+for a remote client. An image that was built or loaded on a node resolves to its ID, by which other nodes fetch it. If
+neither works, the tag is kept, with Docker's warning if the image is from a registry.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
     from flota.v1.specs_pb2 import ImageVariant, ServiceSpec
     from flota.v1.types_pb2 import Platform
 
-# Seconds for one registry.
+# Timeout in seconds for one registry request.
 _LIMIT = 10.0
 # Concurrent requests.
 _AT_ONCE = 4
@@ -35,22 +34,22 @@ class _Pinned(NamedTuple):
     image: str
     platforms: tuple[Platform, ...] = ()
     warning: str = ""
-    # For an image that only nodes have: when it got its name, in nanoseconds since 1970. 0 if unknown.
+    # For a node-local image: when it was tagged, in Unix nanoseconds. 0 if unknown.
     named_at: int = 0
-    # For such an image: the stack that it was built for, if any.
+    # For a node-local image: the stack that it was built for, if any.
     built_for: str = ""
-    # Of a service that has the image.
+    # The per-architecture variants, if the image is taken from an existing service.
     variants: tuple[ImageVariant, ...] = ()
 
 
 class _NotPinned(Exception):
-    """The message is for the user."""
+    """The image could not be resolved. The message is a warning for the user."""
 
 
 async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = None) -> list[str]:
     """Add the digest to the service's image, and the image's platforms to its placement. Returns warnings.
 
-    If `stored`, the spec before an update, has an image of the same name, it is kept where `pin_all` would keep it.
+    `stored` is the spec before an update. Its image is kept if it has the same name and `pin_all` would keep it.
     """
     current = _Pinned("") if stored is None else _of_service(stored)
     # Drop the platforms of the previous image.
@@ -86,7 +85,7 @@ def _of_service(stored: ServiceSpec) -> _Pinned:
 
 
 def _would_lose_variants(current: _Pinned, found: _Pinned) -> bool:
-    """Whether the service's name for its image now leads to images that only nodes have, each for one architecture."""
+    """Whether the image name now resolves to a single-architecture node-local image, but the service has variants."""
     from flota.specs.image_ownership import image_key
 
     is_of_nodes = bool(found.named_at) or "@" not in found.image
@@ -101,12 +100,13 @@ async def pin_all(
     resolve_image: str,
     ambiguous: Collection[str],
 ) -> list[str]:
-    """The same for a stack's services; `there` are the existing ones. `resolve_image` is always, changed or never;
-    warnings.
+    """Pin the images of a stack's services, and return warnings.
 
-    If the file still names the same image, a service keeps its digest when the name cannot be resolved now, or when it
-    leads to a node's image that is older than the service's, or another stack's, or one of several builds with an
-    `ambiguous` name. A service that is new to the name then gets the image of one that keeps it.
+    `there` has the existing services. `resolve_image` is always, changed or never.
+
+    If the file still names the same image, a service keeps its digest when the name cannot be resolved now. It also
+    keeps it when the name resolves to a node-local image that is older, belongs to another stack, or is one of several
+    builds with an `ambiguous` name. A service that newly uses the name then gets the kept image too.
     """
     from flota.stacks.translation.names import IMAGE
 
@@ -150,7 +150,7 @@ async def pin_all(
 
 
 async def _why_kept(session: Session, spec: ServiceSpec, image: str, found: _Pinned, is_ambiguous: bool) -> str:
-    """Why `found` must not replace `image` (NAME@ID); empty if it may. Only images that nodes have are compared."""
+    """Return why `found` must not replace `image` (NAME@ID), or "" if it may. Only node-local images are compared."""
     import grpc
 
     from flota.specs.ownership import STACK
@@ -161,7 +161,7 @@ async def _why_kept(session: Session, spec: ServiceSpec, image: str, found: _Pin
     try:
         current = await _resolve(session, ResolveImageRequest(reference=image))
     except grpc.aio.AioRpcError:
-        # No node has that image any longer, or its digest is a registry's.
+        # No node has that image any longer, or its digest comes from a registry.
         return ""
     name, stack = spec.task.container.image, spec.annotations.labels.get(STACK)
     if current.built_for == stack and found.built_for not in ("", stack):
@@ -173,7 +173,7 @@ async def _why_kept(session: Session, spec: ServiceSpec, image: str, found: _Pin
 
 
 async def _pinned(session: Session, image: str) -> _Pinned:
-    """NAME:TAG@DIGEST. Raises _NotPinned, ClientError (credentials)."""
+    """Resolve an image to NAME:TAG@DIGEST. Raises _NotPinned, ClientError (credentials)."""
     import grpc
 
     from flota.client.registry_auth import credentials_for
@@ -206,7 +206,7 @@ async def _pinned(session: Session, image: str) -> _Pinned:
 
 
 async def _resolve(session: Session, request: ResolveImageRequest) -> ResolveImageResponse:
-    # A manager's network port has no worker behind it: there the leader asks the registry.
+    # A manager's TCP port does not serve the worker's API, so a remote session asks the leader.
     resolver = session.control if session.remote else session.agent
     return await resolver.ResolveImage(request, timeout=_LIMIT)
 
@@ -238,9 +238,9 @@ def _reason(error: object) -> str:
 
 
 def keep_mounts_pinned(specs: Sequence[ServiceSpec], there: Mapping[str, Service]) -> None:
-    """Where a build has pinned a mount or step to a service's image, give it the image that this service gets now.
+    """Repin the image mounts and pre-start steps that a build pinned to a service's image, to that service's new image.
 
-    Its service gets no further platforms, because only a build makes that image for them.
+    The service with the mount or step gains no platforms, because only a build can produce the image for them.
     """
     from flota.specs.image_ownership import image_key
     from flota.specs.services.task_images import images_on

@@ -1,4 +1,4 @@
-"""Invitations as one word, and accepting one: the key is made here, and only its certificate request leaves."""
+"""Encodes and accepts invitations. The private key is generated locally; only a certificate request is sent."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Invitation(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Invitation:
-        """Raises InvalidInput, which never repeats the secret."""
+        """Parse an invitation. Raises InvalidInput, whose message never contains the secret."""
         found = re.fullmatch(rf"{PREFIX}1-([0-9a-z]{{50}})-([0-9a-z]{{25}})@(\S+)", text.strip())
         if found is None:
             raise InvalidInput("invalid invitation: the whole line that `flota user invite` printed is needed")
@@ -40,7 +40,7 @@ class Invitation(NamedTuple):
 
 
 async def accept(invitation: Invitation) -> tuple[User, Credentials]:
-    """Use the invitation up. Raises ClientError."""
+    """Redeem the invitation, which works only once. Raises ClientError."""
     from flota.rpc.auth.tokens import JoinToken, joiner_certificate
 
     certificate, key = joiner_certificate(JoinToken(invitation.digest, invitation.secret))
@@ -50,10 +50,10 @@ async def accept(invitation: Invitation) -> tuple[User, Credentials]:
         return await _accept_at(invitation.managers, invited, invitation.secret)
     except Unavailable as error:
         failure: ClientError = error
-    # The one that answered first may be cut off from the others.
+    # The first manager to respond may be partitioned from the others, so try each one.
     for manager in invitation.managers if invitation.managers[1:] else ():
         try:
-            # A dead manager must not be taken for one that refuses.
+            # Check first that the manager is up, so that a dead one is not reported as refusing.
             await _root([manager], invitation.digest, certificate, key)
             return await _accept_at([manager], invited, invitation.secret)
         except Forbidden as refusal:
@@ -77,7 +77,7 @@ async def _accept_at(managers: Sequence[str], invited: Credentials, secret: str)
         try:
             await asyncio.wait_for(channel.channel_ready(), _TIMEOUT)
         except TimeoutError:
-            # A manager has just answered, so it is the certificate that is refused.
+            # A manager has just responded, so the timeout means that it rejects the certificate.
             raise Forbidden(
                 "the managers refuse the invitation: it was used, withdrawn or has expired, or this machine's clock is "
                 "wrong. Ask for another (flota user invite)"
@@ -90,7 +90,7 @@ async def _accept_at(managers: Sequence[str], invited: Credentials, secret: str)
 
 
 async def _root(managers: Sequence[str], digest: str, certificate: bytes, key: bytes) -> bytes:
-    """The certificate with this digest, from the first manager that shows it."""
+    """Return the root certificate with this digest, from the first manager that presents it."""
     from flota.rpc.auth.tokens import root_digest
 
     reasons: list[str] = []
@@ -128,7 +128,7 @@ async def _root(managers: Sequence[str], digest: str, certificate: bytes, key: b
 
 
 async def _chain(manager: str, certificate: bytes, key: bytes) -> list[bytes]:
-    """PEM of each certificate that the manager shows. Nothing is trusted yet, so nothing else is sent."""
+    """Return the manager's certificate chain in PEM. The manager is not trusted yet, so no request is sent."""
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
     from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
     from cryptography.x509 import load_pem_x509_certificate

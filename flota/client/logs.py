@@ -18,31 +18,31 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.plain_text import plain
 
 _RETRY_SECONDS = 0.2
-# An unfinished line is passed on once it has this length.
+# An incomplete line is emitted once it reaches this length.
 _MAX_LINE = 1 << 20
-# For `last_lines`: seconds that it waits for a node, and characters of each line.
+# For `last_lines`: the timeout in seconds, and the maximum characters per line.
 _LAST_LINES_WITHIN = 5.0
 _MAX_SHOWN = 500
 
 
 class LineSink(ABC):
-    """Joins the parts of lines, for each task and stream; a subclass gets the whole lines."""
+    """Reassembles log lines per task and stream, and passes complete lines to a subclass."""
 
     def __init__(self) -> None:
         self._parts: dict[tuple[str, int], tuple[LogMessage, bytes]] = {}
 
     @abstractmethod
     async def show_line(self, message: LogMessage, data: bytes) -> None:
-        """Take a whole line; `message` is its first part."""
+        """Handle a complete line. `message` is its first part."""
 
     def warn(self, text: str) -> None:  # noqa: B027 - optional
-        """Take a warning of the managers, for example about a node that does not answer."""
+        """Handle a warning from the managers, such as one about an unreachable node."""
 
     def flush(self) -> None:  # noqa: B027 - optional
         """Called after each batch of lines."""
 
     async def write(self, message: LogMessage) -> None:
-        """Pass a message on, or buffer it if its line is incomplete."""
+        """Emit a message, or buffer it if its line is incomplete."""
         key = (message.context.task_id, message.stream)
         first, before = self._parts.pop(key, (message, b""))
         data = before + message.data
@@ -52,14 +52,14 @@ class LineSink(ABC):
         await self.show_line(first, data)
 
     async def finish(self) -> None:
-        """Pass the unfinished lines on."""
+        """Emit the incomplete lines that are still buffered."""
         for message, data in self._parts.values():
             await self.show_line(message, data)
         self._parts.clear()
 
 
 def select_by_name(name: str, services: Iterable[Service]) -> LogSelector:
-    """Select the live and archived logs of a service or else a stack. If neither exists, whatever had that name."""
+    """Select the live and archived logs of a service, or else a stack. If neither exists, select archives by name."""
     services = list(services)
     if ids := [service.id for service in services if service.spec.annotations.name == name]:
         return LogSelector(service_ids=ids, service_name=name)
@@ -75,10 +75,10 @@ async def follow(
     writer: LineSink,
     reselect: Callable[[], Awaitable[bool]] | None = None,
 ) -> None:
-    """Give `writer` the existing lines and, with options.follow, new ones, until the stream ends.
+    """Write the existing lines to `writer` and, with options.follow, new ones until the stream ends.
 
-    A followed stream that breaks is reopened at the same position; no line is given twice. Before a stream is
-    opened, `reselect` may change `selector`; it returns False when nothing is left to follow.
+    A followed stream that breaks is reopened at the same position, without duplicates. Before each stream is opened,
+    `reselect` may change `selector`; it returns False if there is nothing more to follow.
     """
     import grpc
 
@@ -103,7 +103,8 @@ async def follow(
                     writer.flush()
                 return
             except grpc.aio.AioRpcError as error:
-                # A leader before 0.3.0 does not confirm a stream. Errors of the first attempt are reported at once.
+                # A leader before 0.3.0 sends no confirmation, so a long-lived stream counts as established. An error on
+                # the first attempt is raised at once.
                 if answered or time.monotonic() > began + RECONNECT_SECONDS:
                     deadline = time.monotonic() + RECONNECT_SECONDS
                 gone = is_stream_lost(error) and options.follow
@@ -126,7 +127,7 @@ class _Collector(LineSink):
 
 
 async def last_lines(session: Session, task_id: str, count: int) -> list[str]:
-    """A task's last lines, safe to print. None if they cannot be had soon: they only add to a report."""
+    """Return a task's last lines, safe to print. Empty on an error or timeout, because they only add detail."""
     import grpc
 
     collector = _Collector()

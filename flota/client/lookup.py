@@ -67,7 +67,7 @@ async def service(session: Session, wanted: str) -> Service:
 
 
 async def node(session: Session, wanted: str) -> Node:
-    """Find a node by id, hostname or prefix of an id; `self` is this one. Raises Missing."""
+    """Find a node by ID, hostname or ID prefix. `self` is the connected node. Raises Missing."""
     from flota.v1.control_pb2 import GetNodeRequest
 
     request = GetNodeRequest(node_id=await own_node_id(session) if wanted == "self" else wanted)

@@ -1,4 +1,4 @@
-"""Tells a manager that is cut off from the others, and so answers only from its own state, from one with a leader."""
+"""Detects whether a manager has a leader, or is partitioned and can answer only from its own state."""
 
 from __future__ import annotations
 
@@ -15,25 +15,26 @@ from flota.rpc.trailers import ANSWERED_KEY, has_trailer
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.control_pb2_grpc import ControlStub
 
-# Seconds for an answer; a manager waits three for an election.
+# Timeout in seconds. A manager waits three seconds for an election.
 _TIMEOUT = 5.0
 _UNREACHABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 async def has_leader(channel: grpc.aio.Channel) -> bool | None:
-    """Of the manager at the other end; None when it does not answer."""
+    """Return whether the manager on the channel has a leader, or None if it is unreachable."""
     call = ControlStub(channel).GetCluster(GetClusterRequest(), timeout=_TIMEOUT, metadata=(PROBE,))
     try:
         await call
     except grpc.aio.AioRpcError as error:
-        # One that is cut off refuses a user whom it has not heard of; one that was demoted refuses everybody.
+        # A refusal means no leader: a partitioned manager rejects users that it does not know, and a demoted one
+        # rejects everyone.
         is_unreachable = error.code() in _UNREACHABLE_CODES and not has_trailer(error.trailing_metadata(), ANSWERED_KEY)
         return None if is_unreachable else False
     return not stale_reason(await call.trailing_metadata())
 
 
 async def with_leader(credentials: Credentials, addresses: Sequence[str]) -> list[str]:
-    """Those of the managers (host:port) that have a leader."""
+    """Return the addresses (host:port) of the managers that have a leader."""
 
     async def ask(address: str) -> bool | None:
         async with managers_channel(*credentials, [address]) as channel:

@@ -1,4 +1,4 @@
-"""The names that a swarm has, by kind of object, and the nearest one to a name that it does not have."""
+"""Lists a swarm's object names by kind, and suggests the closest match for an unknown name."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from flota.client.session import Session
 
 STACK_LABEL = STACK
-# How managers say that they lack an object: its kind and its name.
+# Matches the managers' not-found errors, capturing the object's kind and name.
 _NOT_FOUND = r"\b(\w+) (\S+) not found$|\bno such (?:task or )?(\w+): (\S+)$"
 
 
 async def names_of(session: Session, kind: str) -> list[str]:
-    """`kind` is service, stack, node, network, secret, config, user, volume or image; others have none."""
+    """List the names of one kind: service, stack, node, network, secret, config, user, volume or image."""
     from flota.v1 import control_pb2 as pb
 
     control = session.control
@@ -55,7 +55,7 @@ async def names_of(session: Session, kind: str) -> list[str]:
 
 
 async def suggestion_from(session: Session, wanted: str, *kinds: str) -> str:
-    """`suggestion` among the swarm's objects; empty, too, when they cannot be listed."""
+    """Return the `suggestion` among the swarm's objects of these kinds, or "" if they cannot be listed."""
     try:
         return suggestion(wanted, [name for kind in kinds for name in await names_of(session, kind)])
     except Exception as error:
@@ -69,7 +69,7 @@ async def no_such_stack(session: Session, name: str) -> Missing:
 
 
 async def explained(session: Session, error: BaseException) -> ClientError:
-    """The typed error for gRPC's error; if a manager lacks an object, with the nearest name."""
+    """Convert a gRPC error to a ClientError. A not-found error gets a "did you mean" suggestion."""
     failure = session.failure(error)
     if status_of(error) in ("NOT_FOUND", "INVALID_ARGUMENT") and (found := re.search(_NOT_FOUND, str(failure)[-300:])):
         kind, name = filter(None, found.groups())

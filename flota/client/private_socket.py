@@ -1,4 +1,4 @@
-"""A listening socket that only this user can reach. On Linux nothing is left of it when the process is killed."""
+"""A listening socket that only this user can reach. On Linux it leaves no file behind if the process is killed."""
 
 import os
 import socket
@@ -7,7 +7,7 @@ from contextlib import ExitStack, suppress
 
 
 def listen(owner: ExitStack) -> tuple[socket.socket, str]:
-    """The socket, and the path by which this process connects to it until `owner` closes. Raises OSError."""
+    """Return the socket and a path at which this process can connect to it until `owner` closes. Raises OSError."""
     # Other systems have no O_PATH, and some sandboxes no /proc.
     with suppress(AttributeError, OSError):
         return _without_name(owner)
@@ -15,7 +15,7 @@ def listen(owner: ExitStack) -> tuple[socket.socket, str]:
 
 
 def _without_name(owner: ExitStack) -> tuple[socket.socket, str]:
-    """Not an abstract address: that has no permissions, and every user of the machine could connect to it."""
+    """Listen on an unlinked socket file. An abstract socket has no permissions, so any local user could connect."""
     with _directory() as directory:
         listener, path = _in(directory, owner)
         descriptor = os.open(path, os.O_PATH)

@@ -15,21 +15,21 @@ if TYPE_CHECKING:
     from flota.client.session import Session
 
 T = TypeVar("T")
-# Without a leader a stream breaks; another manager takes over well within this time.
+# A stream breaks when the leader fails. Another manager takes over well within this time.
 RECONNECT_SECONDS = 30.0
 _RETRY_SECONDS = 0.2
 
 
 def is_stream_lost(error: BaseException) -> bool:
-    """Whether a stream has ended with its manager. One that stops in order may cancel its streams first."""
+    """Whether a stream ended because its manager stopped. A graceful shutdown may cancel the streams first."""
     return status_of(error) in ("UNAVAILABLE", "CANCELLED")
 
 
 async def until_true(session: Session, read: Callable[[Callable[[], None]], Awaitable[bool]]) -> None:
-    """Run `read`, which follows one stream, until it returns True; False means that the stream ended early: retry.
+    """Run `read`, which follows one stream, until it returns True. False means that the stream ended early.
 
-    `read` calls its argument for each message. Raises the stream's error when no manager has sent a message for
-    RECONNECT_SECONDS after a stream was lost, or when the error is not the loss of a manager.
+    `read` calls its argument for each message. The stream's error is raised if it is not the loss of a manager, or if
+    no manager has sent a message for RECONNECT_SECONDS after the loss.
     """
     import grpc
 
@@ -49,13 +49,13 @@ async def until_true(session: Session, read: Callable[[Callable[[], None]], Awai
                 raise
             session.doubt_manager()
         if heard:
-            # Not from its last message: a stream may be quiet for hours.
+            # Count from the loss, not from the last message: a stream may be idle for hours.
             lost_at, heard = loop.time(), False
         await asyncio.sleep(_RETRY_SECONDS)
 
 
 async def until_answered(session: Session, ask: Callable[[], Awaitable[T]]) -> T:
-    """The same for calls that may be repeated, in the middle of a long command. Raises ClientError."""
+    """Retry an idempotent call for up to RECONNECT_SECONDS while no manager is available. Raises ClientError."""
     loop = asyncio.get_running_loop()
     lost_at = None
     while True:

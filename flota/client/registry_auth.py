@@ -1,7 +1,7 @@
 """The user's registry credentials: read for --with-registry-auth, pull and push, written by login and logout.
 
-They are where Docker's client has them, and found in its order: the variable DOCKER_AUTH_CONFIG, a credential helper,
-the file ~/.docker/config.json (or in $DOCKER_CONFIG).
+They are looked up as by Docker's client: first the variable DOCKER_AUTH_CONFIG, then a credential helper, then
+~/.docker/config.json (or $DOCKER_CONFIG).
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ def credentials_for(image: str, warn: Callable[[str], None] | None = None) -> st
 
 
 def encoded(credentials: dict[str, str], registry: str) -> str:
-    """Docker's X-Registry-Auth."""
+    """Encode credentials as Docker's X-Registry-Auth header."""
     return base64.urlsafe_b64encode(json.dumps(credentials | {"serveraddress": registry}).encode()).decode()
 
 
 def key_of(host: str) -> str:
-    """A registry's key in the file."""
+    """Return a registry's key in config.json."""
     return _HUB if host in (*_HUB_HOSTS, "") else host
 
 
 def store(host: str, user: str, password: str) -> bool:
-    """Store credentials; True when a credential helper has them instead of the file. Raises ClientError."""
+    """Store credentials. Return True if a credential helper stored them instead of the file. Raises ClientError."""
     registry, config = key_of(host), _read()
     helper = _helper(config, registry)
     if helper:
@@ -77,7 +77,7 @@ def erase(host: str) -> bool:
 
 @cache
 def _given(registry: str, text: str, warn: Callable[[str], None] | None) -> dict[str, str]:
-    """Credentials in the `text` of DOCKER_AUTH_CONFIG, which CI systems set. One that cannot be read is ignored."""
+    """Return the credentials in `text`, the value of DOCKER_AUTH_CONFIG, which CI systems set. Ignores invalid JSON."""
     try:
         return _stored(json.loads(text).get("auths") or {}, registry) if text.strip() else {}
     except (ValueError, AttributeError, TypeError) as error:
@@ -87,14 +87,14 @@ def _given(registry: str, text: str, warn: Callable[[str], None] | None) -> dict
 
 
 def _kept(registry: str) -> dict[str, str]:
-    """Credentials of the helper, or else of the file, which may have older ones. Raises ClientError."""
+    """Return the credential helper's credentials, or else the file's, which may be older. Raises ClientError."""
     config = _read()
     try:
         stored = _stored(_auths(config), registry)
         try:
             return _helped(config, registry) or stored
         except ClientError:
-            # The file may come from a machine with another helper.
+            # The helper may be missing because the file was copied from another machine.
             if stored:
                 return stored
             raise
@@ -148,7 +148,7 @@ def _run_helper(helper: str, word: str, told: str) -> None:
 
 
 def _stored(auths: dict[str, Any], registry: str) -> dict[str, str]:
-    # The plain key first; older logins and other tools store a URL.
+    # Prefer the exact key. Older logins and other tools store a URL.
     for key in sorted((key for key in auths if _is_of(key, registry)), key=lambda key: key != registry):
         entry = auths[key] or {}
         if entry.get("identitytoken"):

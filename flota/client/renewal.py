@@ -1,7 +1,7 @@
-"""Keeps a user's files current while they are used: certificate, root, and a context's list of managers.
+"""Refreshes a user's certificate, the root certificate and a context's list of managers while a command runs.
 
-The managers say when a certificate is due, so a command loads no cryptography until then. The key stays the same, so
-each file is right on its own, whenever the process ends. A failure here never fails the command.
+The managers report when renewal is due, so a command imports no cryptography before then. The key never changes, so the
+files stay consistent if the process is killed between writes. A failure here never fails the command.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 # Seconds for each call.
 _TIMEOUT = 5.0
-# Seconds before its end from which a certificate that cannot be renewed is warned of.
+# Warn about a non-renewable certificate this many seconds before it expires.
 _WARNING = 14 * 86400
 
 
 async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, warn: Callable[[str], None]) -> bool:
-    """Runs beside the other calls of a session. True if the certificate stays one of a replaced root."""
+    """Refresh the files, concurrently with a session's calls. Return True if the certificate's root is outdated."""
     import grpc
 
     from flota.v1.users_pb2 import GetCallerRequest
@@ -37,7 +37,7 @@ async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, 
         request = GetCallerRequest(certificate=own.certificate)
         answer = await users.GetCaller(request, timeout=_TIMEOUT)
     except grpc.aio.AioRpcError:
-        # The command's own calls report it; managers of earlier releases renew nothing.
+        # The command's own calls will report the error. Managers of earlier releases do not support renewal.
         return False
     if target.credentials or answer.user.fixed_end or not os.access(target.certificates, os.W_OK):
         _warn_of_end(target, answer, warn)
@@ -80,7 +80,7 @@ def _warn_of_end(target: Target, answer: GetCallerResponse, warn: Callable[[str]
 
 
 def expiry_of(certificate: bytes) -> str:
-    """Words for a certificate that has ended; empty for any other. Managers just close the connection then."""
+    """Return a message if the certificate is expired or invalid, else "". Managers just close such a connection."""
     from cryptography import x509
 
     try:

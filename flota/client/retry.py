@@ -14,7 +14,7 @@ _ATTEMPTS = 5
 
 
 async def retry_on_conflict(once: Callable[[], Awaitable[T]]) -> T:
-    """Run `once` (read, change, write) until no other change comes in between; raises the last refusal."""
+    """Run `once` (read, change, write), retrying on a version conflict. Raises the last conflict if all fail."""
     import grpc
 
     for _ in range(_ATTEMPTS - 1):

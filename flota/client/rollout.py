@@ -1,4 +1,4 @@
-"""A service's canary and autoscaling in words, for `service explain` and the dashboard."""
+"""Describes a service's canary and autoscaling, for `service explain` and the dashboard."""
 
 from collections.abc import Iterator
 
@@ -8,7 +8,7 @@ from flota.v1.objects_pb2 import Service
 
 
 def release_facts(service: Service) -> Iterator[tuple[str, str]]:
-    """Pairs of a topic and what there is to say of it."""
+    """Yield (topic, description) pairs."""
     spec, gate = service.spec, service.gate
     if spec.autoscale.max_replicas:
         reason = f": {service.scale.reason}" if service.scale.reason else ""

@@ -1,4 +1,4 @@
-"""Whether the hosts of a service's new routes lead to the swarm's nodes: otherwise no client reaches the front door."""
+"""Checks that the hosts of new routes resolve to the swarm's nodes, so that clients reach the reverse proxy."""
 
 import asyncio
 import ipaddress
@@ -12,21 +12,21 @@ import grpc.aio
 from flota.client.session import Session
 from flota.v1.routes_pb2 import HttpRoute
 
-# Seconds for all names together.
+# Timeout in seconds for resolving all names.
 _LIMIT = 2.0
 # A host's addresses; raises OSError when it has none.
 LookUp = Callable[[str], Collection[str]]
 
 
 def look_up(host: str) -> set[str]:
-    """As this machine's programs resolve it."""
+    """Resolve a host with the system resolver."""
     return {str(found[4][0]) for found in socket.getaddrinfo(host, 443, type=socket.SOCK_STREAM)}
 
 
 async def host_warnings(
     session: Session, routes: Iterable[HttpRoute], former: Iterable[HttpRoute], look_up: LookUp
 ) -> list[str]:
-    """A line for each host that `former` had not and that leads to no node. Wildcards cannot be looked up."""
+    """Return a warning for each host that is not in `former` and resolves to no node. Wildcards are skipped."""
     from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 
     known = {route.host for route in former}
@@ -53,7 +53,7 @@ async def host_warnings(
 
 
 async def _addresses(host: str, look_up: LookUp) -> Collection[str]:
-    """Nothing when there is no answer in time: the thread that waits on does not keep the program from ending."""
+    """Resolve a host in a daemon thread, which cannot delay the program's exit. Return nothing on a timeout."""
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[Collection[str]] = loop.create_future()
 
@@ -63,10 +63,10 @@ async def _addresses(host: str, look_up: LookUp) -> Collection[str]:
 
     def work() -> None:
         addresses: Collection[str] = ()
-        # Names that cannot be one are refused as UnicodeError.
+        # An invalid hostname raises UnicodeError.
         with suppress(OSError, UnicodeError):
             addresses = look_up(host)
-        # The loop may have ended.
+        # The event loop may be closed by now.
         with suppress(RuntimeError):
             loop.call_soon_threadsafe(give, addresses)
 
@@ -78,7 +78,7 @@ async def _addresses(host: str, look_up: LookUp) -> Collection[str]:
 
 
 def _plain(address: str) -> str:
-    """An address as it is compared: IPv6 has many spellings."""
+    """Normalize an address for comparison, because an IPv6 address has many spellings."""
     try:
         return str(ipaddress.ip_address(address.partition("%")[0]))
     except ValueError:

@@ -1,4 +1,4 @@
-"""Keeps a service's routes in step with its labels for Traefik."""
+"""Keeps a service's routes in sync with its Traefik labels."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ async def follow_labels(control: ControlAsyncStub, asked: ServiceSpec, stored: S
 
 
 def unread_labels(spec: ServiceSpec) -> list[str]:
-    """A warning if the routes of a new service take the place of routers in its labels."""
+    """Return a warning if a new service's --route flags override routers in its Traefik labels."""
     names = ", ".join(sorted({route.router.name for route in traefik.routes_of_labels(spec).routes}))
     return [f"--route takes the place of the labels for Traefik: router {names} has no effect"] if names else []

@@ -33,7 +33,7 @@ async def wait_for_run(session: Session, service: Service) -> JobRun:
 
 
 async def tasks_of_run(session: Session, service_id: str, run: JobRun) -> list[Task]:
-    """Those that are still kept."""
+    """Return the run's tasks that are still in the task history."""
     listed = await session.control.ListTasks(ListTasksRequest(filters=ListFilters(service_ids=[service_id])))
     tasks = of_kinds(listed.tasks, ORCHESTRATED)
     return [task for task in tasks if run.HasField("started_at") and task.job_iteration.index == run.iteration]

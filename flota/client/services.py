@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 async def create(session: Session, spec: ServiceSpec) -> Service:
-    """Create a service. Its image is pinned to a digest, in `spec` too; the session gets the warning if that fails."""
+    """Create a service, pinning the image in `spec` to a digest. A failure to pin is a session warning."""
     from flota.client.image_pins import pin
     from flota.v1.control_pb2 import CreateServiceRequest
 
@@ -29,7 +29,7 @@ async def create(session: Session, spec: ServiceSpec) -> Service:
 async def change(session: Session, wanted: str, apply: Callable[[ServiceSpec], bool | None]) -> Service:
     """Let `apply` edit a service's spec, and store it unless `apply` returns False. Returns the service.
 
-    If another change comes in between, `apply` is called again with the new spec.
+    After a concurrent change, `apply` is called again with the new spec.
     """
     from flota.v1.control_pb2 import UpdateServiceRequest
 

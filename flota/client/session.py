@@ -56,7 +56,7 @@ _ERRORS: dict[str, type[ClientError]] = {
     "RESOURCE_EXHAUSTED": Refused,
     "UNIMPLEMENTED": Refused,
 }
-# Seconds between two searches for a manager that has a leader.
+# Minimum seconds between searches for a manager that has a leader.
 _SEARCH_PAUSE = 2.0
 # Seconds between certificate checks in a long-running command, such as the dashboard.
 _RENEWAL_PAUSE = 300.0
@@ -76,9 +76,10 @@ class Session:
         warn: Callable[[str], None] = _ignore,
         on_stale: Callable[[str], None] = _ignore,
     ) -> None:
-        """`consistency`: "stale" if the manager may answer from its own, possibly old, state.
+        """`consistency` is "stale" if the manager may answer from its own, possibly outdated, state.
 
-        `warn` gets warnings for the user. `on_stale` gets the reason when an answer is stale without that being asked.
+        `warn` receives warnings for the user. `on_stale` receives the reason for a stale response that was not
+        requested.
         """
         self.target = Target(host) if isinstance(host, str) else host
         self.host = self.target.address
@@ -87,13 +88,13 @@ class Session:
         self._on_stale = on_stale
         self._consistency = consistency
         self._channel: grpc.aio.Channel | None = None
-        # If any: the only ones of several managers over TLS to connect to.
+        # If not empty, TLS connections go only to these managers, which were found to have a leader.
         self._managers: list[str] = []
         self._was_stale = False
         self._search: asyncio.Task[None] | None = None
         self._searched_at = 0.0
         self._renewal: asyncio.Task[bool] | None = None
-        # Calls may still use them.
+        # Replaced channels stay open until `close`, because calls may still be using them.
         self._former_channels: list[grpc.aio.Channel] = []
 
     @property
@@ -122,7 +123,7 @@ class Session:
 
     @functools.cached_property
     def credentials(self) -> Credentials:
-        """Those of the user of a `remote` session. Raises ClientError."""
+        """The user's credentials, for a `remote` session. Raises ClientError."""
         from flota.client.credentials import read, unpack
 
         target = self.target
@@ -130,7 +131,7 @@ class Session:
 
     @property
     def remote(self) -> bool:
-        """Whether the session is a user's with a manager's port, where no node's own services answer."""
+        """Whether this is a user's TLS session with a manager's TCP port, which does not serve node-local APIs."""
         return self.host.startswith(TCP)
 
     @property
@@ -140,11 +141,11 @@ class Session:
 
     @property
     def one_node(self) -> bool:
-        """Whether "this node" has a meaning: not for a user's certificate, nor with several managers over SSH."""
+        """Whether the session has a single node: false for a user's certificate and for several managers over SSH."""
         return not self.elsewhere or (not self.remote and "," not in self.host)
 
     def require_one_node(self, advice: str = "") -> None:
-        """For what must happen on a certain node. `advice` is the command's flag for naming one. Raises NodeOnly."""
+        """Raise NodeOnly unless the session has a single node. `advice` tells the user how to name one."""
         if not self.one_node:
             context = self.target.context
             where = f"the context {context.name}" if context is not None else self.host
@@ -152,13 +153,13 @@ class Session:
             raise NodeOnly(f"this is for a node itself, and {where} is a whole swarm: {way}")
 
     async def gather(self, *calls: Awaitable[Any]) -> list[Any]:
-        """The answers of calls that do not depend on each other."""
+        """Run independent calls concurrently and return their responses."""
         import asyncio
 
         return await asyncio.gather(*calls)
 
     def failure(self, error: BaseException) -> ClientError:
-        """The typed error for gRPC's error of a failed call."""
+        """Convert the gRPC error of a failed call to a ClientError."""
         failed = cast("grpc.aio.AioRpcError", error)
         failure = failure_of(failed, self.host)
         if self.remote and isinstance(failure, Unavailable):
@@ -171,7 +172,7 @@ class Session:
         return failure
 
     async def open(self, may_ask: bool = True) -> None:
-        """Chooses a manager; needed before a call over SSH. `may_ask`: whether ssh may prompt. Raises Unavailable."""
+        """Choose a manager; required before calls over SSH. `may_ask` lets ssh prompt. Raises Unavailable."""
         if self.host.startswith(SSH):
             from flota.client.contexts import pin
             from flota.client.ssh import Tunnel
@@ -190,7 +191,7 @@ class Session:
         return self.elsewhere and "," in self.host and not self._consistency
 
     def doubt_manager(self) -> None:
-        """After a failed call: if its manager is cut off, later ones go to another as soon as that is found."""
+        """Call this after a failed call. If the manager is partitioned, a background search switches to another."""
         self._take_renewed_files()
         is_searching = self._search is not None and not self._search.done()
         if self._has_choice and not is_searching and time.monotonic() > self._searched_at + _SEARCH_PAUSE:
@@ -205,7 +206,7 @@ class Session:
         if self.tunnel is not None:
             if is_led is False and await self.tunnel.prepare_another():
                 self._connect_anew()
-        # gRPC replaces a lost manager by itself, but only with one of those that it was given.
+        # gRPC fails over from a lost manager by itself, but only among the addresses that it was given.
         elif is_led is False or (is_led is None and self._managers):
             found = await with_leader(self.credentials, machines_of(self.host))
             if found or is_led is None:
@@ -214,7 +215,7 @@ class Session:
         self._searched_at = time.monotonic()
 
     def renew(self) -> asyncio.Task[bool]:
-        """Renews a `remote` user's certificate if it is due. Gives True if it stays one of a replaced root."""
+        """Start renewing a `remote` user's certificate if it is due. The result is True if its root is outdated."""
         import asyncio
 
         from flota.client.renewal import keep_current
@@ -229,7 +230,10 @@ class Session:
         return self._renewal
 
     def _take_renewed_files(self) -> None:
-        """Whichever command has renewed them. With another key they are another user's, or for another swarm."""
+        """Reload credentials that this or another command has renewed. Files with another key are ignored.
+
+        Another key means another user or another swarm.
+        """
         if self.remote and not self.target.credentials:
             from flota.client.credentials import read
 
@@ -243,12 +247,12 @@ class Session:
         self._former_channels.append(self.channel)
         self._channel = None
         for name, member in vars(Session).items():
-            # The stubs.
+            # Drop the cached stubs, which are bound to the old channel.
             if isinstance(member, functools.cached_property) and name != "credentials":
                 vars(self).pop(name, None)
 
     async def info(self) -> InfoResponse:
-        """This machine's data from its daemon; empty for a remote manager."""
+        """Return the daemon's node info, which is empty for a `remote` session."""
         from flota.v1.local_pb2 import InfoRequest, InfoResponse
 
         return InfoResponse() if self.remote else await self.local.Info(InfoRequest())
@@ -371,7 +375,7 @@ class Session:
 
     @functools.cached_property
     def containers(self) -> ContainersAsyncStub:
-        """The local worker's containers without a service, and its own networks."""
+        """The local worker's standalone containers and local networks."""
         from flota.v1.containers_pb2_grpc import ContainersStub
 
         if self.remote:
@@ -409,10 +413,10 @@ async def connect(
     warn: Callable[[str], None] = _ignore,
     on_stale: Callable[[str], None] = _ignore,
 ) -> AsyncIterator[Session]:
-    """A session with `host`, or where the command line would go. A failed call leaves the block as a ClientError."""
+    """Yield a session with `host`, or with the command line's default. A failed call is raised as a ClientError."""
     session = Session(target_of(host) if isinstance(host, str) else host, consistency, warn, on_stale)
     if session.remote:
-        # Else gRPC prints a line of its own for each failed handshake.
+        # Otherwise gRPC logs a line for each failed handshake.
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     try:
         await session.open()
@@ -425,7 +429,7 @@ async def connect(
 
 @asynccontextmanager
 async def _kept_current(session: Session) -> AsyncIterator[None]:
-    """Renews a user's certificate beside the calls of the block."""
+    """Renew a user's certificate in the background while the block runs."""
     if not session.remote:
         yield
         return
@@ -440,7 +444,7 @@ async def _kept_current(session: Session) -> AsyncIterator[None]:
     try:
         yield
     except Exception:
-        # A command that always ends with a status, such as `stack diff`, renews as well.
+        # Finish the renewal for commands that always exit by an exception, such as `stack diff`.
         await asyncio.wait([renewal])
         raise
     else:
@@ -451,7 +455,7 @@ async def _kept_current(session: Session) -> AsyncIterator[None]:
 
 
 def unreachable(host: str) -> ClientError | None:
-    """An error that says which socket does not answer, why, and what to do. None when a process listens there."""
+    """Return an error that explains why the daemon's socket is unreachable, or None if a process listens on it."""
     import socket
 
     if host.startswith(SSH):

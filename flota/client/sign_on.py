@@ -1,7 +1,7 @@
-"""Gets a certificate for a user of single sign-on, through the browser (RFC 8252, with PKCE of RFC 7636).
+"""Gets a certificate for a single sign-on user through the browser (RFC 8252, with PKCE from RFC 7636).
 
-The browser brings a one-time code to a port on the loopback address. The code, its verifier and a certificate request
-then go straight to the dashboard, over HTTPS. The key is made here, and never leaves.
+The browser delivers a one-time code to a loopback port. The code, its verifier and a certificate request then go
+directly to the dashboard over HTTPS. The private key is generated locally and never sent.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _PAGE_HEADERS = {"Cache-Control": "no-store", "Referrer-Policy": "no-referrer"}
 
 
 class SignedOn(NamedTuple):
-    """`managers` are HOST:PORT."""
+    """The result of a single sign-on. `managers` are HOST:PORT."""
 
     user: User
     credentials: Credentials
@@ -50,13 +50,13 @@ def origin_of(url: str) -> str:
 
 
 async def sign_on(origin: str, show: Callable[[str, str], None]) -> SignedOn:
-    """`show` gets the URL for the browser, and the check code that its page will show. Raises ClientError."""
+    """Log in through the browser. `show` receives the URL and the page's check code. Raises ClientError."""
     verifier, state = secrets.token_urlsafe(32), secrets.token_urlsafe(32)
     challenge = challenge_of(verifier)
     connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(), force_close=True)
     timeout = aiohttp.ClientTimeout(_CALL_SECONDS)
     async with aiohttp.ClientSession(connector=connector, timeout=timeout, trust_env=True) as client:
-        # A wrong URL, or a certificate that is not trusted, shows before the user logs in.
+        # Detect a wrong URL or an untrusted certificate before the user logs in.
         await _ask(client, origin, None)
         async with _listening(state) as (port, answer):
             query = urlencode({"port": port, "state": state, "code_challenge": challenge})
@@ -99,7 +99,7 @@ async def _ask(client: aiohttp.ClientSession, origin: str, form: dict[str, str] 
 
 @asynccontextmanager
 async def _listening(state: str) -> AsyncIterator[tuple[int, asyncio.Future[str]]]:
-    """A port for the browser's redirect, and the code that it brings; an empty one if the user has denied."""
+    """Yield a port for the browser's redirect, and a future for the code, which is empty if the user denied access."""
     answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     async def receive(request: web.Request) -> web.Response:

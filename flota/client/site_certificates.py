@@ -1,4 +1,4 @@
-"""Which of the front door's certificates the visitors of a host get."""
+"""Finds the certificate that the reverse proxy serves for a host."""
 
 from flota.base.wall_time import wall_time
 from flota.rpc.auth.site_certificates import Summary, preference, wildcard_of
@@ -6,7 +6,7 @@ from flota.v1.control_pb2 import ListRoutesResponse
 
 
 def certificate_for(listing: ListRoutesResponse, host: str) -> ListRoutesResponse.Certificate | None:
-    """None if no certificate covers the host."""
+    """Return the certificate served for `host`, or None if none covers it."""
     fitting = {
         Summary(tuple(one.names), one.valid_from.seconds, one.expires_at.seconds): one
         for one in listing.certificates

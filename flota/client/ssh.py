@@ -1,8 +1,9 @@
-"""Reaches a manager's socket through the user's own `ssh`, with its configuration and agent.
+"""Connects to a manager's socket through the user's own `ssh`, with its configuration and agent.
 
-On the manager, `flota dial-stdio` joins its standard input and output to the daemon's socket. Here a private
-socket stands in for that one; each connection to it is one `ssh` to the first manager that answers.
-A machine keeps its name and host key when it moves to another swarm, so each says which swarm it is in.
+On the manager, `flota dial-stdio` connects its standard input and output to the daemon's socket. Locally, a private
+socket acts as a proxy: each connection to it starts one `ssh` to the first manager that responds.
+
+Each machine reports its swarm ID, because a machine keeps its name and host key when it moves to another swarm.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from flota.client import private_socket
 from flota.client.addresses import BEAT, BEAT_SECONDS, GREETING, WITHOUT_LEADER, parts_of
 from flota.client.errors import Unavailable
 
-# The daemon's socket is root's. `sh -c`, because the user's shell may be any.
+# Only root may use the daemon's socket. The script runs with `sh -c`, because the user may have any login shell.
 _SCRIPT = 'if [ "$(id -u)" = 0 ]; then exec flota dial-stdio "$@"; else exec sudo -n flota dial-stdio "$@"; fi'
 # A manager that loses power is noticed within about ten seconds.
 _OPTIONS = ("ConnectTimeout=10", "ServerAliveInterval=3", "ServerAliveCountMax=3")
-# Whatever the user's configuration says, ssh runs flota's command, in the foreground and with its input. OpenSSH before
-# 8.7 lacks the last three. A list of them in IgnoreUnknown would replace the user's own list.
+# Override the user's configuration so that ssh runs flota's command in the foreground, with its input. OpenSSH before
+# 8.7 lacks the last three options. IgnoreUnknown is *, because listing them would replace the user's own list.
 _AS_A_PIPE = (
     "IgnoreUnknown=*",
     "RemoteCommand=none",
@@ -33,21 +34,21 @@ _AS_A_PIPE = (
     "StdinNull=no",
     "ForkAfterAuthentication=no",
 )
-# Seconds after which the next manager is tried as well.
+# Seconds after which the next manager is tried in parallel.
 _HEAD_START = 0.7
-# Seconds for which a manager with a leader is waited for when one without has answered.
+# Seconds to keep waiting for a manager with a leader after one without a leader has responded.
 _HANDICAP = 3.0
-# A master connection that the user's own ssh has opened has none of _OPTIONS, so flota has limits of its own: the
-# beats that may be missed, and the seconds until the greeting, without and with the time for a password.
+# A ControlMaster connection opened by the user ignores _OPTIONS, so flota enforces its own limits: the number of missed
+# heartbeats, and the seconds until the greeting, without and with a password prompt.
 _MISSED_BEATS = 8
 _LOGIN, _ASKING_LOGIN = 25.0, 120.0
-# What ssh says in batch mode where it would otherwise ask the user.
+# The errors that ssh prints in batch mode where it would otherwise prompt the user.
 _WOULD_ASK = ("Permission denied", "Host key verification failed")
 _CHUNK = 1 << 18
 
 
 def ssh_command(machine: str, options: Sequence[str] = ()) -> list[str]:
-    """`ssh` to [USER@]HOST[:PORT] without a terminal; append the remote command. Raises InvalidInput."""
+    """Return the `ssh` command for [USER@]HOST[:PORT], without a terminal or a remote command. Raises InvalidInput."""
     user, host, port = parts_of(machine)
     command = ["ssh", "-T", *(word for option in (*options, *_OPTIONS, *_AS_A_PIPE) for word in ("-o", option))]
     return [*command, *(["-l", user] if user else []), *(["-p", str(port)] if port else []), "--", host.strip("[]")]
@@ -58,7 +59,7 @@ class _Link:
 
     @classmethod
     async def start(cls, machine: str, command: Sequence[str]) -> _Link:
-        """Raises OSError. As asyncio.create_subprocess_exec, which does not give the transport that `close` needs."""
+        """Start ssh. Raises OSError. asyncio.create_subprocess_exec would hide the transport, which `close` needs."""
         loop = asyncio.get_running_loop()
         transport, protocol = await loop.subprocess_exec(
             lambda: SubprocessStreamProtocol(_CHUNK, loop), *command, stdin=PIPE, stdout=PIPE, stderr=PIPE
@@ -71,7 +72,7 @@ class _Link:
         self.machine, self.reader, self.writer = machine, process.stdout, process.stdin
         self.swarm = ""
         self.is_led = True
-        # None until the first beat: a login script may discard standard error.
+        # Missed heartbeats. None until the first heartbeat, because a login script may discard standard error.
         self._missed: int | None = None
         self._process, self._transport = process, transport
         self._last_line = ""
@@ -86,12 +87,14 @@ class _Link:
             self._last_line = text.strip().rpartition("\n")[2] or self._last_line
 
     def hear(self) -> None:
-        """Data counts as a beat."""
+        """Count received data as a heartbeat."""
         if self._missed is not None:
             self._missed = 0
 
     async def until_unreachable(self) -> None:
-        """Counts beats, not time: this process may be stopped, or wait for a pager."""
+        """Return once too many heartbeats are missed. Counts checks, not time: this process may be suspended or
+        blocked.
+        """
         while self._missed is None or self._missed < _MISSED_BEATS:
             await asyncio.sleep(BEAT_SECONDS)
             if self._missed is not None:
@@ -105,7 +108,7 @@ class _Link:
         return self._last_line.removeprefix("flota: ") or "ssh ended without an answer"
 
     async def close(self) -> None:
-        """Ends the process even when cancelled."""
+        """Stop the ssh process, even if this coroutine is cancelled."""
         ending = asyncio.create_task(self._end())
         try:
             await asyncio.shield(ending)
@@ -114,12 +117,12 @@ class _Link:
 
     async def _end(self) -> None:
         self.writer.close()
-        # The process's `terminate` and the transport's `close` poll it. When that reaps it before asyncio's watcher
-        # does, the watcher complains on standard error.
+        # Use os.kill: `terminate` and the transport's `close` poll the process, and may reap it before asyncio's child
+        # watcher does. The watcher would then complain on standard error.
         if self._process.returncode is None:
             with suppress(ProcessLookupError):
                 os.kill(self._process.pid, signal.SIGTERM)
-        # The process counts as ended only when its pipes are closed, and with ControlPersist another one holds them.
+        # asyncio reports the exit only once the pipes are closed, and with ControlPersist another process holds them.
         for number in (1, 2):
             if (pipe := self._transport.get_pipe_transport(number)) is not None:
                 pipe.close()
@@ -133,12 +136,16 @@ class _Link:
 
 
 class Tunnel:
-    """`open`, use `socket`, then `close`. `machine` is the manager that answered last."""
+    """A local socket forwarded to a manager over SSH. Call `open`, use `socket`, then call `close`.
+
+    `machine` is the manager that responded last.
+    """
 
     def __init__(self, machines: Sequence[str], may_ask: bool = True, swarm: str = "") -> None:
-        """`may_ask`: whether ssh may ask on the terminal for a password, or about a host's key.
+        """`may_ask` lets ssh prompt on the terminal for a password or about a host key.
 
-        Machines of another swarm than the one with the id `swarm` are refused; without it, than the first to answer.
+        Machines outside the swarm with the ID `swarm` are refused. If it is empty, the first machine to respond sets
+        it.
         """
         self.swarm = swarm
         self._machines = list(machines)
@@ -150,7 +157,7 @@ class Tunnel:
         self._relays: set[asyncio.Task[None]] = set()
 
     async def open(self) -> None:
-        """Raises Unavailable, with each manager's reason."""
+        """Connect to a manager and start listening. Raises Unavailable, with each manager's error."""
         self._unused = await self._dial(self._may_ask)
         listener, self.socket = private_socket.listen(self._listening)
         self._server = await asyncio.start_unix_server(self._accept, sock=listener)
@@ -166,7 +173,7 @@ class Tunnel:
         self._listening.close()
 
     async def prepare_another(self) -> bool:
-        """Whether a manager with a leader answers; the next connection goes to it."""
+        """Connect to a manager that has a leader, for use by the next connection. Return whether one was found."""
         try:
             link = await self._dial(may_ask=False)
         except Unavailable:
@@ -198,7 +205,7 @@ class Tunnel:
             writer.close()
             for copy in copies:
                 copy.cancel()
-            # First, as this task may be cancelled at any wait.
+            # Close the link first, because this task may be cancelled at any await.
             if link is not None:
                 await link.close()
             await asyncio.gather(*copies, return_exceptions=True)
@@ -206,7 +213,7 @@ class Tunnel:
     async def _dial(self, may_ask: bool) -> _Link:
         reasons: dict[str, str] = {}
         alone = len(self._machines) == 1
-        # Several at once must not ask on the same terminal.
+        # Parallel ssh processes must not prompt on the same terminal.
         link = await self._race(reasons, batch=not (may_ask and alone))
         if may_ask and not alone and sys.stdin is not None and sys.stdin.isatty():
             for machine, reason in list(reasons.items()):
@@ -243,7 +250,7 @@ class Tunnel:
                     await result.close()
 
     async def _attempt(self, machine: str, reasons: dict[str, str], batch: bool) -> _Link | None:
-        # Of several machines, only a manager will do; a single one may be any node.
+        # With several machines, each must be a manager. A single machine may be any node.
         remote = shlex.join(["sh", "-c", _SCRIPT, "sh", *(["--manager"] if self._machines[1:] else [])])
         command = ssh_command(machine, ["ClearAllForwardings=yes", *(["BatchMode=yes"] if batch else [])])
         try:

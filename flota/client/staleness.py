@@ -9,12 +9,12 @@ import grpc.aio
 
 from flota.rpc.staleness import CONSISTENCY_KEY, stale_reason
 
-# In the metadata of a call whose caller looks at the answer's age itself.
+# Metadata that marks a call whose caller checks for staleness itself.
 PROBE = ("flota-probe", "1")
 
 
 class StaleWarning(grpc.aio.UnaryUnaryClientInterceptor):
-    """Reports each answer whose trailing metadata marks it as stale; `doubt` is also called when none came."""
+    """Calls `report` for each stale response, and `doubt` for each stale or unavailable one."""
 
     def __init__(self, report: Callable[[str], None], doubt: Callable[[], None]) -> None:
         self._report, self._doubt = report, doubt

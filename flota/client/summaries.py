@@ -15,18 +15,18 @@ from flota.v1.types_pb2 import PortConfig
 
 
 def display_name(task: Task, no_resolve: bool = False) -> str:
-    """web.3, or web.NODE-ID for tasks of global services; with `no_resolve` the service's id in front."""
+    """Return web.3, or web.NODE-ID for a global service. `no_resolve` uses the service's ID instead of its name."""
     service = task.service_id if no_resolve else task.service_annotations.name or task.service_id
     return f"{service}.{slot_name(task.slot) or task.node_id}"
 
 
 def state_word_of(task: Task) -> str:
-    """Its state, or "restarting" for the successor of a program that has ended."""
+    """Return the task's state, or "restarting" for a replacement task that waits for its restart."""
     return "restarting" if awaits_restart(task) else short_name(task.status.state).lower()
 
 
 def waiting_note(task: Task) -> str:
-    """Why a task does not run yet. The worker's "prepared" would hide that its predecessor has crashed."""
+    """Return why a task is not running yet. The worker's "prepared" would hide that the previous task crashed."""
     if awaits_restart(task):
         return task.decisions[0].text if task.decisions else "the task before it has ended"
     return task.status.message
@@ -50,7 +50,7 @@ def mode_words(service: Service) -> str:
 
 @dataclass
 class _Range:
-    """Consecutive published ports, to consecutive targets or all to one."""
+    """Consecutive published ports that map to consecutive target ports or to a single one."""
 
     protocol: str
     at: str
@@ -92,7 +92,7 @@ def ports_text(ports: Iterable[PortConfig]) -> str:
 
 
 def cpu_percent(before: TaskStats | None, now: TaskStats) -> float:
-    """Percent of one processor between two samples; 0 without an earlier one."""
+    """Return the CPU usage between two samples, in percent of one core. 0 without an earlier sample."""
     if before is None:
         return 0.0
     machine = now.cpu.machine - before.cpu.machine

@@ -1,6 +1,6 @@
-"""Where a command goes: flags first, then variables, then the context in use.
+"""Selects the daemon or swarm for a command: flags first, then environment variables, then the current context.
 
-Imports nothing but `os`, because the completion of names starts here.
+Imports only `os`, because shell completion depends on this module.
 """
 
 import os
@@ -16,12 +16,15 @@ def home() -> str:
 
 
 def current_file() -> str:
-    """A lab's machines share the user's home, but must not follow the user's context to a real swarm."""
+    """Return the file that names the current context.
+
+    Lab nodes have a separate file: they share the user's home, but must not use the user's context for a real swarm.
+    """
     return os.path.join(home(), "current-context-in-labs" if os.environ.get("FLOTA_IN_LAB") else "current-context")
 
 
 def current_context() -> str:
-    """The name that `flota context use` was given last."""
+    """Return the context most recently selected with `flota context use`."""
     try:
         with open(current_file(), "rb") as file:
             return file.read(256).decode(errors="replace").strip() or DEFAULT_CONTEXT
@@ -30,7 +33,7 @@ def current_context() -> str:
 
 
 def choose(host: str = "", context: str = "") -> tuple[str, str, str]:
-    """A host, or else a context, or else neither; and FLOTA_CREDENTIALS where it counts. Nothing is checked."""
+    """Return (host, context, FLOTA_CREDENTIALS), without validation. At most one of host and context is set."""
     credentials = os.environ.get("FLOTA_CREDENTIALS", "").strip()
     if not context and (host := host or os.environ.get("FLOTA_HOST", "")):
         return host, "", credentials

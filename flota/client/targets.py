@@ -1,4 +1,4 @@
-"""The swarm that a session goes to, and as whom."""
+"""A session's target: the swarm's address and the user's identity."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Target(NamedTuple):
-    """`context` is where the address comes from, if from one. `credentials` is the value of FLOTA_CREDENTIALS."""
+    """A session's destination. `context` is the address's source, if any. `credentials` is FLOTA_CREDENTIALS."""
 
     address: str
     context: Context | None = None
@@ -33,7 +33,7 @@ class Target(NamedTuple):
 
 
 def target_of(host: str = "", context: str = "") -> Target:
-    """`host` and `context` are the flags' values. Raises InvalidInput, Missing."""
+    """Resolve the --host and --context flags to a Target. Raises InvalidInput, Missing."""
     if host and context:
         raise InvalidInput("--host cannot be combined with --context: a context has its own managers")
     host, context, credentials = choose(host, context)
@@ -44,7 +44,8 @@ def target_of(host: str = "", context: str = "") -> Target:
 
         return Target(unpack(credentials)[0], credentials=credentials)
     if not context:
-        # CI systems set a secret that a job may not have to nothing. The job must not go to its runner's swarm.
+        # CI systems pass an empty value for a secret that a job may not read. Such a job must not use its runner's
+        # swarm.
         raise InvalidInput("FLOTA_CREDENTIALS is empty: give it the value of `flota user create --ci`, or unset it")
     from flota.client.contexts import load
 

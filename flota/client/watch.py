@@ -50,10 +50,10 @@ async def watch_until(
     is_done: Callable[[View], bool],
     next_check: Callable[[], float | None] = lambda: None,
 ) -> None:
-    """Call `is_done` with a complete view, at first and after each change, until it returns True.
+    """Call `is_done` with a complete view, initially and after each change, until it returns True.
 
-    `next_check` returns the seconds after which to call it even without a change. Raises what `is_done` raises, and
-    the stream's error if no manager takes over (see reconnect.py).
+    `next_check` returns the seconds after which to call it even without a change. Errors of `is_done` propagate, and so
+    does the stream's error if no manager takes over (see reconnect.py).
     """
 
     async def follow(hear: Callable[[], None]) -> bool:

@@ -1,4 +1,4 @@
-"""`flota lab …`: what a person types, made into calls of Lab. Errors are one line."""
+"""The `flota lab` commands, which call Lab. Errors are printed as one line."""
 
 import os
 import shlex
@@ -15,10 +15,9 @@ _NAME = click.option("--name", default="lab", show_default=True, help="The lab."
 
 
 class _InOrder(click.Group):
-    """Commands are listed as they stand below."""
+    """A group that lists its commands in the order of their definition."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """All names."""
         return list(self.commands)
 
 
@@ -30,9 +29,9 @@ class _InOrder(click.Group):
 )
 @click.pass_context
 def lab(ctx: click.Context) -> None:
-    """A whole swarm on this machine, to try things out: each node has a network, a /run, a process tree of its own.
+    """Run a whole swarm on this machine, for trying things out.
 
-    Nodes are called m1, m2… (managers) and w1, w2… (workers).
+    Each node has its own network, /run and process tree. Nodes are named m1, m2… (managers) and w1, w2… (workers).
     """
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
@@ -102,7 +101,7 @@ def ls(quiet: bool) -> None:
         try:
             nodes = Lab.find(name).nodes
         except NoSuchLab:
-            # It went just now.
+            # The lab was removed in the meantime.
             continue
         for node in nodes.values():
             rows.append((name, node.name, node.address, _role(node.name), "up" if node.name in alive else "down"))
@@ -129,7 +128,7 @@ def execute(name: str, node: str, command: tuple[str, ...]) -> None:
 @_NAME
 @click.argument("node")
 def kill(name: str, node: str) -> None:
-    """A node loses power: containers and all."""
+    """Simulate a power failure of a node, including its containers."""
     Lab.find(name).kill(node)
     click.echo(node)
 
@@ -155,7 +154,7 @@ def start(name: str, node: str) -> None:
 )
 @click.argument("node")
 def upgrade(name: str, node: str, environment: Path) -> None:
-    """Have a node run another release of flota, newer or older; its containers run on."""
+    """Switch a node to another release of flota, newer or older. Its containers keep running."""
     Lab.find(name).upgrade(node, environment)
     click.echo(node)
 
@@ -178,7 +177,7 @@ def partition(name: str, a: str, b: str | None, one_way: bool) -> None:
 @_NAME
 @click.argument("node")
 def renumber(name: str, node: str) -> None:
-    """The router of a node's home gets another public address."""
+    """Give the home router of a node a new public address."""
     click.echo(Lab.find(name).renumber(node))
 
 
@@ -193,7 +192,7 @@ def heal(name: str) -> None:
 @_NAME
 @click.argument("node")
 def env(name: str, node: str) -> None:
-    """Print what makes flota and docker talk to a node: eval "$(flota lab env m1)"."""
+    """Print the variables that point flota and docker at a node: eval "$(flota lab env m1)"."""
     for variable, value in Lab.find(name).node(node).environment().items():
         click.echo(f"export {variable}={shlex.quote(value)}")
 
@@ -203,7 +202,7 @@ def env(name: str, node: str) -> None:
 @click.option("-f", "--follow", is_flag=True, help="Go on with what comes.")
 @click.argument("node")
 def logs(name: str, node: str, follow: bool) -> None:
-    """Show what a node's daemon has written."""
+    """Show the log of a node's daemon."""
     log = Lab.find(name).node(node).disk / "log"
     if not log.exists():
         raise LabError(f"node {node} has written nothing yet")
@@ -234,7 +233,7 @@ def _table(rows: Sequence[tuple[str, ...]]) -> None:
 
 
 def main() -> int:
-    """Run the command line; give the exit status."""
+    """Run the command line and return the exit status."""
     try:
         lab.main(prog_name="flota lab", standalone_mode=False)
         sys.stdout.flush()

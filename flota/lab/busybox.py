@@ -1,6 +1,6 @@
-"""busybox:latest, made from this machine's own static busybox: an image for tests that needs no registry.
+"""Builds busybox:latest from this machine's static busybox, as a test image that needs no registry.
 
-The archive is the same for the same busybox, byte for byte, so that every node has the same image id.
+The archive is reproducible, so every node has the same image ID.
 """
 
 import hashlib
@@ -44,12 +44,12 @@ def write_archive(target: Path, reference: str = REFERENCE) -> None:
 
 
 def executable() -> Path:
-    """This machine's own. Raises LabError."""
+    """Return the path of this machine's static busybox. Raises LabError."""
     for directory in os.get_exec_path():
         file = Path(directory) / "busybox"
         if os.access(file, os.X_OK):
             with file.open("rb") as opened:
-                # A dynamic one names its loader here.
+                # A dynamically linked binary names its loader near the start.
                 if b"/ld-" in opened.read(4096):
                     raise LabError(f"{file} needs shared libraries, a lab needs a static one ({_INSTALL})")
             return file
@@ -74,7 +74,7 @@ def _layer(busybox: Path) -> bytes:
         for name, content in _ETC.items():
             _add_file(layer, f"etc/{name}", content.encode())
         for applet in sorted(set(applets) - {"bin/busybox", "linuxrc"}):
-            # Hard links, as in Docker's own image: a file less to make and to delete for each, on every node.
+            # Hard links, as in Docker's own image, save creating and deleting one inode per applet on every node.
             entry = tarfile.TarInfo(applet)
             entry.type, entry.linkname, entry.mode = tarfile.LNKTYPE, "bin/busybox", 0o755
             layer.addfile(entry)

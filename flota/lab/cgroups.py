@@ -1,12 +1,12 @@
-"""Control groups of a lab: made, joined and removed in every hierarchy, version 1, 2 or both at once.
+"""Creates, joins and removes a lab's control groups in every hierarchy: cgroup v1, v2 or both.
 
-Version 2 lets only leaves hold processes once controllers are passed on, so a machine's own processes live in `init`
-below its group there (`settle`). A version 2 tree beside version 1 ones only holds processes.
+In v2, a group that delegates controllers cannot hold processes, so a machine's own processes live in its child group
+`init` (`settle`). A v2 tree next to v1 trees only tracks processes.
 
-The kernel's scheduler gives a group the same share as a single process beside it. Where processes run in the root
-group, as in a container without systemd, all nodes of all labs would share one process's weight: once busy containers
-had used it up, each daemon would wait for its next time slice whenever it woke, a dozen times for one answer. So there
-labs get a higher weight (`_set_cpu_weight`).
+The kernel's scheduler gives a group the same share as one sibling process. If processes run in the root group, as in a
+container without systemd, all nodes of all labs would share the weight of one process. Busy containers would use it up,
+and each daemon would wait for a time slice on every wakeup, a dozen times per request. On such machines labs get a
+higher weight (`_set_cpu_weight`).
 """
 
 import os
@@ -18,7 +18,7 @@ from pathlib import Path
 
 ROOT = Path("/sys/fs/cgroup")
 _LEAF = "init"
-# Of all labs together, eight times that of a process. Each version of the kernel's interface has one.
+# The CPU weight of all labs together, for cgroup v1 and v2: eight times that of a process.
 _WEIGHTS = {"cpu.shares": "8192", "cpu.weight": "800"}
 
 
@@ -28,7 +28,7 @@ class Hierarchy:
 
     path: Path
     unified: bool
-    # Mount options that make it again: controllers, or name=….
+    # The options to mount the tree again: its controllers, or name=….
     options: str
 
 
@@ -47,7 +47,7 @@ def hierarchies() -> list[Hierarchy]:
 
 
 def make(path: str) -> None:
-    """Make the group `path` everywhere, ready to take processes."""
+    """Create the group `path` in every hierarchy, ready to take processes."""
     trees = hierarchies()
     for tree in trees:
         group = tree.path
@@ -64,7 +64,7 @@ def make(path: str) -> None:
 
 
 def _set_cpu_weight(top: Path) -> None:
-    """Give all labs together the share of several machines where their group has processes beside it, not groups."""
+    """Raise the CPU weight of the labs' top group if it competes with processes in the root group."""
     groups = [line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines()]
     if any(group == "/" and (not names or "cpu" in names.split(",")) for names, group in groups):
         for name, weight in _WEIGHTS.items():
@@ -73,7 +73,7 @@ def _set_cpu_weight(top: Path) -> None:
 
 
 def enter(path: str) -> None:
-    """Move the calling process to the group `path` everywhere."""
+    """Move the calling process to the group `path` in every hierarchy."""
     for tree in hierarchies():
         (tree.path / path / "cgroup.procs").write_text("0")
 
@@ -88,12 +88,12 @@ def settle(root: Path) -> None:
 
 def _enable_controllers(group: Path) -> None:
     for controller in (group / "cgroup.controllers").read_text().split():
-        with suppress(OSError):  # Some cannot be passed on, and are not needed then.
+        with suppress(OSError):  # Some controllers cannot be delegated; labs work without them.
             (group / "cgroup.subtree_control").write_text(f"+{controller}")
 
 
 def remove(path: str, limit: float = 30.0) -> None:
-    """Remove the group `path` and all below it, everywhere. Its processes must be dead."""
+    """Remove the group `path` and its descendants from every hierarchy. Its processes must be dead."""
     deadline = time.monotonic() + limit
     for tree in hierarchies():
         for group in _descendants(tree.path / path):
@@ -109,7 +109,7 @@ def remove(path: str, limit: float = 30.0) -> None:
 
 
 def remove_if_empty(path: str) -> None:
-    """Remove the group `path` where nothing is in it."""
+    """Remove the group `path` from each hierarchy in which it is empty."""
     for tree in hierarchies():
         with suppress(OSError):
             (tree.path / path).rmdir()

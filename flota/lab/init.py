@@ -1,19 +1,19 @@
-"""Process 1 of a lab's machine: makes its namespaces, mounts and name, then keeps its daemon running.
+"""PID 1 of a lab machine: sets up its namespaces, mounts and hostname, then keeps its daemon running.
 
     python -m flota.lab.init LAB MACHINE
 
-A machine is found again by this command line (machine.py). The first line on standard input is a Boot in JSON. The
-machine writes "ready" when its namespaces are there, and waits for the line "go", by which time its cable is plugged
-in. EOF before that means that the process that made the lab is dead, and the machine ends.
+machine.py finds a machine by this command line. The first line on standard input is a Boot in JSON. The machine writes
+"ready" once its namespaces exist, then waits for the line "go", which is sent after its network is connected. EOF
+before "go" means that the lab's creator has died, and the machine exits.
 
-The switch is a machine without daemon: it owns the bridge, and its process namespace is the parent of all nodes', so
-that its death is the death of the lab.
+The switch is a machine without a daemon. It owns the bridge, and its PID namespace is the parent of every node's, so
+killing it kills the whole lab.
 
     python -m flota.lab.init LAB launcher DAEMON
 
-runs for a whole lab: it imports the modules of the command line DAEMON, and is forked for each machine.
+This second form serves a whole lab: it imports the modules of the command line DAEMON, and forks each machine.
 
-SIGHUP restarts the daemon, with the Python that the node's disk names by then (`flota lab upgrade`).
+SIGHUP restarts the daemon with the Python interpreter that is recorded on the node's disk (`flota lab upgrade`).
 """
 
 import importlib
@@ -31,7 +31,7 @@ from typing import NoReturn
 from flota.base.own_memory import set_command_line
 from flota.lab import cgroups, kernel, layout
 
-# In place of a machine's name.
+# The MACHINE argument that selects the launcher.
 LAUNCHER = "launcher"
 _RESTART_SECONDS = 0.5
 _NODE_NAMESPACES = kernel.CLONE_NEWNS | kernel.CLONE_NEWUTS | kernel.CLONE_NEWIPC | kernel.CLONE_NEWNET
@@ -43,23 +43,23 @@ class Boot:
 
     hostname: str
     cgroup: str
-    # Process 1 of the switch as this machine sees it; 0 for the switch itself.
+    # The host PID of the switch's init process; 0 for the switch itself.
     switch_pid: int = 0
-    # Files that take the place of the machine's own, and a node's disk: empty for the switch.
+    # The content of the node's /etc/hosts, and its disk directory. Both are empty for the switch.
     hosts: str = ""
     disk: str = ""
     command: list[str] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
-    # The first daemon is forked, from this process: a launcher that has imported what it needs.
+    # Fork the first daemon from this process, which comes from a launcher that has already imported its modules.
     forked: bool = False
 
     def line(self) -> bytes:
-        """The first line of the input."""
+        """Serialize the configuration as the first line of the machine's standard input."""
         return json.dumps(asdict(self)).encode() + b"\n"
 
 
 def main() -> None:
-    """Become a machine, or the launcher of several."""
+    """Run as a machine's init process, or as the launcher of several machines."""
     if sys.argv[2] == LAUNCHER:
         _launch(sys.argv[1], sys.argv[3:])
     else:
@@ -67,7 +67,7 @@ def main() -> None:
 
 
 def _launch(lab: str, daemon: Sequence[str]) -> None:
-    """Fork a machine for each two lines: its name with its standard input and output, and how it is to be."""
+    """Fork one machine per pair of input lines: its name with its stdin and stdout descriptors, then its Boot."""
     imported = False
     while line := _read_line():
         name, stdin, stdout = json.loads(line)
@@ -78,7 +78,7 @@ def _launch(lab: str, daemon: Sequence[str]) -> None:
         if not os.fork():
             os.dup2(stdin, 0)
             os.dup2(stdout, 1)
-            # Other machines' among them: a machine finds out by EOF that it is not wanted.
+            # Close the other machines' pipes too, or those machines would never see EOF.
             os.closerange(3, os.sysconf("SC_OPEN_MAX"))
             set_command_line([sys.executable, "-m", "flota.lab.init", lab, name])
             _become(boot)
@@ -92,19 +92,19 @@ def _main_of(command: Sequence[str]) -> str:
 
 
 def _become(boot: Boot) -> NoReturn:
-    """Become the machine, two processes further down."""
+    """Create the machine's namespaces and run its init process in a descendant of this process."""
     try:
         os.setsid()
         if boot.switch_pid:
             kernel.enter(f"/proc/{boot.switch_pid}/ns/pid", kernel.CLONE_NEWPID)
-            # A namespace can be made only from within the parent's, and process 1 there must be left to its init:
-            # so one process more, which ends at once.
+            # A PID namespace can be created only from inside its parent, and the new PID 1 must be reparented to the
+            # parent's init. That takes one more intermediate process, which exits at once.
             if child := os.fork():
                 os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
         kernel.unshare(kernel.CLONE_NEWPID | (_NODE_NAMESPACES if boot.switch_pid else kernel.CLONE_NEWNET))
         if os.fork():
             os._exit(0)
-        with layout.machine_lock():  # With the last lab the group above goes, too.
+        with layout.machine_lock():  # Removing the last lab also removes the parent group.
             cgroups.make(boot.cgroup)
         cgroups.enter(boot.cgroup)
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM, signal.SIGINT})
@@ -125,7 +125,7 @@ def _become(boot: Boot) -> NoReturn:
 
 
 def _read_line() -> bytes:
-    """One line of the input, not a byte more: the rest is for the child process."""
+    """Read exactly one line of standard input, unbuffered: the rest is for the child process."""
     line = b""
     while (byte := os.read(0, 1)) not in (b"", b"\n"):
         line += byte
@@ -133,7 +133,7 @@ def _read_line() -> bytes:
 
 
 def _mount_and_name(boot: Boot) -> None:
-    """Set the hostname and mount what is the machine's own."""
+    """Set the hostname and mount the machine's private /run, /proc, /sys and files in /etc."""
     socket.sethostname(boot.hostname)
     kernel.mount("none", "/", flags=kernel.MS_REC | kernel.MS_PRIVATE)
     resolver = Path(os.path.realpath("/etc/resolv.conf"))
@@ -160,9 +160,9 @@ def _mount_and_name(boot: Boot) -> None:
 
 
 def _mount_sys(trees: list[cgroups.Hierarchy]) -> None:
-    """/sys as this network namespace has it, control groups as seen from the machine's own.
+    """Mount /sys for this network namespace, and the cgroup trees for this cgroup namespace.
 
-    A version 2 tree beside version 1 ones is left out: crun and runc refuse such a mixture.
+    A v2 tree next to v1 trees is omitted, because crun and runc refuse such a mixture.
     """
     kernel.mount("sysfs", "/sys", "sysfs", kernel.MS_NOSUID | kernel.MS_NODEV | kernel.MS_NOEXEC)
     flags = kernel.MS_NOSUID | kernel.MS_NODEV | kernel.MS_NOEXEC
@@ -176,7 +176,7 @@ def _mount_sys(trees: list[cgroups.Hierarchy]) -> None:
             tree.path.mkdir()
             kernel.mount("cgroup", tree.path, "cgroup", flags, tree.options)
             for controller in tree.options.split(","):
-                # cpu and cpuacct are often one tree under either name.
+                # cpu and cpuacct often share one tree, which needs both names.
                 link = cgroups.ROOT / controller
                 if "=" not in controller and not link.exists():
                     link.symlink_to(tree.path.name)
@@ -246,7 +246,7 @@ def _start(boot: Boot) -> int:
 
 
 def _fork(boot: Boot) -> int:
-    """Start the daemon without importing it once more. In it this ends as programs do: by SystemExit."""
+    """Fork the daemon, reusing the imported modules. Returns its PID; the child exits by SystemExit."""
     if pid := os.fork():
         return pid
     log = os.open(Path(boot.disk) / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -262,8 +262,8 @@ def _fork(boot: Boot) -> int:
 
 
 def _record_exit(boot: Boot, status: int) -> None:
-    """Write down a daemon's exit status, for the process that waits for it."""
-    # A full disk does not stop the machine.
+    """Record a daemon's exit status for the process that waits for the daemon."""
+    # A full disk must not stop the machine.
     with suppress(OSError), open(Path(boot.disk) / "ends", "a") as file:
         file.write(f"{status}\n")
 

@@ -29,7 +29,7 @@ def _check(result: int, what: str) -> None:
 
 
 def unshare(flags: int) -> None:
-    """Give the calling process namespaces of its own (for CLONE_NEWPID: its next child)."""
+    """Move the calling process into new namespaces (for CLONE_NEWPID: its next child)."""
     _check(_libc.unshare(flags), "unshare")
 
 
@@ -43,11 +43,11 @@ def enter(path: str, kind: int) -> None:
 
 
 def mount(source: str, target: Path | str, kind: str = "", flags: int = 0, options: str = "") -> None:
-    """As mount(2)."""
+    """Call mount(2)."""
     arguments = (os.fsencode(source), os.fsencode(target), os.fsencode(kind) or None)
     _check(_libc.mount(*arguments, ctypes.c_ulong(flags), os.fsencode(options) or None), f"mount {target}")
 
 
 def detach(target: Path | str) -> None:
-    """Unmount, now or when the last user is gone."""
+    """Unmount lazily: the file system is released once it is no longer in use."""
     _check(_libc.umount2(os.fsencode(target), _MNT_DETACH), f"umount {target}")

@@ -1,11 +1,11 @@
-"""A lab: a whole cluster on one machine. Each node has namespaces, an address, a hostname, /run and cgroups of its own.
+"""A lab: a whole cluster on one machine. Each node has its own namespaces, address, hostname, /run and cgroups.
 
     with Lab.up("lab", managers=3, workers=2) as lab:
         lab.nodes["m1"].flota("service", "ls")
         lab.kill("m1")
 
-Everything a lab makes can be found again from its name, so `Lab.find(name).down()` cleans up after any crash. Until
-`up` has returned, the death of its process is the death of the lab's processes.
+All of a lab's resources can be found from its name, so `Lab.find(name).down()` cleans up after any crash. If the
+calling process dies before `up` returns, the lab's processes die with it.
 """
 
 import asyncio
@@ -33,9 +33,9 @@ from flota.worker.runtime import cgroup_tuning
 if TYPE_CHECKING:
     from flota.lab.swarm_setup import Member
 
-# Begins to make the machine of that name.
+# Starts booting the named machine.
 BootMachine = Callable[[str, Boot], machine.Booting]
-# Of a node's log, in the note of an error.
+# The number of lines of a node's log that are attached to an error.
 _LAST_LINES = 20
 
 
@@ -50,14 +50,14 @@ class LabNode:
         self._lab = lab
         self.name = name
         self.site = site
-        # What it advertises, and what its interface has: they differ behind a 1:1 NAT.
+        # The advertised address and the interface's address. They differ behind a 1:1 NAT.
         self.address = address
         self.local_address = site.local_address(name) if site else address
         self.ipv6_address = layout.ipv6_of(address)
 
     @property
     def pid(self) -> int:
-        """Its process 1. Raises LabError when it is down."""
+        """The host PID of the node's init process. Raises LabError if the node is down."""
         pid = machine.find(self._lab).get(self.name)
         if pid is None:
             raise LabError(f"node {self.name} of lab {self._lab} is down (flota lab start {self.name} boots it)")
@@ -65,28 +65,28 @@ class LabNode:
 
     @property
     def running(self) -> bool:
-        """Whether it has power."""
+        """Whether the node is powered on."""
         return self.name in machine.find(self._lab)
 
     @property
     def run_directory(self) -> Path:
-        """Its /run, as seen from outside."""
+        """The node's /run, as a path on the host."""
         return layout.run_directory(self._lab) / self.name / "run"
 
     @property
     def disk(self) -> Path:
-        """What of it survives its death: the daemon's state directory `flota`, the daemon's `log`."""
+        """The directory that survives the node's death. It has the daemon's state in `flota` and its log in `log`."""
         return layout.disk(self._lab, self.name)
 
     @property
     def daemon(self) -> str:
-        """The process id of its daemon, as the node has it; empty while there is none."""
+        """The daemon's PID in the node's namespace, or "" if there is no daemon."""
         with suppress(OSError):
             return (self.run_directory / "flota/daemon.lock").read_text().strip()
         return ""
 
     def last_words(self) -> str:
-        """The end of its daemon's log."""
+        """Return the last lines of the daemon's log."""
         try:
             return "\n".join((self.disk / "log").read_text(errors="replace").splitlines()[-_LAST_LINES:])
         except FileNotFoundError:
@@ -94,17 +94,17 @@ class LabNode:
 
     @property
     def host(self) -> str:
-        """unix:///… of the daemon's socket, as seen from outside."""
+        """The unix:// address of the daemon's socket, for use on the host."""
         return f"unix://{self.run_directory}/flota/flota.sock"
 
     def environment(self) -> dict[str, str]:
-        """FLOTA_HOST and DOCKER_HOST that point at this node from outside."""
+        """Return the FLOTA_HOST and DOCKER_HOST values that point at this node from the host."""
         return {"FLOTA_HOST": self.host, "DOCKER_HOST": f"unix://{self.run_directory}/flota/docker.sock"}
 
     def exec(
         self, argv: Sequence[str], *, check: bool = True, input: str | None = None, timeout: float | None = 180
     ) -> subprocess.CompletedProcess[str]:
-        """Run a command inside, its output caught. Raises LabError with the output when `check` and it failed."""
+        """Run a command on the node and capture its output. With `check`, a failure raises LabError with the output."""
         try:
             done = self.run(argv, input, timeout)
         except subprocess.TimeoutExpired:
@@ -115,7 +115,7 @@ class LabNode:
         return done
 
     def run(self, argv: Sequence[str], input: str | None, timeout: float | None) -> subprocess.CompletedProcess[str]:
-        """Run a command inside, however it ends. Raises TimeoutExpired, and then it is killed."""
+        """Run a command on the node without checking its status. On a timeout, kills it and raises TimeoutExpired."""
         process = subprocess.Popen(
             machine.entering(self.pid, argv),
             stdin=subprocess.DEVNULL if input is None else subprocess.PIPE,
@@ -135,11 +135,11 @@ class LabNode:
         return subprocess.CompletedProcess(argv, process.returncode, output, errors)
 
     def variables(self) -> dict[str, str]:
-        """The environment of commands inside."""
+        """Return the environment for commands on the node."""
         return machine.environment(layout.interpreter(self.disk))
 
     def flota(self, *argv: str, check: bool = True, timeout: float | None = 180) -> str:
-        """Run `flota …` inside; gives its standard output."""
+        """Run `flota …` on the node and return its standard output."""
         return self.exec(["flota", *argv], check=check, timeout=timeout).stdout
 
 
@@ -171,15 +171,18 @@ class Lab:
         forked: bool = False,
         say: Callable[[str], None] = _ignore,
     ) -> "Lab":
-        """Boot the nodes m1…, w1… and, with `swarm`, make them one cluster with every node READY.
+        """Boot the nodes m1…, w1… and, with `swarm`, form a cluster and wait until every node is READY.
 
-        `load` are images for every node, beside busybox:latest. `command` runs on each node in place of flota's
-        daemon; there are neither images nor a swarm then. `heartbeat` is the swarm's period in seconds, 0 its own
-        default: a node that misses three is DOWN. `subnet` is a /24 of 198.18.0.0/15, by default a free one.
-        `sites` put nodes on an Internet of the lab's own instead, or behind routers: "nat=w1,w2", "home=w3".
-        `furnish` puts things on the nodes' disks, which are the directories called like them in the one it is given:
-        there are neither images nor a swarm but those. With `forked` the first daemons are forked from one process:
-        they are there sooner, and share the memory of the imported modules. Raises LabError, and then nothing is left.
+        - `load`: images for every node, in addition to busybox:latest.
+        - `command`: runs on each node instead of flota's daemon. No images are loaded and no swarm is formed.
+        - `heartbeat`: the swarm's period in seconds, or 0 for the default. A node that misses three is DOWN.
+        - `subnet`: a /24 of 198.18.0.0/15; by default a free one.
+        - `sites`: put the nodes on a simulated Internet instead, or behind routers: "nat=w1,w2", "home=w3".
+        - `furnish`: populates the nodes' disks, which are subdirectories of its argument named after the nodes. No
+          images are loaded and no swarm is formed.
+        - `forked`: fork the first daemons from one process. They start sooner and share the imported modules' memory.
+
+        On failure, removes the whole lab and raises LabError.
         """
         layout.check_name(name)
         if not 1 <= managers <= layout.MAX_MANAGERS or not 0 <= workers <= layout.MAX_WORKERS:
@@ -189,7 +192,7 @@ class Lab:
             if not file.is_file():
                 raise LabError(f"invalid image {str(file)!r}: a file is needed, as docker save makes it")
         machine.check_tools()
-        # Nodes cannot do that: each has a cgroup namespace of its own.
+        # Nodes cannot do this themselves, because each has its own cgroup namespace.
         cgroup_tuning.free()
         plan = layout.claim(name, managers, workers, tuple(command), subnet, tuple(sites))
         lab = cls(name, plan)
@@ -207,7 +210,7 @@ class Lab:
                 lab._form(load, swarm, heartbeat, say)
             switch.go()
         except BaseException as error:
-            # With the nodes their logs go.
+            # Attach the logs now, because `down` deletes them.
             for node in lab.nodes.values():
                 if words := node.last_words():
                     error.add_note(f"{node.name} said last:\n{words}")
@@ -217,7 +220,7 @@ class Lab:
 
     @classmethod
     def find(cls, name: str = "lab") -> "Lab":
-        """The lab of that name, whatever state it is in. Raises NoSuchLab."""
+        """Return the named lab, whatever its state. Raises NoSuchLab."""
         if name not in cls.names():
             there = ", ".join(cls.names())
             raise NoSuchLab(f"there is no lab {name!r} ({f'there is {there}' if there else 'flota lab up makes one'})")
@@ -225,7 +228,7 @@ class Lab:
 
     @classmethod
     def names(cls) -> list[str]:
-        """Every lab on this machine."""
+        """Return the names of all labs on this machine."""
         return sorted({*layout.names(), *(lab for lab, _ in machine.processes().values())})
 
     def node(self, name: str) -> LabNode:
@@ -235,7 +238,7 @@ class Lab:
         return self.nodes[name]
 
     def kill(self, node: str) -> None:
-        """The node loses power: its link is cut, then everything in it is killed, containers and all."""
+        """Simulate a power failure: cut the node's link, then kill all its processes, including containers."""
         self.node(node)
         switch = self._switch()
         network.cut(switch, node)
@@ -247,14 +250,14 @@ class Lab:
         """Boot a killed node again from its disk."""
         if self.node(node).running:
             raise LabError(f"node {node} of lab {self.name} is running")
-        # The cable of a node that has switched itself off may still be there.
+        # A node that has powered itself off may still have its veth pair.
         network.cut(self._switch(), node)
         self._boot([node])
 
     def upgrade(self, node: str, environment: Path) -> None:
-        """Have a node run the flota of another virtual environment, from now on; its containers run on.
+        """Switch a node permanently to the flota of another virtual environment. Its containers keep running.
 
-        Returns when the node is a sound part of its swarm again. Raises LabError.
+        Returns once the node is a healthy member of its swarm again. Raises LabError.
         """
         # Imported here, as in _form.
         from flota.lab import swarm_setup
@@ -273,9 +276,9 @@ class Lab:
         asyncio.run(swarm_setup.until_back(self.name, self._member(one), lambda: one.daemon not in ("", before)))
 
     def partition(self, a: Collection[str], b: Collection[str], *, one_way: bool = False) -> None:
-        """No packet passes between a node of `a` and one of `b`; with `one_way` none from `a` to `b`.
+        """Drop all packets between the nodes in `a` and those in `b`; with `one_way`, only those from `a` to `b`.
 
-        Adds to earlier partitions.
+        Earlier partitions stay in effect.
         """
         for node in (*a, *b):
             self.node(node)
@@ -286,7 +289,7 @@ class Lab:
         network.partition(self._switch(), ports_of(a, self.sites), ports_of(b, self.sites), one_way=one_way)
 
     def renumber(self, node: str) -> str:
-        """The router of a node's home gets another public address, which is returned. Raises LabError."""
+        """Give the node's home router a new public address, and return it. Raises LabError."""
         site = self.node(node).site
         if site is None or site.kind != HOME:
             raise LabError(f"node {node} is behind no home router (flota lab up --site home={node} has it so)")
@@ -299,7 +302,7 @@ class Lab:
         network.heal(self._switch())
 
     def down(self) -> None:
-        """Remove everything. No error when parts are gone already."""
+        """Remove the whole lab. Parts that are already gone are ignored."""
         machine.kill(self.name)
         network.remove_host_link(self.name)
         cgroups.remove(f"{layout.CGROUP}/{self.name}")
@@ -323,7 +326,7 @@ class Lab:
 
     @contextmanager
     def _launcher(self, forked: bool) -> Iterator[BootMachine]:
-        """What boots machines: each as a program of its own, or all from one process."""
+        """Yield the function that boots machines: each as a separate program, or all forked from one process."""
         if not forked:
             yield partial(machine.boot, self.name)
             return
@@ -352,13 +355,13 @@ class Lab:
                 router.go()
 
     def _boot(self, names: Sequence[str], boot: BootMachine | None = None, *, forked: bool = False) -> None:
-        """Boot nodes, all at once. The switch must be there."""
+        """Boot nodes in parallel. The switch must be running."""
         switch = self._switch()
         boot = boot or partial(machine.boot, self.name)
         booting = []
         try:
             for name in names:
-                # Left from before the node was killed.
+                # The group may be left over from before the node was killed.
                 cgroups.remove(layout.cgroup(self.name, name))
                 layout.disk(self.name, name).mkdir(parents=True, exist_ok=True)
                 (layout.disk(self.name, name) / "ends").unlink(missing_ok=True)
@@ -379,7 +382,8 @@ class Lab:
     def _daemon(self, node: str) -> list[str]:
         """The command line of a node's daemon."""
         daemon = [sys.executable, "-P", "-m", "flota.node", "--state-dir", str(layout.disk(self.name, node) / "flota")]
-        # A lab cannot be reached from elsewhere. Flags that the release has, too: `upgrade` may go back to it.
+        # Listening on all addresses is safe, because a lab is unreachable from other machines. Use only flags that
+        # earlier releases have: `upgrade` may downgrade the node.
         return [*daemon, "--manager-metrics", "0.0.0.0:9323", "--worker-metrics", "0.0.0.0:9324"]
 
     def _boot_config(self, node: str, switch: int) -> Boot:
@@ -404,7 +408,7 @@ class Lab:
         from flota.lab import swarm_setup
 
         members = [self._member(node) for node in self.nodes.values()]
-        # Among the lab's own files, so that it goes with them when this process is killed.
+        # Inside the lab's directory, so that `down` removes it even if this process is killed.
         with tempfile.TemporaryDirectory(prefix="images-", dir=layout.run_directory(self.name)) as folder:
             archive = Path(folder) / f"{busybox.REFERENCE}.tar"
             busybox.write_archive(archive)

@@ -1,9 +1,9 @@
-"""Where the things of a lab are, all of it from its name: directories, addresses, the link to this machine.
+"""Derives a lab's directories, addresses and host interface from its name.
 
-/run/flota-lab/NAME/          what is gone after a reboot: lab.json, hosts, NODE/run (a link to its /run), images
+/run/flota-lab/NAME/          lost on reboot: lab.json, hosts, NODE/run (a link to the node's /run), images
 /var/lib/flota-lab/NAME/NODE  a node's disk: its daemon's state directory and log
-/flota-lab/NAME/NODE          its control group, in every hierarchy
-fl-NAME                       this machine's end of the cable to the lab's switch
+/flota-lab/NAME/NODE          a node's control group, in every hierarchy
+fl-NAME                       the host's end of the veth pair to the lab's switch
 """
 
 import fcntl
@@ -24,35 +24,35 @@ from flota.lab.sites import Site, host_number, parse
 RUN = Path("/run/flota-lab")
 STATE = Path("/var/lib/flota-lab")
 CGROUP = "flota-lab"
-# The machine beside the nodes: holds the bridge that joins them, and is the parent of all.
+# The extra machine that holds the nodes' bridge and is the parent of their PID namespaces.
 SWITCH = "switch"
 
-# An interface's name has 15 characters; ours begins with "fl-".
+# A lab name has at most 12 characters: an interface name has at most 15, including the prefix "fl-".
 _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,10}[a-z0-9])?")
-# Set apart for tests between networks (RFC 2544), so no real network is hidden. Never part of the swarm's own pools.
+# Reserved for benchmarks (RFC 2544), so it shadows no real network. Never part of the swarm's own pools.
 _POOL = ipaddress.IPv4Network("198.18.0.0/15")
-# Its counterpart (RFC 5180): an IPv6 address follows from the IPv4 one.
+# The IPv6 benchmark range (RFC 5180). A node's IPv6 address is derived from its IPv4 address.
 _POOL_IPV6 = int(ipaddress.IPv6Address("2001:2::"))
-# Beside a node's log.
+# The file on a node's disk that names its Python interpreter.
 _PYTHON = "python"
 MAX_MANAGERS = 50
 MAX_WORKERS = 100
 
 
 def check_name(name: str) -> str:
-    """`name` if a lab may have it. Raises LabError."""
+    """Return `name` if it is a valid lab name. Raises LabError."""
     if not _NAME.fullmatch(name):
         raise LabError(f"invalid lab name {name!r}: 1 to 12 of a-z, 0-9 and, inside, - are allowed")
     return name
 
 
 def run_directory(lab: str) -> Path:
-    """What of a lab is gone after a reboot."""
+    """Return the lab's runtime directory, which does not survive a reboot."""
     return RUN / lab
 
 
 def disk(lab: str, node: str) -> Path:
-    """What of a node survives its death."""
+    """Return the node's disk directory, which survives the node's death."""
     return STATE / lab / node
 
 
@@ -68,7 +68,7 @@ def set_interpreter(disk: Path, python: Path) -> None:
 
 
 def path_with(python: str, path: str) -> str:
-    """PATH on which that Python's flota comes first."""
+    """Return `path` with that Python's directory first, so that its flota is found first."""
     first = str(Path(python).parent)
     return ":".join([first, *(part for part in path.split(":") if part != first)])
 
@@ -84,33 +84,33 @@ def host_link(lab: str) -> str:
 
 
 def ipv6_of(address: str) -> str:
-    """The IPv6 address that belongs to an IPv4 one in a lab: 2001:2:0:1203::b of 198.18.3.11, in a /64 per lab."""
+    """Return the IPv6 address for a lab's IPv4 address: 2001:2:0:1203::b for 198.18.3.11. Each lab has one /64."""
     _, second, third, last = ipaddress.IPv4Address(address).packed
     return str(ipaddress.IPv6Address(_POOL_IPV6 + ((second << 8 | third) << 64) + last))
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What a lab was asked to be."""
+    """A lab's configuration."""
 
     managers: int
     workers: int
-    # The third and second last byte of its /24.
+    # The lab's /24, in CIDR notation.
     subnet: str
-    # What each node runs in place of flota's daemon; empty = the daemon.
+    # The command that each node runs instead of flota's daemon; empty for the daemon.
     command: tuple[str, ...] = ()
-    # As `lab up --site` takes them; none = all nodes are in the subnet.
+    # The values of `lab up --site`. If empty, all nodes are in the subnet.
     site_specs: tuple[str, ...] = ()
 
     @property
     def names(self) -> list[str]:
-        """Of its nodes."""
+        """The node names."""
         counts = (("m", self.managers), ("w", self.workers))
         return [f"{letter}{number}" for letter, count in counts for number in range(1, count + 1)]
 
     @property
     def sites(self) -> list[Site]:
-        """None, or such that each node is in one. Raises LabError."""
+        """The sites, which cover all nodes unless the list is empty. Raises LabError."""
         return parse(self.site_specs, self.names)
 
     def addresses(self) -> dict[str, str]:
@@ -125,12 +125,12 @@ class Plan:
         return str(ipaddress.ip_network(self.subnet).network_address + 254)
 
     def write(self, lab: str) -> None:
-        """Keep it, so that others find it."""
+        """Save the plan, so that other processes can find the lab."""
         (run_directory(lab) / "lab.json").write_text(json.dumps(asdict(self)))
 
     @classmethod
     def read(cls, lab: str) -> "Plan | None":
-        """The plan of a lab; None when there is none (its maker was killed very early)."""
+        """Return a lab's plan, or None if it has none because its creator was killed very early."""
         try:
             values = json.loads((run_directory(lab) / "lab.json").read_text())
             sites = tuple(values.get("site_specs", ()))
@@ -141,7 +141,7 @@ class Plan:
 
 @contextmanager
 def machine_lock() -> Iterator[None]:
-    """One at a time on this machine: labs pick their subnets, shared directories come and go."""
+    """Hold a machine-wide lock, for choosing subnets and for creating or removing shared directories."""
     descriptor = os.open(RUN.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -153,7 +153,7 @@ def machine_lock() -> Iterator[None]:
 def claim(
     lab: str, managers: int, workers: int, command: tuple[str, ...], subnet: str = "", sites: tuple[str, ...] = ()
 ) -> Plan:
-    """Take the name and a subnet, a free one if none is asked for. Raises LabError when either is taken."""
+    """Reserve the name and a subnet (by default a free one). Raises LabError if either is taken."""
     with machine_lock():
         if lab in names():
             raise LabError(f"lab {lab} is there already (flota lab down --name {lab} removes it)")
@@ -165,12 +165,12 @@ def claim(
 
 
 def names() -> list[str]:
-    """Every lab that has left a trace in a directory."""
+    """Return the names of the labs that have a runtime or state directory."""
     return sorted({entry.name for parent in (RUN, STATE) if parent.is_dir() for entry in parent.iterdir()})
 
 
 def forget_parents() -> None:
-    """Remove what labs share when no lab is left."""
+    """Remove the shared parent cgroup and directories if no lab is left."""
     with machine_lock():
         cgroups.remove_if_empty(CGROUP)
         for parent in (RUN, STATE):

@@ -1,7 +1,6 @@
-"""The machines of a lab from outside: boot one, find one, run something in one, kill one.
+"""Manages a lab's machines from the host: boots, finds and kills them, and runs commands in them.
 
-A machine is found by the words in its process 1's command line (init.py), so nothing needs to be remembered and
-nothing can be stale.
+A machine is found by the command line of its init process (init.py), so there is no stored state that could be stale.
 """
 
 import json
@@ -30,9 +29,9 @@ _REBOOT_COMMAND = shlex.join([sys.executable, "-P", "-m", "flota.lab.power_off"]
 
 
 class Booting:
-    """A machine that has its namespaces and waits for `go`. Dies with the process that holds this.
+    """A machine that has its namespaces and waits for `go`. It exits if the process that holds this object dies.
 
-    `process` is the one that became the machine, if it is our child.
+    `process` is the machine's first process, if that is a child of this one.
     """
 
     def __init__(
@@ -45,7 +44,7 @@ class Booting:
         self.pid = 0
 
     def wait_until_ready(self) -> None:
-        """Return when its namespaces are there. Raises LabError with its error message otherwise."""
+        """Wait until the machine's namespaces exist. Raises LabError with the machine's error message."""
         ready, _, _ = select.select([self._stdout], [], [], _LIMIT_SECONDS)
         line = self._stdout.readline().decode(errors="replace").strip() if ready else "no answer"
         self._stdout.close()
@@ -59,22 +58,22 @@ class Booting:
             raise LabError(f"{self.name} does not boot: its first process died")
 
     def go(self) -> None:
-        """Have it start its daemon. From now on it outlives this process."""
+        """Let the machine start its daemon. From now on it outlives this process."""
         with suppress(BrokenPipeError):
             self._stdin.write(b"go\n")
             self._stdin.flush()
         self._stdin.close()
 
     def give_up(self) -> None:
-        """Have it end."""
+        """Make the machine exit without starting its daemon."""
         with suppress(BrokenPipeError):
             self._stdin.close()
 
 
 class Launcher:
-    """One process that imports what nodes' daemons need, and is forked for each machine: a third of the processor time.
+    """A process that imports the daemon's modules once and forks each machine, which takes a third of the CPU time.
 
-    `close` ends it; the machines go on.
+    `close` stops the launcher; the machines keep running.
     """
 
     def __init__(self, lab: str, names: Collection[str], daemon: Sequence[str]) -> None:
@@ -87,7 +86,7 @@ class Launcher:
             self._theirs[name] = their_stdin, their_stdout
         ends = [end for pair in self._theirs.values() for end in pair]
         try:
-            # The daemon's words also make room for the command lines of the forked processes.
+            # The daemon's arguments also reserve the argv space that the forked processes overwrite.
             self._stdin, self._wait = self.start(_MODULE, [lab, LAUNCHER, *daemon], ends)
         finally:
             for end in ends:
@@ -95,7 +94,7 @@ class Launcher:
 
     @staticmethod
     def start(module: str, arguments: Sequence[str], ends: Sequence[int]) -> tuple[IO[bytes], Callable[[], object]]:
-        """Run a module with these file descriptors; gives its standard input, and what waits for its end."""
+        """Start a module with these file descriptors. Return its standard input and a function that waits for it."""
         process = subprocess.Popen(
             [sys.executable, "-m", module, *arguments],
             stdin=subprocess.PIPE,
@@ -116,7 +115,7 @@ class Launcher:
         return Booting(self._lab, name, *self._ours.pop(name))
 
     def close(self) -> None:
-        """Let it end. Machines that were not booted never are."""
+        """Stop the launcher. No further machines can be booted."""
         with suppress(BrokenPipeError):
             self._stdin.close()
         for pair in self._ours.values():
@@ -144,7 +143,7 @@ def boot(lab: str, name: str, config: Boot) -> Booting:
 
 
 def environment(python: str = "") -> dict[str, str]:
-    """What commands on a machine find: flota (of that Python) on the path, and nothing that leads to another daemon."""
+    """Return the environment for a machine: that Python's flota on PATH, and no variable that selects a daemon."""
     leading_away = ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "DOCKER_HOST")
     kept = {name: value for name, value in os.environ.items() if name not in leading_away}
     path = layout.path_with(python or sys.executable, kept.get("PATH", os.defpath))
@@ -154,7 +153,7 @@ def environment(python: str = "") -> dict[str, str]:
 
 
 def check_tools() -> None:
-    """Raises LabError when this machine or this user cannot have labs."""
+    """Raise LabError unless this machine and this user can run labs."""
     if os.geteuid() != 0:
         raise LabError("a lab needs root: it makes namespaces, interfaces and mounts")
     for tool in _TOOLS:
@@ -165,7 +164,7 @@ def check_tools() -> None:
 
 
 def processes(lab: str | None = None) -> dict[int, tuple[str, str]]:
-    """Every process of labs' machines by its id, those on the way to being a process 1 too: (lab, machine)."""
+    """Return (lab, machine) by PID for the machines' init processes, including those that are still booting."""
     found = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -181,7 +180,7 @@ def processes(lab: str | None = None) -> dict[int, tuple[str, str]]:
 
 
 def find(lab: str) -> dict[str, int]:
-    """The machines of a lab that are alive: the id of each one's process 1, by name."""
+    """Return the host PID of each running machine's init process, by machine name."""
     return {name: pid for pid, (_, name) in processes(lab).items() if _is_first(pid)}
 
 
@@ -197,9 +196,9 @@ def _is_first(pid: int) -> bool:
 
 
 def kill(lab: str, names: Collection[str] | None = None) -> None:
-    """Kill machines (None: all, with whatever is on the way to being one) and wait until nothing of them runs.
+    """Kill the named machines (None: all, including those still booting) and wait until their processes are gone.
 
-    Raises LabError when something cannot be killed.
+    Raises LabError if a process cannot be killed.
     """
     handles: list[tuple[str, int]] = []
     try:
@@ -207,7 +206,7 @@ def kill(lab: str, names: Collection[str] | None = None) -> None:
             if names is None or name in names:
                 with suppress(ProcessLookupError):
                     handles.append((name, os.pidfd_open(pid)))
-                    # The id may belong to another process since.
+                    # The PID may have been reused in the meantime.
                     if pid not in processes(lab):
                         os.close(handles.pop()[1])
         for _, handle in handles:
@@ -215,7 +214,7 @@ def kill(lab: str, names: Collection[str] | None = None) -> None:
                 signal.pidfd_send_signal(handle, signal.SIGKILL)
         deadline = time.monotonic() + _LIMIT_SECONDS
         for name, handle in handles:
-            # Process 1 ends after everything else in its namespace has.
+            # PID 1 exits only after all other processes in its namespace.
             if not select.select([handle], [], [], max(0.0, deadline - time.monotonic()))[0]:
                 raise LabError(f"something on {name} cannot be killed (ps shows it in state D)")
     finally:
@@ -224,6 +223,6 @@ def kill(lab: str, names: Collection[str] | None = None) -> None:
 
 
 def entering(pid: int, argv: Sequence[str]) -> list[str]:
-    """The command line that runs `argv` on the machine whose process 1 is `pid`, in the same directory."""
+    """Return the command line that runs `argv` in the current directory on the machine whose init is `pid`."""
     namespaces = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup")
     return ["nsenter", f"--target={pid}", *namespaces, f"--wdns={os.getcwd()}", "--", *argv]

@@ -1,8 +1,8 @@
-"""The network of a lab: one bridge in the switch's network namespace, a cable to each node and one to this machine.
+"""A lab's network: a bridge in the switch's network namespace, with a veth pair to each node and to the host.
 
-A port of the bridge has its node's name. There is no route to anywhere else. With sites (sites.py) nodes are on other
-bridges of that namespace, which this machine has no cable to. Partitions are rules in the switch, so they outlive a
-node's death and nothing on the nodes can tell them from a broken network.
+Each bridge port is named after its node. There is no route to anywhere else. With sites (sites.py), nodes are on other
+bridges in that namespace, which the host is not connected to. Partitions are rules in the switch, so they survive a
+node's death, and nodes cannot distinguish them from a broken network.
 """
 
 import ipaddress
@@ -27,7 +27,7 @@ def _run(argv: Sequence[str], script: str = "") -> str:
 
 
 def ip(lines: Sequence[str], pid: int | None = None) -> None:
-    """Commands for ip(8), in the network namespace of `pid` or this machine's."""
+    """Run ip(8) commands in the network namespace of `pid`, or of the host."""
     where = [f"/proc/{pid}/ns/net"] if pid else []
     enter = ["nsenter", f"--net={where[0]}"] if where else []
     _run([*enter, "ip", "-batch", "-"], "".join(f"{line}\n" for line in lines))
@@ -39,12 +39,12 @@ def inside(pid: int, argv: Sequence[str], script: str = "") -> str:
 
 
 def _hardware_address(address: str) -> str:
-    """A node keeps its hardware address when it boots again, as machines do, so no neighbour entry is stale."""
+    """Derive a MAC address from an IP address, so that a rebooted node leaves no stale neighbour entries."""
     return "02:f1:" + ":".join(f"{byte:02x}" for byte in ipaddress.ip_address(address).packed)
 
 
 def lay(lab: str, plan: layout.Plan, switch: int) -> None:
-    """Make the bridge and the cable to this machine."""
+    """Create the bridges and the veth pair to the host."""
     link = layout.host_link(lab)
     bridges = {_BRIDGE, *(name for site in plan.sites for name in (INTERNET, site.bridge))}
     ip(
@@ -67,7 +67,7 @@ def lay(lab: str, plan: layout.Plan, switch: int) -> None:
 
 
 def plug(switch: int, node: str, pid: int, address: str, site: Site | None = None) -> None:
-    """Give a node its cable and its addresses; in a site only one of IPv4."""
+    """Connect a node to the switch and assign its addresses. A node in a site gets only IPv4."""
     ip(
         [
             f"link add name {node} type veth peer name eth0 address {_hardware_address(address)} netns {pid}",
@@ -88,13 +88,13 @@ def plug(switch: int, node: str, pid: int, address: str, site: Site | None = Non
 
 
 def cut(switch: int, node: str) -> None:
-    """Take a node's cable away. No error when there is none."""
+    """Delete a node's veth pair, if it has one."""
     if node in ports(switch):
         ip([f"link delete dev {node}"], switch)
 
 
 def ports(switch: int) -> set[str]:
-    """The machines that have a cable."""
+    """Return the names of the machines that are connected to the switch."""
     shown = inside(switch, ["ip", "-brief", "link", "show", "type", "veth"])
     return {line.split("@")[0].split()[0] for line in shown.splitlines()} - {_HOST_PORT}
 
@@ -110,7 +110,7 @@ def partition(switch: int, a: Collection[str], b: Collection[str], *, one_way: b
 
 
 def heal(switch: int) -> None:
-    """Let everything through again."""
+    """Remove all partition rules."""
     _nft(switch, [f"add table bridge {_TABLE}", f"delete table bridge {_TABLE}"])
 
 
@@ -119,10 +119,10 @@ def _nft(switch: int, rules: Sequence[str]) -> None:
 
 
 def remove_host_link(lab: str) -> None:
-    """Take away this machine's end. No error when it is gone."""
+    """Delete the host's end of the lab's veth pair, if it exists."""
     link = layout.host_link(lab)
     done = blocking_programs.run(["ip", "link", "delete", "dev", link], timeout=_TIMEOUT)
-    # The kernel may take it away meanwhile, with the namespace of its other end.
+    # The kernel may delete it concurrently, along with the namespace of its peer.
     gone = ("Cannot find device", "No such device")
     if done.code and not any(words in done.errors for words in gone):
         raise LabError(f"cannot remove interface {link}: {done.errors}")

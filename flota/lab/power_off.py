@@ -1,9 +1,9 @@
-"""The reboot command of a lab's nodes: the node shuts down in order, and `flota lab start` boots it again.
+"""The reboot command of a lab's nodes. The node shuts down cleanly, and `flota lab start` boots it again.
 
     python -m flota.lab.power_off
 
-A node shares the kernel of this machine, so it must never run a real reboot command. This one only ends the node's
-process 1, and refuses wherever process 1 is not a lab's.
+A node shares the host's kernel, so it must never run a real reboot command. This command only terminates the node's PID
+1, and refuses to run unless PID 1 belongs to a lab.
 """
 
 import os
@@ -17,14 +17,14 @@ _HANDOVER_TIMEOUT = 240.0
 
 
 def main() -> int:
-    """Give the exit status."""
-    # The signal goes through this descriptor, so it reaches the process that was checked, whatever its id is here.
+    """Shut the node down and return the exit status."""
+    # Signal through a descriptor, so that the signal reaches the very process that was checked.
     first = os.open("/proc/1", os.O_RDONLY | os.O_DIRECTORY)
     try:
         if 1 not in machine.processes():
             print("this is not a node of a lab", file=sys.stderr)
             return 1
-        # What flota-handover.service does on a real machine.
+        # Hand over the tasks, as flota-handover.service does on a real machine.
         blocking_programs.run([sys.executable, "-P", "-m", "flota.cli", "node", "handover"], timeout=_HANDOVER_TIMEOUT)
         signal.pidfd_send_signal(first, signal.SIGTERM)
     finally:

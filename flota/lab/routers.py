@@ -1,4 +1,4 @@
-"""The routers of a lab's sites: machines without a daemon, with a cable to the Internet and one to their site."""
+"""The routers of a lab's sites: machines without a daemon that connect a site to the simulated Internet."""
 
 from flota.lab import network
 from flota.lab.sites import HOME, INTERNET, Site
@@ -7,7 +7,7 @@ _FORWARDING = "echo 1 >/proc/sys/net/ipv4/ip_forward; echo 0 | tee /proc/sys/net
 
 
 def connect(switch: int, pid: int, site: Site) -> None:
-    """Give the router whose process 1 is `pid` its cables, addresses and rules."""
+    """Set up the interfaces, addresses and NAT rules of the router whose init process is `pid`."""
     network.ip(
         [
             f"link add name {site.router} type veth peer name wan netns {pid}",
@@ -31,7 +31,7 @@ def connect(switch: int, pid: int, site: Site) -> None:
 
 
 def renumber(pid: int, site: Site) -> str:
-    """Give a home's router its other public address, which is returned. It forgets all connections."""
+    """Switch a home router to its other public address, and return it. This drops all its NAT state."""
     first, second = site.router_addresses
     has_first = f" {first}/" in network.inside(pid, ["ip", "-brief", "address", "show", "dev", "wan"])
     old, new = (first, second) if has_first else (second, first)

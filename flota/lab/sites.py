@@ -1,8 +1,8 @@
-"""Where the nodes of a lab with sites are: on the lab's Internet, behind a 1:1 NAT, or behind a home router. Pure.
+"""The sites of a lab: nodes are on a simulated Internet, behind a 1:1 NAT, or behind a home router. Pure.
 
 internet 203.0.113.0/24 ─┬─ public nodes
-                         ├─ r1 ── 172.16.1.0/24    nat: each node has a public address that no interface has
-                         └─ r2 ── 192.168.1.0/24   home: one public address, no port open; all homes look alike
+                         ├─ r1 ── 172.16.1.0/24    nat: each node has a public address that is not on its interface
+                         └─ r2 ── 192.168.1.0/24   home: one public address, no open port; the same subnet for all
 """
 
 from collections.abc import Collection, Sequence
@@ -12,15 +12,15 @@ from flota.lab.errors import LabError
 
 PUBLIC, NAT, HOME = "public", "nat", "home"
 MAX_SITES = 20
-# The bridge of that name. Its addresses are for documentation (RFC 5737), and this machine has no cable to it.
+# The bridge of the simulated Internet. It uses documentation addresses (RFC 5737), and the host is not connected.
 INTERNET = "internet"
 _PUBLIC_PREFIX = "203.0.113."
-# The last byte of routers' public addresses: above those of nodes.
+# The offset of the last byte of routers' public addresses, which is above the nodes' range.
 _FIRST_ROUTER = 210
 
 
 class Site(NamedTuple):
-    """Some nodes in one place. `number` counts from 1."""
+    """A group of nodes at one location. `number` counts from 1."""
 
     kind: str
     number: int
@@ -28,33 +28,33 @@ class Site(NamedTuple):
 
     @property
     def router(self) -> str:
-        """The machine between it and the Internet; empty for public nodes."""
+        """The name of the site's router; empty for public nodes."""
         return "" if self.kind == PUBLIC else f"r{self.number}"
 
     @property
     def bridge(self) -> str:
-        """What its nodes are plugged into."""
+        """The bridge that the site's nodes are connected to."""
         return INTERNET if self.kind == PUBLIC else f"site{self.number}"
 
     @property
     def gateway(self) -> str:
-        """Its router's address within it; empty for public nodes."""
+        """The router's address inside the site; empty for public nodes."""
         return {PUBLIC: "", NAT: f"172.16.{self.number}.1", HOME: "192.168.1.1"}[self.kind]
 
     @property
     def router_addresses(self) -> tuple[str, str]:
-        """Its router's public address, and the one that it changes to."""
+        """The router's initial public address, and the one that `renumber` switches to."""
         last = _FIRST_ROUTER + self.number
         return f"{_PUBLIC_PREFIX}{last}", f"{_PUBLIC_PREFIX}{last + MAX_SITES}"
 
     def local_address(self, node: str) -> str:
-        """What a node's interface has."""
+        """Return the address on a node's interface."""
         if self.kind == HOME:
             return f"192.168.1.{10 + self.nodes.index(node)}"
         return f"172.16.{self.number}.{host_number(node)}" if self.kind == NAT else self.address(node)
 
     def address(self, node: str) -> str:
-        """What a node advertises."""
+        """Return the address that a node advertises."""
         return self.local_address(node) if self.kind == HOME else f"{_PUBLIC_PREFIX}{host_number(node)}"
 
 
@@ -64,7 +64,7 @@ def host_number(node: str) -> int:
 
 
 def parse(texts: Sequence[str], nodes: Collection[str]) -> list[Site]:
-    """Reads KIND=NODE[,NODE…]; nodes that none of them names are public. Raises LabError."""
+    """Parse KIND=NODE[,NODE…] values. Nodes that none of them names are public. Raises LabError."""
     if len(texts) > MAX_SITES:
         raise LabError(f"{len(texts)} sites are too many: up to {MAX_SITES} are allowed")
     sites, left = [], list(nodes)
@@ -84,7 +84,7 @@ def parse(texts: Sequence[str], nodes: Collection[str]) -> list[Site]:
 
 
 def ports_of(side: Collection[str], sites: Sequence[Site]) -> list[str]:
-    """The switch's ports that stand for one side of a partition. Raises LabError."""
+    """Return the switch ports of one side of a partition, including its routers. Raises LabError."""
     ports = list(side)
     for site in sites:
         if site.router and (there := set(site.nodes) & set(side)):

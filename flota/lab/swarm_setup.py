@@ -1,6 +1,6 @@
-"""Make the booted nodes of a lab one swarm, over their own sockets, as users do with `flota swarm init` and `join`.
+"""Forms a swarm of a lab's booted nodes through their sockets, as `flota swarm init` and `join` do.
 
-Everything that does not depend on something else happens at once.
+Independent steps run concurrently.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ _CHUNK = 1 << 20
 
 @dataclass(frozen=True)
 class Member:
-    """A node to be."""
+    """A node that is to join the swarm."""
 
     name: str
     address: str
@@ -73,7 +73,7 @@ async def form(
 
 
 async def until_up(lab: str, member: Member, channel: grpc.aio.Channel) -> None:
-    """Return when the node's daemon answers. Raises LabError when it ended."""
+    """Wait until the node's daemon responds. Raises LabError if the daemon has exited."""
     while True:
         _check_alive(lab, member.name)
         if _has_socket(member):
@@ -87,7 +87,7 @@ async def until_up(lab: str, member: Member, channel: grpc.aio.Channel) -> None:
 
 
 async def until_back(lab: str, member: Member, restarted: Callable[[], bool]) -> None:
-    """Return when the node's daemon was `restarted` and is what it was before. Raises LabError."""
+    """Wait until the node's daemon has `restarted` and is healthy again. Raises LabError."""
     channel = local_channel(member.host)
     last = "it does not answer"
     try:
@@ -104,7 +104,7 @@ async def until_back(lab: str, member: Member, restarted: Callable[[], bool]) ->
 
 
 async def _missing(channel: grpc.aio.Channel) -> str:
-    """What keeps a node from being a sound part of its swarm; empty when nothing does, or it is in none."""
+    """Return why a node is not a healthy member of its swarm, or "" if it is or has no swarm."""
     try:
         info = await LocalStub(channel).Info(InfoRequest())
         if info.state not in (InfoResponse.STATE_ACTIVE, InfoResponse.STATE_PENDING, InfoResponse.STATE_ERROR):
@@ -125,7 +125,7 @@ def _has_socket(member: Member) -> bool:
 
 
 def _check_alive(lab: str, node: str) -> None:
-    """Raises LabError with the daemon's last words when it has ended."""
+    """Raise LabError with the daemon's last log line if the daemon has exited."""
     ends, log = layout.disk(lab, node) / "ends", layout.disk(lab, node) / "log"
     if ends.exists():
         lines = log.read_text(errors="replace").split("\n") if log.exists() else []
@@ -144,7 +144,7 @@ async def _load(lab: str, member: Member, channel: grpc.aio.Channel, images: Seq
 
 
 async def _until_worker_answers(member: Member, channel: grpc.aio.Channel) -> None:
-    """A daemon answers before its worker does."""
+    """Wait for the worker, which becomes available later than the daemon."""
     while True:
         try:
             await AgentStub(channel).Status(AgentStatusRequest())
@@ -191,7 +191,7 @@ async def _join(
             for member in others:
                 group.create_task(join(member))
     except ExceptionGroup as failed:
-        # One line is enough: the others failed for the same reason.
+        # Report only the first error: the others have the same cause.
         raise failed.exceptions[0] from None
 
 

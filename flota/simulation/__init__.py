@@ -1,1 +1,1 @@
-"""The cluster's own decisions on virtual time, with nodes that only pretend: `flota simulate`."""
+"""`flota simulate`: the cluster's real decision logic on virtual time, with simulated nodes."""

@@ -1,4 +1,4 @@
-"""`python -m flota.simulation`: what a plan would do on so many nodes, and what becomes of it when some fail."""
+"""`python -m flota.simulation`: simulates deploying services on N nodes, and the failure of some of them."""
 
 import argparse
 import json
@@ -25,16 +25,16 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
 
 MAX_NODES = 20_000
-# A wrong command line, as of every other command.
+# The exit status for a usage error, as in all other commands.
 WRONG = 125
 
 
 class Refused(Exception):
-    """Bad input, in one line."""
+    """Invalid input, with a one-line message."""
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run the scenario and print it; 1 when tasks are left that found no node, 125 for bad input."""
+    """Run the scenario and print the result. Return 1 if tasks are left without a node, 125 for invalid input."""
     try:
         arguments = _read(argv)
         stack = _stack(arguments.services) if arguments.services else None
@@ -87,7 +87,7 @@ def _stack(files: list[str]) -> Stack:
 
 
 def _listen() -> dict[str, None]:
-    """What managers would log as warnings, each once."""
+    """Capture the warnings that the managers log. Return the dict that collects them, without duplicates."""
     said: dict[str, None] = {}
 
     def hear(logger: object, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
@@ -100,7 +100,7 @@ def _listen() -> dict[str, None]:
 
 
 def _count(text: str, nodes: int) -> int:
-    """10% of the nodes, or so many."""
+    """Parse --fail, a percentage or a count, into a number of nodes."""
     share = text.removesuffix("%")
     try:
         value = float(share) / 100 * nodes if share != text else float(int(text))

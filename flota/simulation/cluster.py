@@ -1,7 +1,7 @@
-"""A cluster on virtual time: the real store and the real leader's loops over pretended nodes.
+"""A cluster on virtual time: the real store and the real leader's loops, with simulated nodes.
 
-The store's consensus is of one and costs nothing, so times are those of decisions and of what nodes take, not of
-disks and networks. Nodes go and come as the dispatcher would write it: DOWN when heartbeats have been missing.
+The store commits locally and instantly, so timings cover decisions and node delays, not disks or networks. Node
+failures are recorded as the dispatcher would record them: DOWN after missed heartbeats.
 """
 
 import asyncio
@@ -29,13 +29,13 @@ from flota.v1.objects_pb2 import Network, Node, NodeStatus, Service, Task
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 from flota.v1.types_pb2 import NodeState, TaskState
 
-# Seconds between heartbeats by default; a big cluster's are further apart.
+# The default heartbeat period in seconds. Large clusters use a longer one.
 _PERIOD = 1.0
 _AT_ONCE = 200
 
 
 class SimulatedCluster:
-    """`async with cluster.alive(): …` on a virtual loop."""
+    """A simulated cluster. Use `async with cluster.alive(): …` on a virtual loop."""
 
     def __init__(self, seed: int = 1, pace: Pace | None = None) -> None:
         self.rng = Random(seed)
@@ -46,7 +46,7 @@ class SimulatedCluster:
 
     @asynccontextmanager
     async def alive(self) -> AsyncIterator["SimulatedCluster"]:
-        """The leader's loops and the workers run meanwhile."""
+        """Run the leader's loops and the workers for the duration of the block."""
         cluster = ClusterObject(id=new_id(self.rng), feature_level=LEVEL)
         cluster.spec.annotations.name = "default"
         ingress = Network(id=new_id(self.rng))
@@ -75,7 +75,7 @@ class SimulatedCluster:
         labels: Mapping[str, Sequence[str]] | None = None,
         generic: Mapping[str, int] | None = None,
     ) -> list[str]:
-        """Nodes join; of each label's values they get one after the other. Gives back their ids."""
+        """Add nodes and return their IDs. Each label's values are assigned round-robin."""
         nodes: list[Node] = []
         known = len(self.store.nodes)
         for number in range(known, known + count):
@@ -115,7 +115,7 @@ class SimulatedCluster:
             await self.store.update(lambda tx, service=service: tx.create(service))  # type: ignore[misc]
 
     async def fail(self, node_ids: Iterable[str]) -> None:
-        """Nodes die; managers notice when heartbeats have been missing."""
+        """Kill nodes, and mark them down once the managers would have missed their heartbeats."""
         ids = list(node_ids)
         self.fleet.dead |= set(ids)
         # On average half a period has passed since the last heartbeat when a node dies.
@@ -130,7 +130,7 @@ class SimulatedCluster:
         await self._set_status(statuses)
 
     async def revive(self, node_ids: Iterable[str]) -> None:
-        """They are back, without their containers."""
+        """Bring failed nodes back, without their containers."""
         ids = list(node_ids)
         await self._set_status(dict.fromkeys(ids, NodeStatus(state=NodeState.NODE_STATE_READY)))
         self.fleet.revive(ids)
@@ -156,7 +156,7 @@ class SimulatedCluster:
         return [task for task in self.store.tasks if task.desired_state <= limit and task.status.state <= limit]
 
     def _seconds_to_last_replacement_task(self) -> float:
-        """How long the wanted tasks of nodes that are away still wait; those that wait for ever are not counted."""
+        """Return the seconds until the last task on an unreachable node is replaced, ignoring those that never are."""
         times = [
             lost_at(service, node, self.store.cluster)
             for node in self.store.nodes
@@ -170,7 +170,7 @@ class SimulatedCluster:
     async def settle(self, calm: float = 20.0, limit: float = 3600.0) -> tuple[float, bool]:
         """Wait until nothing has changed for `calm` virtual seconds.
 
-        Gives back when the last change was (seconds from the call), and whether it came to rest within `limit`.
+        Return the seconds from this call to the last change, and whether the cluster settled within `limit`.
         """
         loop = asyncio.get_running_loop()
         began = last = loop.time()

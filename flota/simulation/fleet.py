@@ -1,7 +1,7 @@
-"""Thousands of pretended workers: they drive their tasks as real ones would, and report what became of them.
+"""Thousands of simulated workers, which advance their tasks as real ones would and report the new states.
 
-One object for all of them: a real worker's steps become timers of the virtual loop, and reports that fall together are
-committed together, as the dispatcher does. No container, no network.
+One object represents them all. A real worker's steps become timers of the virtual loop, and simultaneous reports are
+committed in one batch, as by the dispatcher. There are no containers and no network.
 """
 
 import asyncio
@@ -21,26 +21,26 @@ from flota.v1.types_pb2 import TaskState
 
 _STATES = TaskState
 _READY, _RUNNING = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING
-# Virtual seconds in which reports gather, and how many go into one transaction.
+# The batching window for reports, in virtual seconds, and the maximum number of reports per transaction.
 _GATHER = 0.02
 _AT_ONCE = 200
 
 
 @dataclass(frozen=True)
 class Pace:
-    """How long things take, in seconds; each a little more or less by chance."""
+    """The duration of each task step, in seconds. Each step varies randomly around its value."""
 
-    # Image, network, container.
+    # Pulling the image, and creating the network and container.
     prepare: float = 1.0
     # From the start of the program until it is healthy.
     start: float = 0.5
     stop: float = 0.5
-    # A job's task, until it completes.
+    # The run time of a job's task.
     job: float = 10.0
 
 
 class Fleet:
-    """All workers. `run` it; nodes in `dead` do nothing until they are taken out of it."""
+    """All simulated workers, driven by `run`. Nodes in `dead` do nothing until they are revived."""
 
     def __init__(self, store: Store, clock: Clock, rng: Random, pace: Pace) -> None:
         self._store, self._clock, self._rng, self._pace = store, clock, rng, pace
@@ -48,7 +48,7 @@ class Fleet:
         self.transactions = 0
         self._reports: dict[str, TaskState.ValueType] = {}
         self._wake = asyncio.Event()
-        # Tasks whose next step is on its way.
+        # Tasks whose next step is already scheduled.
         self._busy: set[str] = set()
 
     async def run(self) -> None:
@@ -68,7 +68,7 @@ class Fleet:
                     continue
 
     def revive(self, node_ids: Iterable[str]) -> None:
-        """Nodes are back, without their containers: what they had has failed."""
+        """Bring nodes back without their containers, so that their tasks fail."""
         for node_id in node_ids:
             self.dead.discard(node_id)
             for task in self._store.tasks.by("node", node_id):
@@ -104,7 +104,7 @@ class Fleet:
         if task is None:
             return
         if task.desired_state > TaskState.TASK_STATE_COMPLETE and state <= _RUNNING:
-            # It is to stop meanwhile.
+            # The task's desired state changed to shutdown during the step.
             self._poll(task)
             return
         self._put(task_id, state)

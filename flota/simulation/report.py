@@ -1,4 +1,4 @@
-"""What a simulated cluster looks like, in numbers and in lines for people. Pure."""
+"""Summarizes the state of a simulated cluster, as data and as text. Pure."""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -12,28 +12,28 @@ from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState
 
-# With more services people want the numbers above, or --json.
+# The maximum number of services in the table. --json lists all.
 _MAX_SERVICES = 30
 
 
 @dataclass
 class ServicePart:
-    """One service: its tasks that run and wait (and, of a job, have completed), and where they are."""
+    """One service's running, waiting and completed tasks, and their spread over the nodes."""
 
     name: str
     running: int = 0
     waiting: int = 0
     completed: int = 0
-    # Nodes that have tasks of it, and the most that one has.
+    # The number of nodes that have its tasks, and the most tasks on one node.
     nodes: int = 0
     max_per_node: int = 0
-    # Why most of those that wait do so.
+    # The most common reason why its tasks wait.
     reason: str = ""
 
 
 @dataclass
 class Phase:
-    """One step of the scenario, from when it began until nothing changed any more. Seconds are virtual ones."""
+    """One step of the scenario, from its start until the cluster settled. Seconds are virtual."""
 
     name: str
     seconds: float
@@ -45,21 +45,20 @@ class Phase:
     # Tasks lost with their nodes, and tasks that were moved.
     lost: int = 0
     moved: int = 0
-    # Fewest, median and most on a node that is up: tasks, shares of CPU and memory that are reserved.
+    # Minimum, median and maximum over the ready nodes: task count, and reserved fractions of CPU and memory.
     tasks_per_node: tuple[float, float, float] = (0, 0, 0)
     cpu: tuple[float, float, float] = (0, 0, 0)
     memory: tuple[float, float, float] = (0, 0, 0)
-    # Why tasks wait → how many.
+    # The number of waiting tasks, by reason.
     reasons: dict[str, int] = field(default_factory=dict)
     services: list[ServicePart] = field(default_factory=list)
 
     def as_json(self) -> dict[str, Any]:
-        """For programs."""
         return asdict(self)
 
 
 def poll(name: str, cluster: SimulatedCluster, rest: tuple[float, bool], lost: int = 0) -> Phase:
-    """The cluster as it is now."""
+    """Summarize the cluster's current state as a Phase."""
     up = {node.id: node.description for node in cluster.store.nodes if _is_up(node)}
     tasks: Counter[str] = Counter()
     cpu: Counter[str] = Counter()
@@ -92,7 +91,7 @@ def poll(name: str, cluster: SimulatedCluster, rest: tuple[float, bool], lost: i
 
 
 def _part(service: Service, tasks: Iterable[Task]) -> tuple[ServicePart, Counter[str]]:
-    """What becomes of one service, and why its tasks wait → how many."""
+    """Return one service's summary, and the number of its waiting tasks by reason."""
     part = ServicePart(service.spec.annotations.name)
     on: Counter[str] = Counter()
     reasons: Counter[str] = Counter()
@@ -129,7 +128,7 @@ def _three(values: Sequence[float]) -> tuple[float, float, float]:
 
 
 def in_words(phase: Phase) -> str:
-    """For people."""
+    """Format a phase as text."""
     rest = f"after {phase.seconds:g} s" if phase.came_to_rest else f"not at rest after {phase.seconds:g} s"
     lines = [f"{phase.name}: {rest}"]
     counts = [f"{phase.running} tasks run"]
@@ -152,7 +151,7 @@ def in_words(phase: Phase) -> str:
 
 
 def _table(services: Sequence[ServicePart]) -> list[str]:
-    """A line for each service; with very many for those first that are not whole."""
+    """Return one line per service. If there are too many, services with waiting tasks are preferred."""
     shown = sorted(services, key=lambda part: not part.waiting and not part.reason)[:_MAX_SERVICES]
     rows: list[tuple[str, ...]] = [("SERVICE", "RUN", "WAIT", "NODES", "MOST ON ONE", "WHY THEY WAIT")]
     for part in sorted(shown, key=lambda part: part.name):

@@ -1,7 +1,7 @@
-"""An event loop on virtual time: sleeping costs nothing, so weeks run in seconds, in the same order every time.
+"""An event loop on virtual time. Sleeping is free, so weeks run in seconds, in the same order every time.
 
-Nothing here waits for anything real: when no callback is ready, time jumps to the next timer. A loop that has neither
-callbacks nor timers can never go on, and says so instead of hanging.
+The loop never really waits: when no callback is ready, time jumps to the next timer. With neither callbacks nor timers
+it raises Deadlock instead of hanging.
 """
 
 import asyncio
@@ -16,11 +16,11 @@ A = TypeVarTuple("A")
 
 
 class Deadlock(Exception):
-    """Everything waits and no timer is set."""
+    """All tasks are waiting and no timer is set."""
 
 
 class _NoWait(selectors.SelectSelector):
-    """Looks at file descriptors without waiting, and moves the loop's clock by what the wait would have been."""
+    """Polls file descriptors without blocking, and advances the virtual clock by the timeout instead."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,14 +41,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._virtual = _NoWait()
         super().__init__(self._virtual)
-        # asyncio's nanosecond is lost when it is added to more than 194 days, and then no timer is ever due.
+        # asyncio's default of one nanosecond is lost to rounding after 194 days, and then no timer would ever be due.
         self._clock_resolution = 1e-7
 
     def time(self) -> float:
         return self._virtual.now
 
     def run_in_executor(self, executor: Any, func: Callable[[*A], R], *args: *A) -> asyncio.Future[R]:
-        """Work for a thread takes no time: a real thread would end at a virtual moment that depends on the machine."""
+        """Run the work on the loop in zero virtual time. A real thread would finish at a nondeterministic time."""
         result: asyncio.Future[R] = self.create_future()
 
         def work() -> None:
@@ -62,12 +62,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return result
 
     def jump(self, seconds: float) -> None:
-        """Let time pass in which nothing runs, as in a process that is suspended: its timers are late."""
+        """Advance time without running anything, as if the process were suspended. Timers then fire late."""
         self._virtual.now += seconds
 
 
 class VirtualClock:
-    """Wall time of a simulation: a fixed morning plus the virtual loop's time."""
+    """The wall clock of a simulation: a fixed start time plus the virtual loop's time."""
 
     # 2026-01-01T00:00:00Z
     EPOCH = 1_767_225_600.0

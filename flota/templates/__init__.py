@@ -1,7 +1,7 @@
 """flota.templates: Go's text/template over plain data, as Docker uses it for output and for specs.
 
-`Template` reads and renders (engine.py over parser.py). It knows nothing of flota: what a template may ask for is the
-business of whoever renders it.
+`Template` parses (parser.py) and renders (engine.py). The package is independent of flota: the caller decides which
+data and functions a template may use.
 """
 
 from flota.templates.engine import Row, Strings, Template, UnknownFunction, to_json, to_text

@@ -3,8 +3,7 @@
 Functions: Go's own that make sense here, and Docker's (json, join, split, lower, upper, title, pad, truncate, println).
 Values print as Go prints them (lists as [a b], maps as map[k:v], nothing as <no value>).
 
-Templates come from whoever may create a service, and workers evaluate them: each ends soon, and with a text of modest
-size.
+Anyone who may create a service can supply a template for workers to evaluate, so steps and output size are limited.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from flota.templates.parser import (
 
 _NOTHING = object()
 _PRINTF = re.compile(r"%([-+ #0]*\d{0,4}(?:\.\d{1,4})?)([vsdqfgx%])")
-# Characters of a text, in the end and on the way, and parts that are evaluated.
+# Limits: the characters of the output or of any intermediate string, and the evaluation steps.
 LARGEST = 16 << 20
 MAX_STEPS = 1_000_000
 _TOO_LARGE = f"the text becomes larger than {LARGEST >> 20} MiB"
@@ -42,21 +41,20 @@ class UnknownFunction(TemplateError):
 
 
 class Template:
-    """A template that has been read. Raises TemplateError when it cannot be."""
+    """A parsed template. Raises TemplateError if the text is invalid."""
 
     def __init__(self, text: str, *, literal: bool = False) -> None:
-        """`literal`: a backslash is nothing special. A shell passes \\t and \\n on as two characters; on a command
-        line Docker takes them for what they mean."""
+        """Unless `literal`, \\t and \\n become a tab and a newline, as on Docker's command line."""
         self._nodes = parse_template(text if literal else text.replace("\\t", "\t").replace("\\n", "\n"))
 
     def render(self, data: object, functions: Mapping[str, Callable[..., object]] | None = None) -> str:
-        """The text for `data`, with more functions than the usual ones. Raises TemplateError."""
+        """Render `data`, with `functions` added to the built-in ones. Raises TemplateError."""
         output: list[str] = []
         _Run(data, output, _FUNCTIONS if functions is None else {**_FUNCTIONS, **functions}).nodes(self._nodes, data)
         return "".join(output)
 
     def fields(self) -> list[str]:
-        """Names of the top-level fields that are printed, in order: what a table's header is made of."""
+        """Return the top-level fields that the template prints, in order, for a table's header."""
         return [name for node in self._nodes for name in _fields_of(node)]
 
     def calls(self, function: str) -> list[str | None]:
@@ -64,14 +62,14 @@ class Template:
         return [_literal_argument(call) for call in _calls_of(self._nodes) if call.name == function]
 
     def check_functions(self, more: Iterable[str] = ()) -> None:
-        """Raises UnknownFunction for a call, in any branch, of a function that is neither usual nor among `more`."""
+        """Raise UnknownFunction if any branch calls a function that is neither built in nor in `more`."""
         known = [*_FUNCTIONS, *more]
         for call in _calls_of(self._nodes):
             if call.name not in known:
                 raise UnknownFunction(f"function {call.name!r} not defined{_did_you_mean(call.name, known)}")
 
     def check_fields(self, data: object) -> None:
-        """Raises TemplateError for a field that `data` lacks. Not within range and with, where dot is another value."""
+        """Raise TemplateError for a field that `data` lacks. Skips the bodies of range and with, which rebind dot."""
         for names in _paths_of(self._nodes):
             _field(data, names)
 
@@ -111,7 +109,7 @@ def _literal_argument(call: Call) -> str | None:
 
 
 def _paths_of(nodes: Iterable[object]) -> Iterator[tuple[str, ...]]:
-    """Fields of the whole data, by all of their names."""
+    """Yield the full path of each field that is accessed on the root data."""
     for node in nodes:
         match node:
             case Field(base=Dot(), names=names):
@@ -275,9 +273,9 @@ def _field(value: object, names: tuple[str, ...]) -> object:
 
 
 class Row(dict[str, Any]):
-    """Data whose fields are all known: asking for another one is an error, as it is with Docker's structs.
+    """Data with a fixed set of fields. Accessing any other field is an error, as with Docker's structs.
 
-    `methods` are asked with arguments; they are no data and stay out of JSON.
+    `methods` are called with arguments. They are not data and do not appear in JSON.
     """
 
     closed = True
@@ -288,13 +286,13 @@ class Row(dict[str, Any]):
 
 
 class Strings(dict[str, str]):
-    """Texts by name, such as labels: one that is not there is empty, as in Go's map[string]string."""
+    """A string map, such as labels, in which a missing key yields "", as in Go's map[string]string."""
 
     missing = ""
 
 
 def _did_you_mean(word: str, known: Iterable[str]) -> str:
-    # Only mistakes need it.
+    # Imported here because only errors need it.
     from difflib import get_close_matches
 
     close = get_close_matches(word, list(known), n=1, cutoff=0.6)

@@ -1,8 +1,9 @@
-"""Reads Go templates (text/template), the part that people use, into a small tree.
+"""Parses the commonly used subset of Go templates (text/template) into a small tree.
 
 Grammar: https://pkg.go.dev/text/template. Covered: fields, pipelines, functions, parentheses, variables, literals,
 if/else if/else, range, with, trim markers, comments. Not covered: template, define, block, break, continue.
-Never evaluates anything (engine.py does).
+
+Evaluation is in engine.py.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 
 
 class TemplateError(ValueError):
-    """The template cannot be read, or asks for something that is not there."""
+    """The template is invalid, or refers to something that does not exist."""
 
 
 @dataclass(frozen=True)
@@ -24,7 +25,7 @@ class Literal:
 
 @dataclass(frozen=True)
 class Field:
-    """`.A.B` of dot, of a variable, or of the value of a parenthesis."""
+    """The field path `.A.B` of dot, of a variable, or of a parenthesized expression."""
 
     base: Dot | Variable | Pipeline
     names: tuple[str, ...]
@@ -44,7 +45,7 @@ class Variable:
 
 @dataclass(frozen=True)
 class Call:
-    """A function and its arguments; in a pipeline the value before comes last."""
+    """A function call. In a pipeline, the previous value is passed as the last argument."""
 
     name: str
     arguments: tuple[Operand, ...]
@@ -52,7 +53,7 @@ class Call:
 
 @dataclass(frozen=True)
 class Method:
-    """A field that is asked with arguments: `.Label "tier"`."""
+    """A field that is called with arguments: `.Label "tier"`."""
 
     field: Field
     arguments: tuple[Operand, ...]
@@ -60,7 +61,7 @@ class Method:
 
 @dataclass(frozen=True)
 class Pipeline:
-    """Commands joined by `|`, perhaps given to variables."""
+    """Commands joined by `|`, optionally assigned to variables."""
 
     commands: tuple[Operand | Call | Method, ...]
     assigned: tuple[str, ...] = ()
@@ -72,7 +73,7 @@ Operand = Literal | Field | Dot | Variable | Pipeline
 
 @dataclass(frozen=True)
 class Text:
-    """What stands outside of {{ }}."""
+    """Literal text outside of {{ }}."""
 
     text: str
 
@@ -107,7 +108,7 @@ _LITERALS: dict[str, object] = {"true": True, "false": False, "nil": None}
 
 
 def parse_template(text: str) -> tuple[Node, ...]:
-    """Read a template. Raises TemplateError."""
+    """Parse a template. Raises TemplateError."""
     reader = _Reader(_split(text))
     try:
         body, end = reader.body()
@@ -119,7 +120,7 @@ def parse_template(text: str) -> tuple[Node, ...]:
 
 
 def _split(text: str) -> list[str | list[tuple[str, str]]]:
-    """Texts (str) and actions (their tokens), in turn; trim markers are applied."""
+    """Split a template into alternating texts (str) and actions (token lists), applying trim markers."""
     parts: list[str | list[tuple[str, str]]] = []
     position, trim = 0, False
     for match in _ACTION.finditer(text):
@@ -157,7 +158,10 @@ class _Reader:
         self._next = 0
 
     def body(self) -> tuple[tuple[Node, ...], str | None]:
-        """Nodes up to the end or an `end`/`else`; that word comes back (`else` with its action's rest put back)."""
+        """Parse nodes up to `end`, `else` or the end of input. Return them with the terminating keyword, if any.
+
+        The rest of an `else if` action is pushed back for the caller.
+        """
         nodes: list[Node] = []
         while self._next < len(self._parts):
             part = self._parts[self._next]
@@ -173,7 +177,7 @@ class _Reader:
                 return tuple(nodes), "end"
             elif word == "else":
                 if len(part) > 1:
-                    # `else if X` is `else` with an `if X` inside that shares our `end`.
+                    # `else if X` is an `else` that contains an `if X`, and both share one `end`.
                     self._next -= 1
                     self._parts[self._next] = part[1:]
                     return tuple(nodes), "else if"

@@ -10,7 +10,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 
 
 def open_file(path: str) -> BinaryIO:
-    """A file to read, - for standard input. Raises CommandFailed."""
+    """Open a file for reading; - is standard input. Raises CommandFailed."""
     if path == "-":
         if sys.stdin.isatty():
             raise BadFlag("standard input is a terminal: name a file, or pipe something in")
@@ -25,7 +25,7 @@ def open_file(path: str) -> BinaryIO:
 
 
 def read_content(path: str, what: str, limit: int) -> bytes:
-    """All of a file, - for standard input; content of `limit` bytes or more is refused. Raises CommandFailed."""
+    """Read a whole file; - is standard input. Content of `limit` bytes or more is refused. Raises CommandFailed."""
     file = open_file(path)
     try:
         data = file.read(limit)

@@ -1,6 +1,4 @@
-"""--env and --env-file: variables for services and for `exec`. Files are read as `docker run --env-file` reads them:
-literally.
-"""
+"""--env and --env-file for services and `exec`. Files are read literally, as by `docker run --env-file`."""
 
 from __future__ import annotations
 
@@ -19,11 +17,10 @@ _FORM = "KEY=VALUE or KEY is needed, without spaces in KEY"
 def read_environment(
     files: Iterable[BinaryIO], texts: Iterable[str], mine: Mapping[str, str], flag: str = "--env"
 ) -> list[str]:
-    """KEY=VALUE of each variable in the files, then in `texts`, the values of `flag`.
+    """Return KEY=VALUE for each variable in `files`, then in `texts` (the values of `flag`).
 
-    KEY alone takes its value from `mine`. Without one there, it is omitted in a file, and elsewhere unsets the image's.
-
-    Raises BadFlag, which names a file's line.
+    A bare KEY takes its value from `mine`, the caller's environment. If KEY is not set there, a file's entry is
+    dropped, and a flag's entry unsets the image's variable. Raises BadFlag, which names the line for a file.
     """
     lines: list[str] = []
     for file in files:

@@ -1,7 +1,7 @@
-"""`--filter KEY=VALUE`: parsed, checked against the command's filters, applied to objects.
+"""Parses `--filter KEY=VALUE`, checks it against the command's filters, and applies it to objects.
 
-Docker's rules: different keys are and-ed, values of the same key or-ed (labels: and-ed); ids and names match by their
-beginning.
+The rules are Docker's: all keys must match, and any value of one key may match (but all labels must). IDs and names
+match by prefix.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ class Filters:
         return self._values.get(key, [])
 
     def starts(self, key: str, *texts: str) -> bool:
-        """True when no value was given for `key`, or one of `texts` begins with one of them."""
+        """Whether `key` has no filter, or one of its values is a prefix of one of `texts`."""
         return not self.get(key) or any(text.startswith(value) for value in self.get(key) for text in texts if value)
 
     def equals(self, key: str, *texts: str) -> bool:
-        """True when no value was given for `key`, or one is among `texts`, whatever the case."""
+        """Whether `key` has no filter, or one of its values equals one of `texts`, ignoring case."""
         lowered = {text.lower() for text in texts}
         return not self.get(key) or any(value.lower() in lowered for value in self.get(key))
 
@@ -51,7 +51,7 @@ class Filters:
         return True
 
     def label_map(self, key: str) -> dict[str, str]:
-        """The requested labels, in the form of requests: an empty value accepts any."""
+        """Return the label filters as API requests take them: an empty value matches any value."""
         return {name: value for name, _, value in (wanted.partition("=") for wanted in self.get(key))}
 
     def one_of(self, key: str, allowed: Sequence[str]) -> None:

@@ -53,7 +53,7 @@ def pretty_option(function: F) -> F:
 
 
 def filter_option(*keys: str, short: bool = True) -> Callable[[F], F]:
-    """--filter with the supported keys; also -f, except for prunes, where that is --force."""
+    """--filter with the supported keys. `short` adds -f, which prune commands use for --force instead."""
     return click.option(
         *(["-f"] if short else []),
         "--filter",
@@ -88,7 +88,7 @@ def detach_option(function: F) -> F:
 
 
 def timeout_option(function: F) -> F:
-    """--timeout for waits: seconds without progress; None = wait for ever."""
+    """--timeout for commands that wait. The value is the seconds allowed without progress, or None for no limit."""
     return click.option(
         "--timeout",
         "stall_timeout",
@@ -112,7 +112,7 @@ def _stall_timeout(ctx: click.Context, param: click.Parameter, text: str) -> flo
 
 
 def refused_option(name: str, why: str, is_flag: bool = False) -> Callable[[F], F]:
-    """A flag of Docker's that flota does not support: the error says why, instead of "no such option"."""
+    """A Docker flag that flota does not support. The error gives the reason, instead of "no such option"."""
 
     def refuse(ctx: click.Context, param: click.Parameter, value: object) -> None:
         if value:
@@ -126,7 +126,7 @@ def refused_option(name: str, why: str, is_flag: bool = False) -> Callable[[F], 
 def setting_option(
     setting: Setting, *, negatable: bool = True, complete: Callable[..., Any] | None = None
 ) -> Callable[[F], F]:
-    """The flag of a row of the settings tables. A `negatable` switch also has --no-NAME (for --no-NAME: --NAME)."""
+    """Return the click option for a Setting. A `negatable` switch also gets --no-NAME (or --NAME for --no-NAME)."""
     *short, name = setting.flag.split()
     if not setting.value:
         off = f"--{name.removeprefix('--no-')}" if name.startswith("--no-") else f"--no-{name.removeprefix('--')}"

@@ -10,7 +10,7 @@ from flota.cli.arguments.filters import Filters
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Task
 
-# The states that managers want tasks to be in.
+# The possible desired states of a task.
 _STATES = ("ready", "running", "complete", "shutdown", "remove")
 
 

@@ -7,7 +7,7 @@ from flota.cli.failures import BadFlag
 
 
 def moment(text: str) -> float:
-    """A time, or a duration before now, as seconds since 1970."""
+    """Parse a timestamp, or a duration before now, into Unix time."""
     from datetime import datetime
 
     from flota.specs.errors import BadValue

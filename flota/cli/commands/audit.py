@@ -36,7 +36,7 @@ _COLUMNS = (
 async def audit(session: Session, since: str | None, user: str | None, form: str | None) -> None:
     """Show which user changed what, and which calls were refused: the latest 10,000 calls, oldest first.
 
-    "root" is a client on a machine's local socket; the machine's address is shown if it is not the leader.
+    "root" is a client of a machine's local socket. The machine's address is shown unless it is the leader.
     """
     from flota.cli.service.scalars import read_flag
     from flota.cli.streams.logs import parse_since

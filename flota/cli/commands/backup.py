@@ -80,7 +80,10 @@ async def save(session: Session, file: Path) -> None:
 
 @contextlib.contextmanager
 def replacing(file: Path) -> Iterator[BinaryIO]:
-    """What the block writes becomes `file` if it is a whole backup; prints a line about it. Raises CommandFailed."""
+    """Yield a temporary file, which replaces `file` if it holds a complete backup. Prints a summary.
+
+    Raises CommandFailed.
+    """
     draft = file.with_name(f"{file.name}.part")
     try:
         with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as output:
@@ -106,7 +109,7 @@ def replacing(file: Path) -> Iterator[BinaryIO]:
 
 
 def restore_options(function: F) -> F:
-    """The addresses of the new manager, and the unlock key."""
+    """Add the options for the new manager's addresses and for the unlock key."""
     for option in reversed(
         [
             click.option("--advertise-addr", metavar="ADDRESS", help="Address for other nodes, as for swarm init."),
@@ -130,7 +133,7 @@ def restore_options(function: F) -> F:
 def checked_options(
     advertise_addr: str | None, listen_addr: str | None, data_path_addr: str | None
 ) -> RestoreRequest.Options:
-    """Raises BadFlag."""
+    """Validate the address flags and return them as restore options. Raises BadFlag."""
     from flota.v1.local_pb2 import RestoreRequest
 
     return RestoreRequest.Options(
@@ -191,7 +194,7 @@ async def restore(
 @result_format_option
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def inspect(file: Path, form: str | None) -> None:
-    """Verify FILE completely and show its contents in short; needs no key and no daemon."""
+    """Verify all of FILE and summarize its contents. Needs no key and no daemon."""
     from flota.cli.output.objects import print_objects
 
     found = _read(file)
@@ -231,7 +234,7 @@ def _words(made: Backup) -> str:
 
 
 def read_unlock_key(file: TextIO | None) -> str:
-    """From the file, or else from the user."""
+    """Read the unlock key from the file, or else from standard input or a prompt."""
     if file is not None:
         return file.readline().strip()
     if not sys.stdin.isatty():
@@ -240,7 +243,7 @@ def read_unlock_key(file: TextIO | None) -> str:
 
 
 async def restore_requests(options: RestoreRequest.Options, file: BinaryIO) -> AsyncIterator[RestoreRequest]:
-    """The stream for Local.Restore."""
+    """Yield the request stream for Local.Restore."""
     from flota.v1.local_pb2 import RestoreRequest
 
     yield RestoreRequest(options=options)

@@ -1,4 +1,4 @@
-"""`flota backup ls`, `rm`, `fetch` and `contents`: the swarm's own backups at a target, and what else it holds."""
+"""`flota backup ls`, `rm`, `fetch` and `contents`: commands for the backups at a target."""
 
 from __future__ import annotations
 

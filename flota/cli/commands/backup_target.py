@@ -1,4 +1,4 @@
-"""`flota backup target`: the places that backups go to."""
+"""`flota backup target`: manages backup destinations."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ server_keys_option = click.option(
 
 @click.group(cls=Group)
 def target() -> None:
-    """Manage the places that backups of volumes and of the swarm go to."""
+    """Manage backup targets, the destinations of volume and swarm backups."""
 
 
 def _settings(function: F) -> F:

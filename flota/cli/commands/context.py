@@ -1,4 +1,4 @@
-"""`flota context`: the swarms that this command line works with."""
+"""`flota context`: manages the saved connections to swarms."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _COLUMNS = (Column("Name", "NAME"), Column("Managers", "MANAGERS"))
 
 @click.group(cls=Group, aliases={"create": "add"})
 def context() -> None:
-    """Manage contexts: the swarms that this command line works with, from any machine."""
+    """Manage contexts: saved connections to swarms, usable from any machine."""
 
 
 @context.command(
@@ -52,12 +52,12 @@ def context() -> None:
 )
 @click.argument("words", nargs=-1, metavar="NAME MANAGER...|INVITATION")
 def add(words: tuple[str, ...], cert_path: Path | None, sso: str | None, use: bool | None) -> None:
-    """Add a context, after checking that its swarm answers.
+    """Add a context, after checking that its swarm is reachable.
 
-    MANAGER is ssh://[USER@]HOST[:PORT], for root or a user with sudo, or tcp://HOST[:PORT], for a user's certificate.
-    With an INVITATION (- reads it from standard input) the key is made here. Commands go to the first manager that
-    answers; with a certificate, the swarm's other managers are learned. With --sso the managers are optional, and
-    the same command replaces a certificate that has expired.
+    MANAGER is ssh://[USER@]HOST[:PORT] (root or a user with sudo) or tcp://HOST[:PORT] (a user's certificate). With an
+    INVITATION (- reads it from standard input), the private key is generated on this machine. Commands go to the first
+    reachable manager; with a certificate, the other managers are discovered. With --sso the managers are optional, and
+    the same command renews an expired certificate.
     """
     import asyncio
 
@@ -91,7 +91,7 @@ def add(words: tuple[str, ...], cert_path: Path | None, sso: str | None, use: bo
     elif invitation is not None:
         from flota.client.invitations import accept
 
-        # The invitation works once: first make sure that its result can be stored.
+        # An invitation can be used only once, so first check that the key can be stored.
         contexts.replace_file(new.directory / "key.pem", b"")
         try:
             _, made = asyncio.run(accept(invitation._replace(managers=tuple(machines_of(new.address)))))
@@ -154,7 +154,7 @@ async def _check_user(target: Target) -> None:
 
 
 async def _swarm_of(new: Context) -> str:
-    """The id of the one swarm of the managers that answer. Asks one after the other, as ssh may ask the user."""
+    """Return the swarm ID that all reachable managers share. Connects to one at a time, because ssh may prompt."""
     from flota.v1.types_pb2 import NodeRole
 
     swarms: dict[str, str] = {}
@@ -199,7 +199,7 @@ def _use(name: str) -> None:
 @quiet_option("Print only names.")
 @click.pass_context
 def ls(ctx: click.Context, form: str | None, quiet: bool) -> None:
-    """List the contexts; * marks the one that commands go to."""
+    """List the contexts; * marks the current one."""
     settings = ctx.find_root().obj
     try:
         target = target_of(settings.host, settings.context)

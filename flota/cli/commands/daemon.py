@@ -1,4 +1,4 @@
-"""`flota daemon`: execs `python -m flota.node`, as this package may not import that one."""
+"""`flota daemon`: execs `python -m flota.node`, because flota.cli must not import flota.node."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def daemon(
 ) -> None:
     """Run this machine's daemon until SIGTERM or SIGINT. Logs go to standard error.
 
-    Containers keep running after it ends.
+    Containers keep running after the daemon exits.
     """
     require_linux("the daemon")
     if single["image_max_age"] is not None:

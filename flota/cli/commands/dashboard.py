@@ -1,4 +1,4 @@
-"""`flota dashboard`: serves it on this machine, or sets the route at which the managers serve it."""
+"""`flota dashboard`: serves the dashboard on this machine, or sets the route at which the managers serve it."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool, **settings: Any) -> None:
     """Serve a web page that shows and manages the cluster, until Ctrl-C.
 
-    It is reachable only from this machine, and only with the one-time link that the command prints. Press Enter for a
-    new link. With --route the managers serve it to all users instead, who enter by an invitation or by single sign-on.
+    The page is reachable only from this machine, with the one-time link that the command prints. Press Enter for a new
+    link. With --route the managers serve the page instead, to all users, who log in by invitation or single sign-on.
     """
     is_setting = any(value not in (None, ()) for value in settings.values())
     if port and (is_setting or link):
@@ -102,7 +102,7 @@ def _text_of(file: IO[str] | None) -> str | None:
 
 
 def _set_sign_on(config: SignOnConfig, settings: dict[str, Any]) -> None:
-    """Settings that are not given stay."""
+    """Apply the --oidc-… flags that were given, and keep the other settings."""
     from flota.specs.dashboard import parse_group
     from flota.specs.errors import BadValue
 
@@ -158,7 +158,7 @@ async def _report(session: Session, cluster: Cluster) -> None:
 
 
 async def _obstacles(session: Session, cluster: Cluster) -> list[str]:
-    """Why requests for the route would not reach a front door."""
+    """Return the reasons why requests for the route would not reach a reverse proxy."""
     from flota.specs.constraints import node_fits
     from flota.v1.control_pb2 import ListNodesRequest, ListServicesRequest
     from flota.v1.reverse_proxy import PORTS

@@ -17,13 +17,13 @@ from flota.rpc import blocking_read, liveness
 from flota.rpc.wire import values_of
 
 _CHUNK = 1 << 18
-# The number of InfoResponse.cluster_id. Importing the messages would slow every command over SSH.
+# The field number of InfoResponse.cluster_id. Importing the messages would slow every command over SSH.
 _CLUSTER_ID = 3
-# Seconds for the daemon's answer.
+# Timeout in seconds for the daemon's response.
 _TIMEOUT = 20.0
-# Seconds for an answer through the leader.
+# Timeout in seconds for a read through the leader.
 _ELECTION = 3.0
-# Seconds of silence after which a process counts as hanging: as for a user's connection over TLS.
+# Seconds without a response after which a process counts as hung. Users' TLS connections have the same limit.
 _HANGING = 15.0
 _UNREACHABLE = "its daemon does not answer"
 
@@ -32,12 +32,12 @@ _UNREACHABLE = "its daemon does not answer"
 @click.option("--manager", is_flag=True, help="Only while this machine is a running manager.")
 @click.pass_context
 def dial_stdio(ctx: click.Context, manager: bool) -> None:
-    """Join standard input and output to the socket of this machine's daemon, whichever context is in use."""
+    """Connect standard input and output to the socket of this machine's daemon, regardless of the context."""
     path = socket_path(ctx.find_root().obj.host or os.environ.get("FLOTA_HOST") or DEFAULT_HOST)
     with _connected(path, _UNREACHABLE) as daemon:
         stopped = threading.Event()
         if manager:
-            # The client has other managers to go to.
+            # Disconnect when the manager or the daemon stops, so that the client fails over to another manager.
             managers_path = os.path.join(os.path.dirname(path), "manager.sock")
             for watched in (_connected(managers_path, "it is not a running manager"), _connected(path, _UNREACHABLE)):
                 threading.Thread(target=_watch, args=(watched, daemon, stopped), daemon=True).start()
@@ -58,13 +58,13 @@ def _watch(watched: socket.socket, daemon: socket.socket, stopped: threading.Eve
     except TimeoutError:
         with suppress(OSError):
             daemon.shutdown(socket.SHUT_RDWR)
-    # Answers may still be on their way, such as that to the manager's own demotion.
+    # Keep reading: responses may still be in flight, such as the response to this manager's own demotion.
     stopped.set()
 
 
 def _receive(daemon: socket.socket) -> bytes:
     while not select.select([daemon], [], [], BEAT_SECONDS)[0]:
-        # By these the client notices a machine that is gone, and sshd a client.
+        # Heartbeats let the client detect a dead machine, and let sshd detect a dead client.
         os.write(2, BEAT)
     return daemon.recv(_CHUNK)
 
@@ -76,7 +76,7 @@ def _swarm_of(path: str) -> bytes:
 
 
 def _has_leader(path: str) -> bool:
-    # A direct read gives up on a stale answer.
+    # `blocking_read.read` returns None for a stale response, so a result proves that there is a leader.
     return blocking_read.read(path, "/flota.v1.Control/GetCluster", b"", _ELECTION) is not None
 
 

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 async def doctor(session: Session, form: str | None) -> None:
     """Check this machine and its node for problems, and say how to fix them.
 
-    Checks programs, kernel, control groups, disk, memory, clock, ports and firewalls. If the daemon runs: also the
-    node, its certificate, its connection to the managers, and by trying, its networks and published ports; on a manager
-    those of all nodes, and the problems that flota status lists. Changes no service or network. The exit status is 1
-    when something does not work.
+    Checks programs, kernel, control groups, disk, memory, clock, ports and firewalls. If the daemon is running, also
+    checks the node, its certificate and its connection to the managers, and probes its networks and published ports. On
+    a manager, probes those of all nodes and adds the problems that flota status lists. Changes no service or network.
+    The exit status is 1 if a check fails.
     """
     from flota.cli.doctor.report import report
 

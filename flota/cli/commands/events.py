@@ -24,7 +24,7 @@ _KINDS = (
 )
 _FILTERS = (
     "type", "event", "service", "task", "node", "network", "secret", "config", "stack", "image", "scope",
-    # Docker's actions for tasks and nodes.
+    # Docker's filter names for tasks and nodes.
     "container", "daemon",
 )  # fmt: skip
 
@@ -50,8 +50,8 @@ async def events(
 ) -> None:
     """Show events of the swarm's services, tasks, nodes, networks, secrets, configs and backups.
 
-    Runs until Ctrl-C or --until. Managers remember the last 10,000 changes of the cluster's state; from before their
-    start, the last 1,000 events.
+    Runs until Ctrl-C or --until. Managers keep the last 10,000 changes of the cluster's state, and the last 1,000
+    events from before their start.
     """
     from flota.cli.arguments.filters import Filters
     from flota.cli.service.scalars import read_flag

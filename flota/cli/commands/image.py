@@ -1,4 +1,4 @@
-"""`flota image`: the list of its commands."""
+"""The `flota image` command group."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ def _pairs(flag: str, given: tuple[str, ...], environment: bool) -> dict[str, st
 
 
 def _secrets(given: tuple[str, ...]) -> dict[str, bytes]:
-    """id=NAME[,src=FILE][,env=VARIABLE], as docker has it. Raises BadFlag, CommandFailed."""
+    """Parse --secret values in Docker's syntax: id=NAME[,src=FILE][,env=VARIABLE]. Raises BadFlag, CommandFailed."""
     found = {}
     for text in given:
         values = dict(part.partition("=")[::2] for part in text.split(","))

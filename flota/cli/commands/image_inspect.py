@@ -35,7 +35,7 @@ async def inspect(session: Session, images: tuple[str, ...], form: str | None) -
 
 
 async def _uses(session: Session, found: InspectImageResponse) -> list[str]:
-    """Only managers know the services. Images are a node's own, and can be inspected without them."""
+    """Return the image's users, or none if the managers are unreachable: inspecting a local image must still work."""
     import asyncio
 
     import grpc
@@ -63,7 +63,7 @@ async def _find(session: Session, reference: str) -> InspectImageResponse:
 
 
 def _shape(found: InspectImageResponse) -> dict[str, Any]:
-    """GET /images/{name}/json"""
+    """Return the image in the format of Docker's GET /images/{name}/json."""
     import json
 
     from flota.specs.docker_api.values import iso_time

@@ -65,7 +65,7 @@ async def ls(
     node: str,
     _everything: bool,
 ) -> None:
-    """List the images on this node, or on others; through a context, on all."""
+    """List the images on this node or on others. Through a context, list those of all nodes."""
     wanted = Filters([*filters, *([f"reference={reference}"] if reference else [])], _FILTERS)
     wanted.one_of("dangling", ("true", "false"))
     from flota.cli.swarm.all_nodes import Answers, ask_all
@@ -129,7 +129,7 @@ def _rows(image: Image, wanted: Filters, no_trunc: bool) -> Iterator[dict[str, s
 
 
 def _parts(reference: str) -> tuple[str, str]:
-    """Name and tag; a colon before the last slash belongs to a registry's port."""
+    """Split a reference into name and tag. A colon before the last slash belongs to the registry's port."""
     folder, slash, last = reference.rpartition("/")
     name, _, tag = last.partition(":")
     return folder + slash + name, tag
@@ -140,7 +140,7 @@ def _parts(reference: str) -> tuple[str, str]:
 @click.argument("images", nargs=-1, required=True, metavar="IMAGE...", shell_complete=completion.images)
 @talks
 async def rm(session: Session, images: tuple[str, ...], force: bool) -> None:
-    """Remove names of images, and images that have no name left."""
+    """Untag images, and remove those that have no tag left."""
     import grpc
 
     from flota.v1.local_pb2 import RemoveImageRequest

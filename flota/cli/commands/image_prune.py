@@ -36,11 +36,10 @@ async def prune(
     force: bool,
     node: str,
 ) -> None:
-    """Remove images that no task on this node needs; without --all only those that have no name.
+    """Remove images that no task on this node needs. Without --all, remove only untagged images.
 
-    Images stay that a service uses or can be rolled back to, unless a registry has them.
-
-    --filter until=168h: only those that were pulled and last needed longer ago.
+    Images that a service uses or can be rolled back to are kept, unless a registry has them. With --filter until=168h,
+    only images that were pulled and last used more than 168 hours ago are removed.
     """
     from flota.cli.swarm.all_nodes import Answers, ask_all
     from flota.client.formatting import decimal_size

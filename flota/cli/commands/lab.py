@@ -1,4 +1,4 @@
-"""`flota lab …`: passes its arguments to `python -m flota.lab`, as this package may not import that one."""
+"""`flota lab …`: execs `python -m flota.lab`, because flota.cli must not import flota.lab."""
 
 from __future__ import annotations
 

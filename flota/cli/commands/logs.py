@@ -35,10 +35,10 @@ if TYPE_CHECKING:
 @click.argument("name", metavar="SERVICE|STACK|TASK", shell_complete=completion.services_and_stacks)
 @talks
 async def logs(session: Session, /, name: str, grep: str | None, purge: bool, **flags: Any) -> None:
-    """Show the logs of a service, a stack or a task, in order of time.
+    """Show the logs of a service, a stack or a task, in chronological order.
 
-    This includes the logs that the nodes have archived of removed tasks, services and stacks. With --tail, but without
-    --since or --grep, an existing service shows only the tasks that `service ps` lists.
+    This includes the archived logs of removed tasks, services and stacks. With --tail, but without --since or --grep,
+    an existing service shows only the tasks that `service ps` lists.
     """
     from flota.v1.objects_pb2 import Task
 
@@ -50,11 +50,11 @@ async def logs(session: Session, /, name: str, grep: str | None, purge: bool, **
     if purge:
         await _purge(session, name, names)
     elif isinstance(found, Task):
-        # What is searched for in a slot is often in an earlier task, such as the first run of a crash loop.
+        # Search the slot's earlier tasks too: the match is often in one of them, such as a crash loop's first run.
         earlier = names if is_search and found.slot and "." in name else None
         await show_logs(session, task_ids=[found.id], largest=found.slot, archived=earlier, grep=grep or "", **flags)
     elif found:
-        # The last lines of each of a week's tasks would bury those of the present ones.
+        # Skip the archive: the tails of a week's old tasks would bury those of the current tasks.
         only_newest = flags["tail"] != "all" and not is_search
         await show_logs(
             session,
@@ -69,7 +69,7 @@ async def logs(session: Session, /, name: str, grep: str | None, purge: bool, **
         try:
             await show_logs(session, largest=0, archived=names, grep=grep or "", **flags)
         except Exception as error:
-            # Managers of earlier releases know no names, and find the selector empty.
+            # Managers of earlier releases ignore names in a selector, and reject it as empty.
             if status_of(error) == "NOT_FOUND" or "no logs are selected" in str(error):
                 raise await _unknown(session, name) from None
             raise
@@ -84,7 +84,7 @@ def _check_flags(grep: str | None, purge: bool, flags: dict[str, Any]) -> None:
 
 
 async def _require_archive(session: Session) -> None:
-    """A leader of an earlier release would ignore the text, and send all lines."""
+    """Require the log archive feature. A leader of an earlier release would ignore --grep and send all lines."""
     from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest
 
@@ -94,7 +94,7 @@ async def _require_archive(session: Session) -> None:
 
 
 async def _resolve(session: Session, name: str) -> tuple[list[Service] | Task, LogSelector]:
-    """The services or the task that the managers have for a name, and the names that select archived logs for it."""
+    """Resolve a name to existing services or a task, and to a selector for its archived logs."""
     from flota.client.logs import select_by_name
     from flota.v1.control_pb2 import ListServicesRequest
     from flota.v1.logs_pb2 import LogSelector
@@ -111,7 +111,7 @@ async def _resolve(session: Session, name: str) -> tuple[list[Service] | Task, L
     except Missing:
         return [], names
     if name != found.id and found.id.startswith(name) and await _has_logs(session, names):
-        # The name of a removed stack, such as `db`, outranks the beginning of an id.
+        # The name of a removed stack, such as `db`, takes precedence over an ID prefix.
         return [], names
     if isinstance(found, Task):
         return found, LogSelector(task_name=name if "." in name else found.id)

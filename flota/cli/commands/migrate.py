@@ -119,7 +119,7 @@ async def _make(session: Session, plan: Plan) -> None:
 
 
 async def _name_closed_routes(session: Session, plan: Plan) -> None:
-    """Only at the end: a route may name a middleware of a service that is created later."""
+    """Print new route warnings. This runs last, because a route may use a middleware of a service created later."""
     from flota.cli.output.routes import listing_if_known
     from flota.v1.specs_pb2 import ServiceSpec
 
@@ -156,7 +156,7 @@ async def _add_to_swarm(session: Session, more: ClusterSpec) -> None:
     async def once() -> None:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
         if not features.supports(cluster, features.REGISTRY_SETTINGS):
-            # A leader of an earlier release would store it, and ignore it.
+            # A leader of an earlier release would store the settings but ignore them.
             raise CommandFailed(
                 f"nothing was created: registry settings need feature level {features.REGISTRY_SETTINGS.level}, "
                 f"and the swarm has {cluster.feature_level}: upgrade flota on all managers"

@@ -1,4 +1,4 @@
-"""`flota monitoring`: the list of its commands."""
+"""The `flota monitoring` command group."""
 
 from __future__ import annotations
 

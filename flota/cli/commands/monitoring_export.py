@@ -45,7 +45,7 @@ async def export(session: Session, directory: Path, discovery: str, force: bool)
     found = scraping.through_the_swarm() if discovery == "swarm" else scraping.from_files(await _places(session))
     files = found | stack.COMMON | {"compose.yml": stack.compose(found, socket=discovery == "swarm")}
     _write(directory, files, force)
-    # The files can be used without a daemon, too.
+    # The files are useful without a daemon too, so ignore connection errors.
     with suppress(grpc.aio.AioRpcError, NodeOnly):
         addresses = (await session.local.Info(InfoRequest())).metrics_addresses
         if addresses and all(only_here(address) for address in addresses):

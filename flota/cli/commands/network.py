@@ -1,4 +1,4 @@
-"""`flota network`: the list of its commands."""
+"""The `flota network` command group."""
 
 from __future__ import annotations
 

@@ -16,9 +16,9 @@ async def doctor(session: Session, form: str | None) -> None:
     """Check networks for problems from every node. Run it on a manager.
 
     Every node checks every other one: connectivity (replies, packet size, rejected UDP ports), full-size packets over a
-    plain and an encrypted trial network, published ports, WireGuard tunnels, traffic between tasks on each network, DNS
-    answers and clocks. Also reports subnets that collide with a node's, and networks that run out of addresses. Changes
-    no service or network. The exit status is 1 when something does not work.
+    plain and an encrypted test network, published ports, WireGuard tunnels, traffic between tasks on each network, DNS
+    answers and clocks. Also reports subnets that overlap a node's, and networks that are running out of addresses.
+    Changes no service or network. The exit status is 1 if a check fails.
     """
     from flota.cli.doctor.network_checks import of_all_nodes
     from flota.cli.doctor.report import report

@@ -21,7 +21,7 @@ _FILTERS = ("until", "label")
 async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None:
     """Remove networks that no service and no task uses, except the default and the ingress network.
 
-    --filter until=24h: only those that were created longer ago.
+    With --filter until=24h, only networks created more than 24 hours ago are removed.
     """
     import grpc
 
@@ -47,7 +47,7 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
         try:
             await session.control.RemoveNetwork(RemoveNetworkRequest(network_id=network.id))
         except grpc.aio.AioRpcError as error:
-            # It is in use after all, or the default network: no error, as the user did not name it.
+            # The network is in use, is the default network, or is gone. Skip it silently: the user did not name it.
             if error.code() in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND):
                 continue
             if error.code() != grpc.StatusCode.PERMISSION_DENIED:

@@ -1,4 +1,4 @@
-"""`flota node`: the list of its commands."""
+"""The `flota node` command group."""
 
 from __future__ import annotations
 

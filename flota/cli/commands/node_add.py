@@ -46,9 +46,9 @@ def add(**flags: Any) -> None:
     """Install flota on machines over SSH, and make them nodes of the swarm.
 
     Uses your ssh with its configuration and agent, and sudo for users other than root. All machines are checked first:
-    system, architecture, disk, ports, clock, subnets, hostname. If one fails a check, none is changed. At the end the
-    nodes test the network between them; a closed port fails the command, which prints the firewall rules to add. Run it
-    again at any time: it does what is missing, and leaves a node's flota as it is.
+    system, architecture, disk, ports, clock, subnets, hostname. If one fails a check, none is changed. Finally the
+    nodes test the network between them; a closed port fails the command, which prints the firewall rules to add. The
+    command is safe to repeat: it performs only the missing steps, and does not change the flota version of a node.
     """
     import asyncio
 

@@ -25,7 +25,7 @@ _COLUMNS = (
     Column("ManagerStatus", "MANAGER STATUS"),
     Column("EngineVersion", "ENGINE VERSION"),
 )
-# Shown when the swarm has any.
+# Shown only if the swarm has floating addresses.
 _FLOATING = Column("FloatingAddresses", "FLOATING ADDRESSES")
 _REBOOT = Column("Reboot", "REBOOT")
 _MORE = {"Self": "", "TLSStatus": "TLS STATUS", "Address": "ADDRESS", "Labels": "LABELS"}

@@ -37,9 +37,9 @@ async def reboot(
 ) -> None:
     """Reboot nodes one at a time, workers first.
 
-    For each node the leader checks that the swarm can do without it, moves its tasks, reboots it, and waits until it is
-    back. Tasks that are tied to the node, such as the writers of its volumes, are down meanwhile. A node that does not
-    come back stops the queue. The reboots continue if this command is interrupted.
+    For each node, the leader checks that the swarm can tolerate its absence, moves its tasks, reboots it, and waits for
+    it to return. Tasks that are tied to the node, such as the writers of its volumes, are down meanwhile. A node that
+    does not return stops the queue. The reboots continue if this command is interrupted.
     """
     from flota.cli.service.scalars import read_flag
     from flota.cli.swarm.maintenance import follow_reboots, print_plans
@@ -58,7 +58,7 @@ async def reboot(
     if cancel:
         await _cancel(session, chosen)
         return
-    # This command may end with the manager that it talks to.
+    # Reboot the connected manager last, because its reboot may end this command.
     own_id = (await session.info()).node_id
     chosen = in_order({node.id: node for node in chosen}.values(), own_id)
     if plan:
@@ -81,7 +81,7 @@ async def reboot(
 
 
 async def _check_supported(session: Session) -> None:
-    """A leader of an earlier release does not know the calls. Raises CommandFailed."""
+    """Raise CommandFailed unless the swarm supports reboots. A leader of an earlier release lacks the RPCs."""
     from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest
 
@@ -91,7 +91,7 @@ async def _check_supported(session: Session) -> None:
 
 
 async def _requiring(session: Session) -> tuple[list[Node], list[Node]]:
-    """The nodes that require a reboot: those that it may help, and those that the last one did not help."""
+    """Return the nodes that require a reboot, as two lists: those to reboot, and those whose last one did not help."""
     from flota.specs.node_names import node_name
     from flota.specs.reboots import needs_reboot
     from flota.v1 import features

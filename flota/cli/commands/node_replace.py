@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 async def replace(session: Session, old: str, new: str | None) -> None:
     """Give the labels of the node OLD, which is down, to NEW, and remove OLD.
 
-    Without NEW, OLD is the hostname of both. Volumes are not copied: a task whose volume was on OLD waits, unless NEW
-    has the same hostname and the volume.
+    Without NEW, OLD must be a hostname that both nodes share. Volumes are not copied: a task whose volume was on OLD
+    waits, unless NEW has the same hostname and the volume.
     """
     from flota.cli.commands.node_rm import warn_of_homes
     from flota.client.nodes import change
@@ -47,7 +47,7 @@ async def replace(session: Session, old: str, new: str | None) -> None:
         spec.annotations.labels.update({**former.spec.annotations.labels, **spec.annotations.labels})
         spec.reserved_for = spec.reserved_for or former.spec.reserved_for
 
-    # In this order, so that the command can be repeated after a failure.
+    # Remove the old node last, so that the command can be repeated after a failure.
     await change(session, node.id, inherit)
     await session.control.RemoveNode(RemoveNodeRequest(node_id=former.id))
     click.echo(f"Node {node.id} replaces {former.id}.")

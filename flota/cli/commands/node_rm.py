@@ -37,7 +37,7 @@ from flota.client.errors import Missing
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=completion.nodes)
 @talks
 async def rm(session: Session, nodes: tuple[str, ...], force: bool, uninstall: bool, destination: str) -> None:
-    """Remove nodes that are down; their certificates are refused from then on.
+    """Remove nodes that are down. The swarm then rejects their certificates.
 
     With --uninstall the node may be up: its tasks and volumes move to other nodes, and flota's package, images and
     state are removed from the machine. The data of named volumes is never deleted.
@@ -56,7 +56,7 @@ async def rm(session: Session, nodes: tuple[str, ...], force: bool, uninstall: b
         try:
             found = await lookup.node(session, wanted)
         except Missing:
-            # Scripts remove a machine's former node after it has joined again, and has taken its place.
+            # Succeed for a node that a rejoined machine has already replaced: scripts remove such nodes.
             others = (await session.control.ListNodes(ListNodesRequest())).nodes
             if wanted and any(node.replaced_node_id == wanted for node in others):
                 return
@@ -68,13 +68,13 @@ async def rm(session: Session, nodes: tuple[str, ...], force: bool, uninstall: b
 
 
 async def warn_of_homes(session: Session, node_id: str, name: str, taken_over: Collection[str] = ()) -> None:
-    """Name the volumes that stay on a node that was removed."""
+    """Warn about the volumes that remain on a removed node."""
     if names := [volume for volume in await _homes_on(session, node_id) if volume not in taken_over]:
         session.warn(f"volume {', '.join(names)} stays on {name}; `flota service ps` shows which tasks wait for it")
 
 
 async def _homes_on(session: Session, node_id: str) -> list[str]:
-    """The node is removed by now: a failure here must not say otherwise."""
+    """Return the volumes whose home is the node. Errors are ignored, because the node's removal has succeeded."""
     import grpc
 
     from flota.v1.volume_copies_pb2 import ListHomesRequest

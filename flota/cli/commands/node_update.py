@@ -110,7 +110,7 @@ async def update(
 
 
 async def _paths_in_use(session: Session, wanted: str) -> dict[str, str]:
-    """Name → path of the node's binds and disks to which replicas write."""
+    """Return the host paths, by volume name, of the node's bind and disk volumes that replicas write to."""
     from flota.specs.services.task_templates import expand
     from flota.specs.volumes.writers import lasting_volumes, may_be_local
     from flota.v1.control_pb2 import ListFilters, ListTasksRequest
@@ -169,7 +169,7 @@ async def demote(session: Session, nodes: tuple[str, ...]) -> None:
             return change(session, node, apply)
 
         if await (until_answered(session, ask) if may_have_left else ask()):
-            # It may be the manager that this command talks to.
+            # The demoted node may be the manager that this command is connected to.
             may_have_left = not session.one_node
             return f"Manager {node} demoted in the swarm."
         return f"Node {node} is already a worker."

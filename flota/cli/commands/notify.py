@@ -25,7 +25,7 @@ _LAZY = {
     "test": Lazy("flota.cli.commands.notify", "test", "Send a test message"),
     "rm": Lazy("flota.cli.commands.notify", "rm", "Remove notifiers"),
 }
-# More than the managers accept.
+# Larger than any URL that the managers accept.
 _MAX_READ = 1 << 16
 
 
@@ -56,7 +56,7 @@ def notify() -> None:
 async def add(session: Session, url: str, name: str, on: tuple[str, ...]) -> None:
     """Report each problem to URL when it begins and when it ends. - reads the URL from standard input.
 
-    URL has one of the forms of Apprise. It is stored as a secret, and never shown.
+    URL uses Apprise's syntax. It is stored as a secret and never shown.
     """
     click.echo(await _create(session, name, url, [topic.strip() for given in on for topic in given.split(",")]))
 
@@ -114,7 +114,7 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
 @format_option
 @talks
 async def alerts(session: Session, form: str | None) -> None:
-    """List what has been reported to any notifier and is not over, oldest first."""
+    """List the unresolved alerts that were sent to any notifier, oldest first."""
     from flota.client.formatting import since
 
     reported = {key: alert for one in await _listed(session) for key, alert in one.alerts.items() if alert.reported}

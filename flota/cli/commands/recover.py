@@ -64,10 +64,10 @@ async def recover(
     unlock_key_file: TextIO | None,
     **files: Any,
 ) -> None:
-    """Recover a swarm whose nodes are all lost from the backup target at URL, on a machine that is in no swarm.
+    """Recover a swarm that has lost all its nodes from the backup target at URL. Run it on a machine outside any swarm.
 
-    Shows a plan, restores the swarm's state, images and volumes, and starts the services. Succeeds only when they run
-    on their data. After an interruption or a failure, run it again: it continues.
+    Shows a plan, restores the swarm's state, images and volumes, and starts the services. Succeeds only when the
+    services run with their data. After an interruption or a failure, run the command again to resume.
     """
     from flota.base.restic.access import ResticError
     from flota.cli.recovery import run

@@ -1,4 +1,4 @@
-"""`flota route`: the list of its commands."""
+"""The `flota route` command group."""
 
 from __future__ import annotations
 

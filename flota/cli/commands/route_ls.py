@@ -17,7 +17,7 @@ _COLUMNS = tuple(Column(name, name.upper()) for name in ("Route", "Service", "Po
 @quiet_option("Print only hosts and paths.")
 @talks
 async def ls(session: Session, form: str | None, quiet: bool) -> None:
-    """List the routes of all services. Why a route is closed is written to the standard error."""
+    """List the routes of all services. The reason why a route is closed goes to standard error."""
     from flota.cli.output import routes
 
     listing = await routes.listing(session)

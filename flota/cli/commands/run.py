@@ -11,7 +11,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 
-# After the service's name they would reach the image's entrypoint. `--` passes them on.
+# Refused right after the service's name, where they would go to the image's entrypoint. `--` lets them through.
 _OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes")
 
 
@@ -37,7 +37,7 @@ async def run(
 ) -> None:
     """Run a command once in a new task with a service's image, variables, secrets and networks.
 
-    It also works while the service crashes, sleeps or is stopped. The exit status is the command's.
+    This also works if the service is crashing, asleep or stopped. The exit status is the command's.
     """
     from flota.cli.streams import one_off
     from flota.v1.control_pb2 import CreateRunTaskRequest

@@ -39,14 +39,14 @@ class Kind(NamedTuple):
     group_help: str
     create_help: str
     list_help: str
-    # Of create, ls, inspect, rm.
+    # Examples for create, ls, inspect and rm.
     examples: tuple[list[str], list[str], list[str], list[str]]
-    # SwarmKit's limit, which the control API enforces; here it keeps an endless device or pipe from filling memory.
+    # SwarmKit's size limit, which the control API enforces. Here it keeps an endless pipe from filling memory.
     too_large: int
 
 
 def group(kind: Kind) -> click.Group:
-    """The commands of a kind."""
+    """Return the command group for secrets or for configs."""
     made = Group(kind.word, help=kind.group_help)
     for command in (_create(kind), _ls(kind), _inspect(kind), _rm(kind)):
         made.add_command(command)
@@ -125,14 +125,14 @@ def _ls(kind: Kind) -> click.Command:
 
 
 async def _configs(session: Session, wanted: Filters) -> Sequence[Config]:
-    """All configs, without the records of stacks unless a filter asks for them."""
+    """Return all configs. Stack history records are included only if a filter asks for them."""
     from flota.v1.control_pb2 import ListConfigsRequest, ListFilters
     from flota.v1.stack_records import RECORD, is_record
 
     stored = (await session.control.ListConfigs(ListConfigsRequest())).configs
     configs = [each for each in stored if not is_record(each)]
     if any(label.startswith(RECORD) for label in wanted.get("label")):
-        # Revisions are listed only when a filter asks for them.
+        # The managers list stack revisions only if the request filters by this label.
         request = ListConfigsRequest(filters=ListFilters(labels={RECORD: ""}))
         configs += (await session.control.ListConfigs(request)).configs
     return configs

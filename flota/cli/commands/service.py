@@ -1,4 +1,4 @@
-"""`flota service`: the list of its commands."""
+"""The `flota service` command group."""
 
 from __future__ import annotations
 

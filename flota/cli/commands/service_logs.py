@@ -64,7 +64,7 @@ def log_options(function: F) -> F:
 @click.argument("service", metavar="SERVICE|TASK", shell_complete=completion.services)
 @talks
 async def logs(session: Session, /, service: str, access: bool, **flags: Any) -> None:
-    """Show the logs of a service's tasks, or of one task, in order of time."""
+    """Show the logs of a service's tasks, or of one task, in chronological order."""
     from flota.v1.objects_pb2 import Task
 
     if access:
@@ -87,7 +87,7 @@ async def logs(session: Session, /, service: str, access: bool, **flags: Any) ->
 @click.argument("tasks", nargs=-1, required=True, metavar="TASK...", shell_complete=completion.tasks)
 @talks
 async def task_logs(session: Session, /, tasks: tuple[str, ...], **flags: Any) -> None:
-    """Show the logs of tasks, in order of time. Name a task by its id, its name, or SERVICE.SLOT."""
+    """Show the logs of tasks, in chronological order. Name a task by its ID, its name, or SERVICE.SLOT."""
     found = [await lookup.task_in_slot(session, task) for task in tasks]
     await show_logs(session, task_ids=[task.id for task in found], largest=max(task.slot for task in found), **flags)
 
@@ -113,9 +113,10 @@ async def show_logs(
     archived: LogSelector | None = None,
     grep: str = "",
 ) -> None:
-    """`largest`: the largest number of a slot. `stack`: its later services are followed, too.
+    """Print the logs of the given services or tasks.
 
-    `archived` has the names by which the logs of removed tasks are selected.
+    `largest` is the highest slot number, used for alignment. With `stack`, services added to that stack later are
+    followed too. `archived` selects the logs of removed tasks by name.
     """
     from flota.cli.service.scalars import read_flag
     from flota.cli.streams.logs import Style, Writer, parse_since

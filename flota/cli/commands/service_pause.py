@@ -1,4 +1,4 @@
-"""`flota service pause` and `resume`: hold a rolling update, and go on with it."""
+"""`flota service pause` and `resume`: pause and resume a rolling update."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _services = click.argument(
 @_services
 @talks
 async def pause(session: Session, services: tuple[str, ...]) -> None:
-    """Hold the update, or rollback, of services: slots that were begun are finished, the others keep their version."""
+    """Pause the update or rollback of services. Slots in progress finish; the others keep their version."""
     from flota.v1.control_pb2 import PauseUpdateRequest
 
     for service, name in zip(await lookup.every(session, lookup.service, services), services, strict=True):
@@ -37,7 +37,7 @@ async def pause(session: Session, services: tuple[str, ...]) -> None:
 async def resume(
     session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
-    """Go on with updates that `service pause`, or a failure, has paused. Slots that failed are judged anew."""
+    """Resume updates that were paused by `service pause` or by a failure. Failed slots are evaluated again."""
     from flota.v1.control_pb2 import ResumeUpdateRequest
     from flota.v1.types_pb2 import UpdateStatus
 

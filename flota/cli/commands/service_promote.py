@@ -1,4 +1,4 @@
-"""`flota service promote` and `abort`: end a canary by hand."""
+"""`flota service promote` and `abort`: end a canary manually."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from flota.client import lookup
 async def promote(
     session: Session, service: str, step: bool, detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
-    """Accept the canary of SERVICE: the rolling update to its version begins."""
+    """Accept the canary of SERVICE and start the rolling update to its version."""
     from flota.v1.control_pb2 import PromoteUpdateRequest
 
     options = FollowOptions(detach, quiet, stall_timeout=stall_timeout)
@@ -41,7 +41,7 @@ async def promote(
 @click.argument("service", shell_complete=completion.services)
 @talks
 async def abort(session: Session, service: str, detach: bool, stall_timeout: float | None, quiet: bool) -> None:
-    """Give up the unfinished update, or canary, of SERVICE, and go back to the version before."""
+    """Abort the unfinished update or canary of SERVICE, and roll back to the previous version."""
     from flota.v1.control_pb2 import UpdateServiceRequest
     from flota.v1.types_pb2 import UpdateStatus
 

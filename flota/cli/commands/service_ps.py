@@ -42,7 +42,7 @@ async def ps(
     why: bool,
     quiet: bool,
 ) -> None:
-    """List the tasks of services: those that run, and those that ran before them."""
+    """List the current and earlier tasks of services."""
     wanted = Filters(filters, _FILTERS)
     check_states(wanted)
 

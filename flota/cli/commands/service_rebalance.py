@@ -1,4 +1,4 @@
-"""`flota service rebalance`: move running tasks until all nodes have about as many."""
+"""`flota service rebalance`: moves running tasks to spread them evenly over the nodes."""
 
 from __future__ import annotations
 

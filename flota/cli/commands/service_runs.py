@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Service, Task
     from flota.v1.schedules_pb2 import JobRun
 
-# As timeout(1).
+# The exit status that timeout(1) uses.
 TIMED_OUT = 124
 
 
@@ -29,9 +29,9 @@ TIMED_OUT = 124
 @click.argument("service", shell_complete=completion.services)
 @talks
 async def run(session: Session, service: str, detach: bool, quiet: bool) -> None:
-    """Run the scheduled job SERVICE now, wait for its end, show its output and exit with its status.
+    """Run the scheduled job SERVICE now, wait for it to finish, show its output and exit with its status.
 
-    The status is 124 for a run that reached its time limit. The run goes on if this command is interrupted.
+    The status is 124 for a run that reached its time limit. The run continues if this command is interrupted.
     """
     from flota.client.runs import tasks_of_run, wait_for_run
     from flota.specs.schedules import run_name, state_word

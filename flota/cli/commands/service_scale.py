@@ -15,7 +15,7 @@ from flota.client.errors import InvalidInput
 
 
 async def go_back(session: Session, service: str, options: FollowOptions, to: int = 0) -> None:
-    """Roll a service back (to the revision `to`, or the one before) and wait."""
+    """Roll a service back to revision `to` (default: the previous one) and wait."""
     from flota.v1.control_pb2 import UpdateServiceRequest
 
     found = await lookup.service(session, service)
@@ -53,7 +53,7 @@ async def rollback(
     quiet: bool,
     form: str | None,
 ) -> None:
-    """Go back to the previous spec of SERVICE, or to any revision that is kept."""
+    """Roll SERVICE back to its previous spec, or to any stored revision."""
     await go_back(session, service, FollowOptions(detach, quiet, form, stall_timeout), to or 0)
 
 
@@ -76,7 +76,7 @@ async def scale(
     for (name, replicas), service in zip(wanted, found, strict=True):
         try:
             if service.spec.autoscale.max_replicas:
-                # The managers take the number in the spec, or the present one, for no change.
+                # Refuse here: the managers would treat the spec's or the current replica count as no change.
                 raise InvalidInput(scale_refusal(service))
             set_replicas(service.spec, replicas)
         except InvalidInput as error:

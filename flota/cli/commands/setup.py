@@ -1,4 +1,4 @@
-"""`flota setup`: installs what pip and uv cannot: systemd units and kernel parameters; names missing packages."""
+"""`flota setup`: installs systemd units and kernel parameters, which pip and uv cannot, and lists missing packages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import click
 from flota.cli.failures import CommandFailed, require_linux
 from flota.cli.groups import Command
 
-# Installed by the Debian package: dpkg manages those files.
+# The Debian package's prefix. With that package, dpkg manages the units and kernel parameters.
 _PACKAGED = Path("/usr/lib/flota")
 
 
@@ -20,9 +20,9 @@ _PACKAGED = Path("/usr/lib/flota")
 def setup(remove: bool) -> None:
     """Make this machine run flota's daemon, now and after each boot.
 
-    Needed after an installation with pip or uv; the Debian package does this itself. Names missing Debian packages (and
-    then changes nothing), writes /etc/systemd/system/flota.service and /etc/sysctl.d/60-flota.conf, and starts the
-    daemon. Run it again after an upgrade: it restarts the daemon, and containers keep running.
+    Needed after an installation with pip or uv; the Debian package does this itself. If Debian packages are missing,
+    lists them and changes nothing. Otherwise writes /etc/systemd/system/flota.service and /etc/sysctl.d/60-flota.conf,
+    and starts the daemon. Run it again after an upgrade: it restarts the daemon, and containers keep running.
     """
     from flota.cli.machine import installation
 
@@ -57,13 +57,12 @@ def setup(remove: bool) -> None:
     for path in written:
         click.echo(f"wrote {path}")
     if any(path.suffix == ".conf" for path in written):
-        # A machine that is itself a container may not set all of them; a real machine does so at its next boot at the
-        # latest.
+        # Ignore failures: a container may not set every parameter, and a real machine applies them at its next boot.
         installation.run(["sysctl", "--quiet", "--ignore", "--system"])
     _systemctl("daemon-reload")
     units = sorted(path.name for path, _ in installation.wanted_files(program) if path.suffix == ".service")
     _systemctl("enable", "--quiet", *units)
-    # Containers survive a restart of the daemon. The other unit is never restarted: stopping it moves all tasks away.
+    # Containers survive a daemon restart. Never restart flota-handover.service: stopping it moves all tasks away.
     _systemctl("restart", "flota.service")
     _systemctl("start", *units)
     click.echo("The daemon runs. Begin a swarm with flota swarm init, or join one with flota swarm join.")

@@ -1,4 +1,4 @@
-"""`flota simulate`: execs `python -m flota.simulation`, as this package may not import that one."""
+"""`flota simulate`: execs `python -m flota.simulation`, because flota.cli must not import flota.simulation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`flota stack`: the list of its commands."""
+"""The `flota stack` command group."""
 
 from __future__ import annotations
 

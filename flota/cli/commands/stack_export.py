@@ -14,9 +14,9 @@ from flota.client.names import no_such_stack
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 @talks
 async def export(session: Session, name: str) -> None:
-    """Print the Compose file of STACK as it is now.
+    """Print the running STACK as a Compose file.
 
-    It has the names of secrets, not their contents. Deploying it again under the same name changes nothing.
+    The file has the names of secrets, not their contents. Deploying it under the same stack name changes nothing.
     """
     from flota.client.stacks.inventory import inventory
     from flota.stacks.compose.writing import to_yaml

@@ -65,7 +65,7 @@ async def follow(
 ) -> None:
     """Have the managers deploy each new commit of a branch as STACK, with your rights.
 
-    Run it again to change how; flags that you leave out return to their defaults.
+    Run it again to change the settings; omitted flags are reset to their defaults.
     """
     from flota.cli.service.scalars import read_flag
     from flota.client.stacks.git_sync import until_polled
@@ -104,7 +104,7 @@ async def follow(
 @_stack
 @talks
 async def sync(session: Session, name: str, detach: bool) -> None:
-    """Deploy the newest commit of the branch that STACK follows now, also if it has failed or was changed by hand."""
+    """Deploy the newest commit of STACK's branch now, even if that commit failed or the stack was changed manually."""
     from flota.client.stacks.git_sync import until_polled
     from flota.v1.following_pb2 import SyncStackRequest
 
@@ -117,9 +117,9 @@ async def sync(session: Session, name: str, detach: bool) -> None:
 @_stack
 @talks
 async def suspend(session: Session, name: str) -> None:
-    """Deploy no commits as STACK, and undo no changes by hand, until `flota stack resume`.
+    """Stop deploying commits and reverting manual changes of STACK until `flota stack resume`.
 
-    A deploy that has begun continues.
+    A deploy in progress continues.
     """
     from flota.v1.following_pb2 import SuspendStackRequest
 
@@ -133,7 +133,7 @@ async def suspend(session: Session, name: str) -> None:
 @_stack
 @talks
 async def resume(session: Session, name: str, detach: bool) -> None:
-    """Follow the branch of a suspended STACK again, and deploy what its commits have changed meanwhile."""
+    """Follow the branch of a suspended STACK again, and deploy the changes committed in the meantime."""
     from flota.client.stacks.git_sync import until_polled
     from flota.v1.following_pb2 import SuspendStackRequest
 
@@ -146,7 +146,7 @@ async def resume(session: Session, name: str, detach: bool) -> None:
 @_stack
 @talks
 async def unfollow(session: Session, name: str) -> None:
-    """Deploy no more commits as STACK; it runs on as it is."""
+    """Stop deploying commits as STACK. The stack keeps running unchanged."""
     from flota.v1.following_pb2 import UnfollowStackRequest
 
     await session.control.UnfollowStack(UnfollowStackRequest(name=name))

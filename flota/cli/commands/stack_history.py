@@ -1,4 +1,4 @@
-"""`flota stack history` and `flota stack rollback`: earlier deployments, and the way back to them."""
+"""`flota stack history` and `flota stack rollback`: list earlier deployments and roll back to one."""
 
 from __future__ import annotations
 

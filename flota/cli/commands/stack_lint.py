@@ -65,7 +65,7 @@ def lint(
 def _found(
     paths: list[str], sources: list[Source], env_files: tuple[str, ...], profiles: tuple[str, ...]
 ) -> list[Finding]:
-    """All errors in the files' structure; without any, the first other error, or the lint rules' findings."""
+    """Return all structural errors in the files; otherwise the first other error; otherwise the lint findings."""
     from flota.stacks.compose.loading import documents_of, project_folder, read_filled, with_env_files
     from flota.stacks.compose.validation import problems
     from flota.stacks.errors import ComposeError
@@ -97,7 +97,7 @@ def _found(
 
 
 def _of_warning(text: str, file: str) -> Finding:
-    """A warning of a deploy, which may begin with its place; otherwise it is about `file`."""
+    """Convert a deploy warning to a finding. A warning without a FILE:LINE prefix is attributed to `file`."""
     from flota.stacks.lint import Finding
 
     placed = _PLACED.fullmatch(text)

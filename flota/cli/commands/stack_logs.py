@@ -18,9 +18,9 @@ from flota.client.names import no_such_stack
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 @talks
 async def logs(session: Session, /, name: str, **flags: Any) -> None:
-    """Show the logs of all services of STACK, in order of time.
+    """Show the logs of all services of STACK, in chronological order.
 
-    With --follow, also those of services that the stack gets later.
+    With --follow, services that are added to the stack later are included.
     """
     from flota.client.stacks.inventory import services_of
 

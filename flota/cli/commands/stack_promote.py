@@ -1,4 +1,4 @@
-"""`flota stack promote` and `abort`: end a release that is held, or at its canaries."""
+"""`flota stack promote` and `abort`: end a release that is held or in its canary stage."""
 
 from __future__ import annotations
 

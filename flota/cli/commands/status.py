@@ -14,7 +14,7 @@ from flota.cli.session import Session, talks
 if TYPE_CHECKING:
     from flota.v1.problems_pb2 import Problem
 
-# Lines of each list: together they fit one screen.
+# Maximum lines per list, chosen so that the output fits one screen.
 _MAX_STACKS, _MAX_BACKUPS, _MAX_PROBLEMS, _MAX_ADVICE = 8, 4, 10, 3
 
 
@@ -25,10 +25,10 @@ _MAX_STACKS, _MAX_BACKUPS, _MAX_PROBLEMS, _MAX_ADVICE = 8, 4, 10, 3
 @click.option("-a", "--all", "everything", is_flag=True, help="Do not shorten the lists to one screen.")
 @click.option("--check", is_flag=True, help="Act as a Nagios plugin: exit with 0 (OK), 1 (warning) or 2 (critical).")
 def status(form: str | None, everything: bool, check: bool) -> None:
-    """Show the swarm on one screen, and what needs attention.
+    """Show a one-screen summary of the swarm and its problems.
 
-    With --check, advice and problems that are pending or acknowledged do not count. A swarm that has no leader, or
-    cannot be asked, is critical.
+    --check ignores advice, and problems that are pending or acknowledged. A swarm that is unreachable or has no leader
+    is critical.
     """
     if check:
         from flota.cli.failures import BadFlag

@@ -1,4 +1,4 @@
-"""`flota swarm`: the list of its commands."""
+"""The `flota swarm` command group."""
 
 from __future__ import annotations
 

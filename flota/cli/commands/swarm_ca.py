@@ -53,7 +53,7 @@ async def ca(
     """Show the root certificate that all nodes of the swarm trust, or replace it.
 
     A rotation ends when every node, including those that are down, has a certificate from the new root. Join tokens
-    change. Another --rotate before that restarts the rotation, with the newest root.
+    change. A second --rotate during a rotation restarts it with the newest root.
     """
     if internal:
         if rotate or ca_cert or ca_key or cert_expiry or detach:

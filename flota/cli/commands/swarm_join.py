@@ -50,8 +50,8 @@ async def join(
 ) -> None:
     """Join this node to a swarm. MANAGER is the address or DNS name of a manager; several are tried in turn.
 
-    On a node of that swarm no token is needed: it learns where the managers are now, or takes the addresses given here,
-    and keeps its id, role, labels, volumes and containers.
+    A node that is already in that swarm needs no token. It learns the managers' current addresses, or uses the given
+    ones, and keeps its ID, role, labels, volumes and containers.
     """
     from flota.specs.docker_api.responses import role
     from flota.v1.local_pb2 import JoinRequest

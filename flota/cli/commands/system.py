@@ -28,7 +28,7 @@ def _client() -> dict[str, str]:
 
 
 async def _info(session: Session) -> InfoResponse:
-    """The daemon's answer; for a user's certificate, what the swarm knows of its leader."""
+    """Return the daemon's info. With a user's certificate, build it from the leader's node object instead."""
     from flota.v1.control_pb2 import ListNodesRequest
     from flota.v1.local_pb2 import InfoRequest, InfoResponse
 
@@ -92,7 +92,7 @@ async def version(session: Session, form: str | None) -> None:
 @inspect_format_option
 @talks
 async def info(session: Session, form: str | None) -> None:
-    """Show this node, its place in the swarm, and the swarm. With a user's certificate the node is the leader."""
+    """Show information about this node, its role and the swarm. With a user's certificate, the leader is shown."""
     import grpc
 
     from flota.v1.local_pb2 import InfoResponse
@@ -101,14 +101,14 @@ async def info(session: Session, form: str | None) -> None:
     answer = await _info(session)
     shape = _node_shape(answer)
     if session.remote:
-        # Only the node itself knows these.
+        # Only the node's own daemon knows these counts.
         shape |= dict.fromkeys(("Containers", "ContainersRunning", "Images"))
     failure: ClientError | None = None
     if answer.state == InfoResponse.STATE_ACTIVE and answer.role == NodeRole.NODE_ROLE_MANAGER:
         try:
             shape["Swarm"] |= await _cluster_shape(session)
         except grpc.aio.AioRpcError as error:
-            # Without a leader, a manager still knows its own data.
+            # Without a leader, still print the manager's local information.
             failure = failure_of(error, session.host)
             shape["Swarm"]["Error"] = shape["Swarm"]["Error"] or str(failure)
     if form:
@@ -156,7 +156,7 @@ def _node_shape(answer: InfoResponse) -> dict[str, Any]:
 
 
 def _whole(number: float) -> float:
-    """2 rather than 2.0."""
+    """Convert a whole number to int, so that it prints as 2 rather than 2.0."""
     return int(number) if number.is_integer() else number
 
 

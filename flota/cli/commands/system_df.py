@@ -46,7 +46,7 @@ def system() -> None:
 @format_option
 @talks
 async def df(session: Session, verbose: bool, by: str | None, form: str | None) -> None:
-    """Show what takes the space on each node; on a worker, only on that."""
+    """Show the disk usage of each node. On a worker, show only that worker's."""
     import grpc
 
     from flota.cli.failures import BadFlag

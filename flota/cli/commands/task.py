@@ -1,4 +1,4 @@
-"""`flota task`: the list of its commands."""
+"""The `flota task` command group."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from flota.v1.upgrades_pb2 import NodeRelease, Package
 
 _BACKUPS = Path("/var/backups/flota")
-# Below the home directory of a user who is not root.
+# The backup directory of a non-root user, relative to the home directory.
 _USER_BACKUPS = ".local/state/flota/backups"
 
 
@@ -88,12 +88,12 @@ async def upgrade(
 ) -> None:
     """Upgrade flota on all nodes, one after the other: workers, then managers, the leader last.
 
-    Each node installs the release with apt: from a package that this command makes of itself, from the given file, or
-    from its own package sources. Containers keep running. The upgrade continues with the next node once this one is
-    Ready, its manager has caught up and all services have their tasks. It stops at the first node where that fails, and
-    says how to go back.
+    Each node installs the release with apt: from a package that this command builds of its own release, from the given
+    file, or from the node's package sources. Containers keep running. The upgrade moves on once the node is Ready, its
+    manager has caught up and all services have their tasks. It stops at the first node that fails, and explains how to
+    roll back.
 
-    It ends by listing the protections that the swarm has not switched on yet.
+    Finally it lists the protections that the swarm has not enabled yet.
     """
     import asyncio
     import tempfile
@@ -122,7 +122,7 @@ async def upgrade(
     snapshot = await swarm.survey(offers=not packages)
     target = packages[0].version if packages else version or _newest(snapshot, own_version())
     nodes = in_order(snapshot.nodes)
-    # The nodes that get a package of this command. Without --to it replaces another build that they have kept.
+    # The nodes that get a package built by this command. Without --to, it replaces any other build that they stored.
     supplied = {
         node_id
         for node_id, release in snapshot.releases.items()
@@ -173,9 +173,9 @@ async def upgrade(
 
 
 def _newest(snapshot: Snapshot, own: str) -> str:
-    """The release in the nodes' package sources, or this command's if that is newer. Raises CommandFailed.
+    """Return the newer of this command's release and the one in the nodes' package sources. Raises CommandFailed.
 
-    Empty if they have none, and this command's would take a node back.
+    Return "" if the sources offer no release and this command's would downgrade a node.
     """
     from flota.cli.packaging.versions import is_newer
     from flota.cli.upgrade.plan import offered
@@ -190,7 +190,7 @@ def _newest(snapshot: Snapshot, own: str) -> str:
 
 
 def _refuse_other_builds(snapshot: Snapshot, packages: Sequence[Package]) -> None:
-    """Nodes are compared by version, so another build of the same version would silently stay uninstalled."""
+    """Refuse a different build of a running version: nodes are compared by version, so it would not be installed."""
     from flota.cli.upgrade.plan import name_of
     from flota.v1.upgrades_pb2 import NodeRelease
 
@@ -249,7 +249,7 @@ def _new_backup(target: str) -> Path:
 
 
 def _way_back(node: str, release: NodeRelease, from_file: bool, again: str, backup: Path) -> str:
-    """Instructions after a stopped upgrade. A node that installs `from_file` keeps its former `release` as a file."""
+    """Return the instructions for a stopped upgrade. With `from_file`, the node kept its former release as a file."""
     former = release.running
     kept = f"/var/lib/flota/upgrade/packages/flota_{former}_{release.architecture}.deb"
     package = kept if from_file else f"flota={former}"

@@ -43,7 +43,7 @@ _LAZY = {
     "rm": Lazy("flota.cli.commands.user_removal", "rm", "Remove users"),
     "transfer": Lazy("flota.cli.commands.user_removal", "transfer", "Give what runs with a user's rights to another"),
 }
-# A certificate in a variable cannot be renewed in place.
+# Long, because a certificate in an environment variable cannot be renewed in place.
 _LIFE_FOR_CI = "8760h"
 
 
@@ -62,7 +62,7 @@ manager_option = click.option(
 
 
 def managers_for_others(session: Session, given: Iterable[str], advertised: Iterable[str]) -> tuple[str, ...]:
-    """Addresses that are known to work from outside come first."""
+    """Return the manager addresses to give to a user, first those known to be reachable from outside."""
     return tuple(dict.fromkeys((*given, *(machines_of(session.host) if session.remote else ()), *advertised)))
 
 
@@ -162,7 +162,10 @@ async def create(
 @click.argument("name", shell_complete=completion.users)
 @talks
 async def credentials(session: Session, name: str, expires: str, managers: tuple[str, ...]) -> None:
-    """Print a new value of FLOTA_CREDENTIALS for a user. Earlier values work until they end, or the user is removed."""
+    """Print a new value of FLOTA_CREDENTIALS for a user.
+
+    Earlier values stay valid until they expire or the user is removed.
+    """
     from flota.rpc.auth.key_requests import create_request
     from flota.v1.users_pb2 import CertifyUserRequest
 

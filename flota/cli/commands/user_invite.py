@@ -44,9 +44,9 @@ async def invite(
     expires: str | None,
     managers: tuple[str, ...],
 ) -> None:
-    """Print an invitation: one line with which `flota context add` makes a key on the user's machine.
+    """Print an invitation: one line that `flota context add` uses to create a key on the user's machine.
 
-    It works once. Invite a user again for another machine, or after a certificate has ended.
+    An invitation works once. Invite the user again for another machine, or after the certificate has expired.
     """
     from flota.client.invitations import Invitation
     from flota.specs.dashboard import invitation_url
@@ -86,7 +86,7 @@ async def update(
     stack_rm: tuple[str, ...],
     all_stacks: bool,
 ) -> None:
-    """Change a user's role and stacks. It holds at once, with the certificates that the user has."""
+    """Change a user's role and stacks. The change applies at once, also to existing certificates."""
     from flota.v1.users_pb2 import UpdateUserRequest
 
     if not (role or stacks or stack_add or stack_rm or all_stacks):

@@ -22,7 +22,7 @@ from flota.specs.delegations import described, removal_effects
 @click.argument("names", metavar="NAME...", nargs=-1, required=True, shell_complete=completion.users)
 @talks
 async def rm(session: Session, names: tuple[str, ...], successor: str | None) -> None:
-    """Remove users, and list what ran with their rights. Every manager refuses them at once."""
+    """Remove users, and list the objects that ran with their rights. All managers reject the users at once."""
     from flota.cli.batch import remove_each
     from flota.v1.users_pb2 import RemoveUserRequest
 
@@ -30,7 +30,7 @@ async def rm(session: Session, names: tuple[str, ...], successor: str | None) ->
         raise BadFlag(f"invalid --transfer-to {successor!r}: that user is being removed")
 
     async def remove(name: str) -> None:
-        # The transfer is a call of its own: an older leader would ignore a new field, and remove the user anyway.
+        # The transfer is a separate call: an older leader would ignore a new field and remove the user anyway.
         for line in await _transfer(session, name, successor) if successor is not None else ():
             click.echo(line, err=True)
         for line in removal_effects(name, await session.users.RemoveUser(RemoveUserRequest(name=name))):
@@ -46,8 +46,8 @@ async def rm(session: Session, names: tuple[str, ...], successor: str | None) ->
 async def transfer(session: Session, name: str, successor: str) -> None:
     """Give the schedules, followed stacks and followed images of NAME to USER. NAME may have been removed.
 
-    They run with the rights of USER from then on. Whoever can push to a followed repository gets those rights, so
-    choose a user who has no more rights than the stack needs.
+    They then run with the rights of USER. Anyone who can push to a followed repository gets those rights, so choose a
+    user who has no more rights than the stack needs.
     """
     click.echo("\n".join(await _transfer(session, name, successor)) or f"{name} owns nothing that can be transferred")
 

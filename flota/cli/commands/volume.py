@@ -1,4 +1,4 @@
-"""`flota volume`: the list of its commands."""
+"""The `flota volume` command group."""
 
 from __future__ import annotations
 

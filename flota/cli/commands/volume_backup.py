@@ -28,7 +28,7 @@ _reader = click.option("--node", default="", metavar="NODE", help="Node that rea
 def backup() -> None:
     """Back up volumes to a directory, SFTP or S3, and restore them.
 
-    `flota backup target create` defines where backups go; `--backup` of a service schedules them.
+    `flota backup target create` defines the destination. A service's `--backup` flag sets the schedule.
     """
 
 
@@ -63,8 +63,8 @@ async def create(
 ) -> None:
     """Make a crash-consistent backup of VOLUME now. Its tasks keep running.
 
-    Options default to those of the volume's plan. No retention removes this backup. Volumes of the same task with the
-    same target and schedule are backed up with it, under one freeze.
+    Options default to those of the volume's backup plan. Retention never removes this backup. Volumes of the same task
+    with the same target and schedule are backed up with it, under one freeze.
     """
     from flota.cli.service.scalars import read_flag
     from flota.specs.syntax.units import duration_message, parse_duration
@@ -88,7 +88,7 @@ async def create(
 @click.argument("volume", required=False, default="", shell_complete=completion.volumes)
 @talks
 async def ls(session: Session, volume: str, target: str, node: str, form: str | None, quiet: bool) -> None:
-    """List the backups of VOLUME; without it, how the backups of all volumes stand."""
+    """List the backups of VOLUME, or without VOLUME the backup status of all volumes."""
     if volume:
         answer = await session.backups.ListBackups(await _location(session, target, volume, node))
         backups.print_snapshots(answer.snapshots, form, quiet)
@@ -120,9 +120,9 @@ async def restore(
 ) -> None:
     """Restore a backup of VOLUME into a new volume, or with --in-place into VOLUME itself.
 
-    Without NEW_VOLUME it gets its old name, which must be free: in another swarm, or once its lost node is removed.
-    Only --in-place changes an existing volume: its tasks stop once the backup is downloaded, the former data becomes
-    the volume VOLUME.replaced-TIME, and the tasks start again.
+    Without NEW_VOLUME, the volume gets its old name, which must be unused: restore into another swarm, or remove the
+    lost node first. Only --in-place changes an existing volume: its tasks stop once the backup is downloaded, the
+    former data becomes the volume VOLUME.replaced-TIME, and the tasks start again.
     """
     from flota.v1.backups_pb2 import RestoreVolumeRequest
 
@@ -152,7 +152,7 @@ async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> Non
 
     listed = (await session.control.ListServices(ListServicesRequest())).services
     follow = FollowOptions(quiet=True)
-    # Tasks that failed on the former data do not count.
+    # Ignore the tasks that failed before the restore.
     history = [task for task in await follow.history(session, *service_ids) if is_terminal(task)]
     await follow.wait(session, [service for service in listed if service.id in service_ids], history)
 
@@ -190,8 +190,8 @@ async def verify(session: Session, volume: str, target: str, node: str, command:
 async def verify_copy(session: Session, volume: str, node: str, command: str) -> None:
     """Test that VOLUME's service starts from a copy. The service, its volumes and their copies are not touched.
 
-    The copy's node duplicates it into scratch space. The service's image runs on that without a network, and must
-    pass its health check and the command. Everything is removed afterwards.
+    The node duplicates its copy into scratch space. The service's image runs on the duplicate without a network, and
+    must pass its health check and the command. Everything is removed afterwards.
     """
     from flota.v1.backups_pb2 import VerifyRequest
 

@@ -1,4 +1,4 @@
-"""`flota volume create`: on this node or another."""
+"""`flota volume create`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def create(
 ) -> None:
     """Create a volume on this node (or --node) and print its name, which is generated if you give none.
 
-    Storage given by its options is mounted when a task uses the volume.
+    Storage that --opt describes is mounted when a task uses the volume.
     """
     from flota.cli.service.values import strict_key_value
     from flota.specs.errors import BadValue

@@ -1,4 +1,4 @@
-"""`flota volume ls` and `inspect`: of all nodes."""
+"""`flota volume ls` and `inspect`, for the volumes of all nodes."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from flota.client.formatting import suggestion
 
 _FILTERS = ("name", "label", "driver", "node", "dangling")
 _COLUMNS = (Column("Driver", "DRIVER"), Column("Name", "VOLUME NAME"), Column("Node", "NODE"))
-# Shown when a listed volume has a home.
+# Shown only if a listed volume has a home (the node that holds a single-writer volume's data).
 _OF_HOMES = (Column("Home", "HOME"), Column("Copies", "COPIES"))
-# Fields that only the volume's node knows, besides its size.
+# Fields that, like the size, must be requested from the volume's node.
 _ASKED = ("Mountpoint", "Links")
 _MORE = {"Labels": "LABELS", "Mountpoint": "MOUNTPOINT", "Scope": "SCOPE", "Size": "SIZE", "Links": "LINKS"}
 _MORE |= {"Home": "HOME", "Copies": "COPIES"}
-# Seconds for the managers, where a command also works without them.
+# Timeouts in seconds for requests to the managers, in commands that also work without them.
 _LOCAL_TIMEOUT, _INSPECT_TIMEOUT = 2.0, 10.0
 
 
@@ -53,10 +53,10 @@ _LOCAL_TIMEOUT, _INSPECT_TIMEOUT = 2.0, 10.0
 async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], form: str | None, quiet: bool) -> None:
     """List the named volumes of all nodes; on a worker, only its own.
 
-    HOME is the node of a volume with one writer, COPIES the nodes that have a copy, and its age.
+    HOME is the node that holds a single-writer volume. COPIES lists the nodes that have a copy, with each copy's age.
 
-    Some data comes from the nodes themselves: for --filter dangling, and sizes, links and mountpoints in --format. If a
-    node does not answer, these show N/A, and none of its volumes pass the filter.
+    Sizes, links and mountpoints in --format, and --filter dangling, need data from the nodes themselves. For an
+    unreachable node, these fields show N/A and no volume passes that filter.
     """
     if here and node:
         raise BadFlag("--here cannot be combined with --node")
@@ -86,7 +86,7 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
 
 
 def _may_pass(one: Placed, wanted: Filters) -> bool:
-    """Whether it may match, from the managers' data."""
+    """Whether the volume passes the filters that need only the managers' data."""
     names = wanted.get("name")
     return (
         (not names or any(name in one.volume.name for name in names))
@@ -97,7 +97,7 @@ def _may_pass(one: Placed, wanted: Filters) -> bool:
 
 
 def _passes(one: Placed, wanted: Filters) -> bool:
-    """Whether it matches, with its node's data."""
+    """Whether the volume passes the dangling filter, which needs its node's data."""
     from flota.v1.volume_use import is_dangling
 
     return wanted.equals("dangling", ("true" if is_dangling(one.volume) else "false") if one.asked else "unknown")
@@ -132,14 +132,14 @@ def _row(one: Placed) -> Mapping[str, str]:
 @click.argument("names", nargs=-1, required=True, metavar="VOLUME...", shell_complete=completion.volumes)
 @talks
 async def inspect(session: Session, names: tuple[str, ...], form: str | None, node: str) -> None:
-    """Show volumes as JSON in the format of Docker's API: this node's, or else another node's."""
+    """Show volumes as JSON in the format of Docker's API. This node's volume is preferred to another node's."""
     node_id = (await lookup.node(session, node)).id if node else ""
 
     async def find(session: Session, name: str) -> Placed:
         try:
             return await _find(session, name, node_id)
         except Missing:
-            # Its home has lost it, or was removed.
+            # The volume's home node has lost it or was removed: show a copy instead.
             if node_id or not homes.has_copies(name):
                 raise
             return await _find(session, f"{name}.copy", "")
@@ -149,7 +149,7 @@ async def inspect(session: Session, names: tuple[str, ...], form: str | None, no
 
 
 async def _find(session: Session, name: str, node_id: str) -> Placed:
-    """The volume on `node`; if that is empty, this node's, or else the first on any node."""
+    """Find the volume on `node_id`. Without a node, prefer this node's volume, then the first on any node."""
     if not node_id and session.one_node:
         for one in await volumes.of_this_node(session, True, name):
             return one
@@ -167,7 +167,7 @@ async def _find(session: Session, name: str, node_id: str) -> Placed:
 
 
 def _shape(one: Placed) -> dict[str, Any]:
-    """GET /volumes/{name}"""
+    """Return the volume in the format of Docker's GET /volumes/{name}."""
     from flota.specs.docker_api.values import iso_time
 
     volume = one.volume

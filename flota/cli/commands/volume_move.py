@@ -42,8 +42,9 @@ async def move(
 ) -> None:
     """Move the volume NAME to NODE, together with the tasks that use it and their other volumes.
 
-    The data is copied while the tasks run; they stop only for the rest. The move succeeds when they are ready on NODE.
-    After a failure the volume stays where it was, or goes back there. Ctrl-C ends the wait, not the move.
+    The data is copied while the tasks run; they stop only for the final sync. The move succeeds when the tasks are
+    ready on NODE. After a failure the volume stays on, or returns to, its original node. Ctrl-C ends the wait, not the
+    move.
     """
     from flota.cli.service.scalars import read_flag
     from flota.cli.volumes import moves as moving

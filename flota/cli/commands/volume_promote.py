@@ -1,4 +1,4 @@
-"""`flota volume promote`: go on from a copy after the loss of a volume's home."""
+"""`flota volume promote`: fails over to a copy after the loss of a volume's home node."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from flota.client import lookup
 @click.argument("name", metavar="VOLUME", shell_complete=completion.volumes)
 @talks
 async def promote(session: Session, name: str, node: str, dry_run: bool) -> None:
-    """Make a copy the volume, because its home is lost; its task then starts there.
+    """Promote a copy of VOLUME after its home node is lost. The volume's task then starts on the copy's node.
 
-    What was written after the copy was taken is missing. If the former home returns, its directory is renamed to
+    Data written after the copy was taken is missing. If the former home returns, its directory is renamed to
     VOLUME.diverged-EPOCH.
     """
     from flota.v1.volume_copies_pb2 import PromoteVolumeRequest

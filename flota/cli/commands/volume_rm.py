@@ -1,4 +1,4 @@
-"""`flota volume rm` and `prune`: of this node and others."""
+"""`flota volume rm` and `prune`, for this node and others."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from flota.client.session import failure_of
 async def rm(session: Session, names: tuple[str, ...], force: bool, node: str) -> None:
     """Remove volumes and their data.
 
-    Without --node it removes this node's volume, or if there is none, that of the only node with a volume of that name.
+    Without --node, removes this node's volume. If this node has none and exactly one other node does, removes that one.
     """
 
     async def remove(name: str) -> None:
@@ -53,7 +53,7 @@ async def prune(
 ) -> None:
     """Remove unused volumes and their data, on this node or those given by --node and --all-nodes.
 
-    Without --all only anonymous ones, whose names were generated.
+    Without --all, removes only anonymous volumes, whose names were generated.
     """
     import grpc
 

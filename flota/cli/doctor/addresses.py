@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def own_address(info: InfoResponse) -> Iterator[Finding]:
-    """This node has the addresses that it advertises, and the managers know them."""
+    """Check that this node has the addresses that it advertises, and that the managers know them."""
     for fault in info.address_faults:
         yield failure("address", fault.cause, fault.remedy)
     if info.node_address and not info.address_faults and not info.error:
@@ -24,7 +24,7 @@ def own_address(info: InfoResponse) -> Iterator[Finding]:
 
 
 def moved_without_word(nodes: Iterable[Node], reports: Iterable[NetworkReport]) -> Iterator[Finding]:
-    """Workers of an earlier release, which do not follow their address: the one that they tell answers no node."""
+    """Report workers of an earlier release whose address changed: they still advertise the old, unreachable one."""
     from flota.v1.node_addresses import node_address
 
     ways = [way for report in reports for way in report.ways]
@@ -41,7 +41,7 @@ def moved_without_word(nodes: Iterable[Node], reports: Iterable[NetworkReport]) 
 
 
 def mixed_versions(nodes: Iterable[Node]) -> Iterator[Finding]:
-    """Nodes whose overlay traffic uses another IP version than that of the rest."""
+    """Report nodes whose overlay traffic uses a different IP version than the other nodes."""
     if found := mismatch(nodes):
         yield failure("address", found.cause, found.remedy)
 
@@ -49,7 +49,7 @@ def mixed_versions(nodes: Iterable[Node]) -> Iterator[Finding]:
 def without_ipv6(
     nodes: Iterable[Node], networks: Iterable[Network], reports: Sequence[NetworkReport]
 ) -> Iterator[Finding]:
-    """Networks with IPv6 that have only IPv4 on some nodes. Only IPv6 nodes depend on that of the ingress network."""
+    """Report IPv6 networks that are IPv4-only on some nodes. For the ingress network, only IPv6 nodes count."""
     by_id = {node.id: node for node in nodes}
     for network in networks:
         lacking = (by_id.get(one.node_id) for one in reports if network.id in one.ipv4_only_network_ids)

@@ -1,4 +1,4 @@
-"""Evaluates what nodes have tried: full-size packets over each kind of network, and each other's published ports."""
+"""Evaluates the nodes' probes: full-size packets over each kind of network, and each other's published ports."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _NAT = "behind NAT a node must advertise its public address (--advertise-addr)"
 
 
 def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cut: bool = False) -> Iterator[Finding]:
-    """Each pair of nodes over each kind of network.
+    """Evaluate the probes between each pair of nodes, over plain and encrypted test networks.
 
-    `encrypts`: the swarm has an encrypted network. `is_cut`: some nodes lack required tunnels, and may try nothing.
+    `encrypts`: the swarm has an encrypted network. `is_cut`: some nodes lack required tunnels and may send no probes.
     """
     if left_out := max((one.nodes_left_out for one in reports), default=0):
         what = f"networks between a node and up to {left_out} of the others"
@@ -35,7 +35,7 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cu
         yield warning("plain networks", "no packets were sent over networks", "upgrade flota on the leader")
     for kind, encrypted in (("plain", False), ("encrypted", True)):
         tried = [(one.node_id, trial) for one in reports for trial in one.trials if trial.encrypted == encrypted]
-        # A handshake may succeed only after one end has given up: the other's packets went there and back.
+        # A handshake may complete after one end has timed out. The other end's round trip then proves the path.
         late = {(trial.node_id, node_id) for node_id, trial in tried if encrypted and trial.passes}
         tried = [
             (node_id, one) for node_id, one in tried if one.passes or one.error or (node_id, one.node_id) not in late
@@ -71,7 +71,7 @@ def _lost(here: str, trial: CheckedTrial, names: Names, is_tunnelled: bool) -> t
 
 
 def without_filtered_pings(reports: Iterable[NetworkReport]) -> Iterator[NetworkReport]:
-    """The reports without unanswered pings between nodes whose networks work: many firewalls drop ICMP."""
+    """Drop unanswered pings between nodes whose networks work, because many firewalls drop ICMP."""
     for report in reports:
         works = {trial.node_id for trial in report.trials if trial.passes and not trial.encrypted}
         ways = [way for way in report.ways if way.round_trip_seconds or way.node_id not in works]
@@ -79,7 +79,7 @@ def without_filtered_pings(reports: Iterable[NetworkReport]) -> Iterator[Network
 
 
 def ports(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
-    """Published ports and the front door's, each tried from another node."""
+    """Evaluate the probes of published ports and reverse proxy ports, each sent from another node."""
     listed = [(report.node_id, port) for report in reports for port in report.ports]
     tried = [(node_id, port) for node_id, port in listed if not port.untried]
     refusing: dict[tuple[str, int], list[str]] = {}

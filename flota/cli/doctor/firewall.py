@@ -28,13 +28,13 @@ _MANAGED = {("ip", "filter"), ("ip6", "filter"), ("inet", "firewalld"), ("ip", "
 
 
 def firewall(machine: Machine) -> Iterator[Finding]:
-    """All of them."""
+    """Run all firewall checks."""
     found = [*_forwarding(machine), *_by_hand(machine), *_ufw(machine), *_firewalld(machine)]
     yield from found or [ok(_AREA, "no rules block networks or other nodes")]
 
 
 def _forwarding(machine: Machine) -> Iterator[Finding]:
-    """iptables' FORWARD, in both kinds of tables, of both IP versions."""
+    """Check the iptables FORWARD chain, for the nft and legacy backends and both IP versions."""
     for program in ("iptables-nft", "ip6tables-nft", "iptables-legacy", "ip6tables-legacy"):
         if program.endswith("legacy") and "filter" not in machine.read(
             f"/proc/net/{program.removesuffix('tables-legacy')}_tables_names"
@@ -56,7 +56,7 @@ def _forwarding(machine: Machine) -> Iterator[Finding]:
 
 
 def _by_hand(machine: Machine) -> Iterator[Finding]:
-    """Chains of nftables that drop forwarded packets, or those from tunnels, and do not mention flota's interfaces."""
+    """Report hand-written nftables chains that drop forwarded or tunnel packets and have no rule for flota."""
     status, listing = machine.run(["nft", "-j", "list", "ruleset"])
     items: list[dict[str, Any]] = []
     if not status:
@@ -95,7 +95,7 @@ def _by_hand(machine: Machine) -> Iterator[Finding]:
 
 
 def _ufw(machine: Machine) -> Iterator[Finding]:
-    """Ports that ufw blocks for other nodes."""
+    """Report the ports that other nodes need and ufw blocks."""
     status, listing = machine.run(["iptables", "-S"])
     if status or "-N ufw-user-input" not in listing or "-P INPUT ACCEPT" in listing:
         return
@@ -120,7 +120,7 @@ def _lets_in(rule: str, port: int, protocol: str) -> bool:
 
 
 def _firewalld(machine: Machine) -> Iterator[Finding]:
-    """The same for firewalld, in the zone of the interface to other nodes."""
+    """Report the ports that other nodes need and firewalld blocks, in the zone of the advertised interface."""
     if machine.run(["firewall-cmd", "--state"])[0]:
         return
     interface = _record(machine).get("advertiseInterface", "")
@@ -142,8 +142,9 @@ def _firewalld(machine: Machine) -> Iterator[Finding]:
 
 
 def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str]]:
-    """Ports, protocol and purpose of the ports that other nodes use. The node's record has the ports of a swarm with
-    non-default ones. Workers need no ports for managers.
+    """Yield (ports, protocol, purpose) for the ports that other nodes connect to.
+
+    Non-default ports come from the node's record. Workers do not need the manager port.
     """
     record = _record(machine)
     listens = str(record.get("listenAddress", "")).rpartition(":")[2]
@@ -156,7 +157,7 @@ def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str]]:
     for port in ENCRYPTED_PORTS:
         yield [port], "udp", "encrypted networks"
     address = node_address(str(record.get("dataPathAddress", "")))
-    # A worker behind a router opens its tunnels itself.
+    # A worker behind NAT needs no open port: it initiates its tunnels.
     if _has_tunnels(machine) and (is_manager or (address and not is_private(address))):
         yield [TUNNEL_PORT], "udp", "tunnels between nodes"
 

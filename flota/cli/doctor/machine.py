@@ -53,7 +53,7 @@ class Machine:
 
     root: Path = Path("/")
     state: Path = Path("/var/lib/flota")
-    # In a swarm, this node itself uses the ports.
+    # True if a node runs here, and is therefore expected to use flota's ports.
     in_swarm: bool = False
     run: Callable[[Sequence[str]], tuple[int, str]] = field(default=lambda command: _run(command))
     synchronised: Callable[[], bool] = field(default=lambda: _clock_is_synchronised())
@@ -87,7 +87,7 @@ def checks(machine: Machine) -> list[Finding]:
 
 
 def versions(machine: Machine) -> Iterator[Finding]:
-    """Python, and the programs that flota uses for containers and networks."""
+    """Check the versions of Python and of the programs that flota uses for containers and networks."""
     python = ".".join(map(str, sys.version_info[:3]))
     yield ok("versions", f"Python {python}")
     for name, command, least in _PROGRAMS:
@@ -171,7 +171,7 @@ def kernel(machine: Machine) -> Iterator[Finding]:
 
 
 def control_groups(machine: Machine) -> Iterator[Finding]:
-    """cgroup v2, or v1 with the controllers for limits."""
+    """Check for cgroup v2, or v1, with the controllers that resource limits need."""
     unified = machine.read("/sys/fs/cgroup/cgroup.controllers").split()
     if unified:
         missing = [name for name in _CONTROLLERS if name not in unified]
@@ -243,7 +243,7 @@ def _sync_time(folder: Path) -> Iterator[Finding]:
 
 
 def memory(machine: Machine) -> Iterator[Finding]:
-    """Available memory."""
+    """Check the available memory."""
     found = dict(re.findall(r"^(\w+):\s+(\d+) kB", machine.read("/proc/meminfo"), re.MULTILINE))
     total, available = int(found.get("MemTotal", 0)) << 10, int(found.get("MemAvailable", 0)) << 10
     if not total:
@@ -256,7 +256,7 @@ def memory(machine: Machine) -> Iterator[Finding]:
 
 
 def clock(machine: Machine) -> Iterator[Finding]:
-    """Certificates and logs need the right time."""
+    """Check that the clock is synchronized: certificates and logs need the correct time."""
     now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     if machine.synchronised():
         yield ok("clock", f"{now}, synchronized")

@@ -11,8 +11,8 @@ from flota.v1.control_pb2 import NetworkUse
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import NodeState, TaskState
 
-# WireGuard sends a keepalive every 25 s here and does a new handshake every two minutes: if the last one is older, the
-# tunnel is down.
+# Seconds after which a tunnel without a new handshake counts as down. WireGuard sends a keepalive every 25 s here, and
+# repeats the handshake every two minutes.
 _OLD_HANDSHAKE = 200
 _NEARLY_FULL = 0.9
 # Tolerated clock skew in seconds: harmless for certificates and logs.
@@ -34,7 +34,7 @@ class Names:
 
 
 def ways(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
-    """Connectivity between each pair of nodes, beneath all networks. A pair that works both ways is one line."""
+    """Evaluate the underlay connectivity between each pair of nodes. A pair that works both ways gets one line."""
     found = {(report.node_id, way.node_id): way for report in reports for way in report.ways}
     told: set[tuple[str, str]] = set()
     for (here, there), way in found.items():
@@ -75,7 +75,7 @@ def _way(area: str, way: CheckedWay) -> Iterator[Finding]:
 
 
 def tunnels(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
-    """WireGuard between nodes that share encrypted networks."""
+    """Check the WireGuard handshakes between nodes that share encrypted networks."""
     for report in reports:
         for tunnel in report.tunnels:
             area = f"tunnel {names.node(report.node_id)} {_ARROW} {names.addresses.get(tunnel.address, tunnel.address)}"
@@ -93,7 +93,7 @@ def tunnels(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]
 
 
 def paths(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
-    """Whether tasks reach each other over their networks: one task per node and network."""
+    """Check that tasks reach each other over their networks, using one task per node and network."""
     fine: dict[str, int] = {}
     for report in reports:
         for path in report.paths:
@@ -142,7 +142,7 @@ def clocks(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
 
 
 def expected(tasks: Iterable[Task], own: Task) -> set[str]:
-    """The addresses of the tasks of `own`'s service that are ready, on its first network."""
+    """Return the addresses that DNS should give for `own`'s service: those of its ready tasks on its first network."""
     network = own.networks[0].network_id
     return {
         address.partition("/")[0]
@@ -158,7 +158,7 @@ def expected(tasks: Iterable[Task], own: Task) -> set[str]:
 
 
 def in_service(tasks: Iterable[Task], nodes: Iterable[Node]) -> list[Task]:
-    """Without the tasks of nodes that are down: they count as running until they are replaced, but get no traffic."""
+    """Drop the tasks of nodes that are down: they count as running until they are replaced, but get no traffic."""
     down = {node.id for node in nodes if node.status.state == NodeState.NODE_STATE_DOWN}
     return [task for task in tasks if task.node_id not in down]
 
@@ -168,7 +168,7 @@ def names_right(reports: Iterable[NetworkReport], tasks: Iterable[Task], names: 
     known = {task.id: task for task in tasks}
     right: dict[str, int] = {}
     for report in reports:
-        # A node's DNS leaves out tasks that do not answer; paths() reports the cause.
+        # A node's DNS omits unreachable tasks; paths() reports the cause.
         unreached = {path.node_id for path in report.paths if not path.round_trip_seconds}
         reached = [task for task in known.values() if task.node_id not in unreached]
         for name in report.names:

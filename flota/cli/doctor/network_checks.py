@@ -1,4 +1,4 @@
-"""Has the nodes check their networks, for `network doctor` and `doctor`."""
+"""Runs the network checks on the nodes, for `network doctor` and `doctor`."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from flota.cli.session import Session
 
 _AREA = "networks"
-# What is found of tasks may be out of date for a moment, while one comes or goes: check up to so many times.
+# Maximum number of checks. Findings about tasks can be briefly stale while a task starts or stops.
 _ATTEMPTS = 3
 _PAUSE = 0.5
-# Seconds for a worker to list what it has.
+# Timeout in seconds for the worker's status, bridge and container listings.
 _LIST_LIMIT = 15.0
 
 
@@ -40,12 +40,12 @@ class _Checked(NamedTuple):
 
 
 async def of_all_nodes(session: Session) -> list[Finding]:
-    """Every finding, on a manager. Raises gRPC's error."""
+    """Return the findings for all nodes. Needs a manager. Raises gRPC's error."""
     return await _confirmed(_check_all, session)
 
 
 async def _confirmed(check: Callable[[Session], Awaitable[_Checked]], session: Session) -> list[Finding]:
-    """Faults of tasks count if they last, or if a fault between nodes explains them."""
+    """Run `check`, and repeat it while it finds task faults that no fault between nodes explains."""
     for _ in range(_ATTEMPTS - 1):
         found = await check(session)
         is_explained = any(one.verdict == "failure" for one in found.of_nodes)
@@ -58,7 +58,7 @@ async def _confirmed(check: Callable[[Session], Awaitable[_Checked]], session: S
 
 
 async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
-    """What is wrong, or one line: of all nodes on a manager, else of this node with some others."""
+    """Return the problems found, or one summary line. A manager checks all nodes; a worker checks only itself."""
     try:
         found = await (of_all_nodes(session) if is_manager else _confirmed(_of_this_node, session))
     except grpc.aio.AioRpcError as error:
@@ -84,7 +84,7 @@ def _told(found: Sequence[Finding]) -> list[Finding]:
 
 
 async def _from_the_store(session: Session) -> list[Finding]:
-    """What a viewer can find, who may not have nodes try anything."""
+    """Return the findings that need only stored state, for viewers, who may not run probes."""
     try:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
         nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
@@ -125,7 +125,7 @@ async def _of_this_node(session: Session) -> _Checked:
 
 
 def between_nodes(polled: Sequence[NetworkReport], names: network.Names, encrypts: bool, is_cut: bool) -> list[Finding]:
-    """The paths between nodes, and the trial networks over them."""
+    """Evaluate the underlay paths between nodes and the test networks over them."""
     return [
         *network.ways(connectivity.without_filtered_pings(polled), names),
         *connectivity.trials(polled, names, encrypts, is_cut),

@@ -1,4 +1,4 @@
-"""Evaluates what nodes in several places report of their tunnels, for `network doctor`. Pure."""
+"""Evaluates the node-to-node tunnels of a swarm that spans several sites, for `network doctor`. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _TURN_ON = f"let UDP {TUNNEL_PORT} through between nodes, then flota swarm updat
 
 
 def node_tunnels(nodes: Sequence[Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
-    """Silent tunnels, nodes that cannot have any, and a swarm that needs them."""
+    """Report tunnels that are down, nodes that cannot have tunnels, and a swarm that should enable them."""
     up = {node.id: node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN}
     if len(up) < 2 or all(map(is_inside, up.values())):
         return
@@ -28,7 +28,7 @@ def cut_off(nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> Iterator[Fi
 
 
 def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
-    """Only warnings: routes may lead past a router, and trial networks fail if they do not."""
+    """Report only warnings: a route may bypass the NAT, and the test networks fail if none does."""
     for node in filter(is_hidden, up.values()):
         what = f"it is behind a router ({data_path_of(node)}, seen as {node.status.address}), and tunnels are off"
         yield warning(f"node {node.description.hostname}", what, f"{_TURN_ON} required")

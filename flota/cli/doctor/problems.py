@@ -30,7 +30,7 @@ _AREAS = {
 
 
 async def swarm_problems(session: Session) -> list[Finding]:
-    """Raises gRPC's error."""
+    """Return findings for the nodes, the managers and each listed problem. Raises gRPC's error."""
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
     managers = [node.manager_status for node in nodes if node.role == NodeRole.NODE_ROLE_MANAGER]
     found = []

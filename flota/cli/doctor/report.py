@@ -10,7 +10,7 @@ _SIGNS = {"ok": ("✓", "green"), "warning": ("!", "yellow"), "failure": ("✗",
 
 
 def report(found: list[Finding], form: str | None) -> None:
-    """Print them as text, or as data in the format `form`. Exits with status 1 when something does not work."""
+    """Print the findings as text, or as data in the format `form`. Exits with status 1 if any is a failure."""
     if form is not None:
         from flota.cli.output.objects import print_data
 

@@ -19,7 +19,7 @@ _NODES_SHOWN = 3
 def subnets(
     cluster: Cluster, networks: Sequence[Network], nodes: Sequence[Node], tasks: Sequence[Task]
 ) -> list[Finding]:
-    """Collisions, and tasks that still have a colliding address from before a renumbering."""
+    """Report subnet collisions, and tasks that still have a colliding address from before a renumbering."""
     ranges = {node_name(node): ranges_of(node) for node in nodes}
     found = []
     for one in collisions({each for some in ranges.values() for each in some}, cluster, networks, nodes):
@@ -34,16 +34,16 @@ def subnets(
 
 
 def collision(cause: str, remedy: str, is_movable: bool) -> Finding:
-    """A subnet that a user asked for may overlap on purpose."""
+    """Return the finding for a collision. A user-chosen subnet gets only a warning: it may overlap on purpose."""
     return (failure if is_movable else warning)(AREA, cause, remedy)
 
 
 def of_this_node(
     networks: Iterable[Network], address_ranges: Iterable[str], used: Container[str], misplaced: Container[str] = ()
 ) -> Iterator[Finding]:
-    """Networks of this node alone that collide with its addresses and routes, or are `misplaced` in the swarm.
+    """Report local networks that collide with this node's addresses and routes, or are `misplaced` in the swarm.
 
-    `used`: ids of those with containers.
+    `used` has the IDs of the networks that have containers.
     """
     ranges = parsed(address_ranges)
     for network in networks:

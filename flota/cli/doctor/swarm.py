@@ -1,4 +1,4 @@
-"""Checks of this node's place in its swarm. They work without a leader."""
+"""Checks this node's swarm membership. The checks work without a leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 _REACH_SECONDS = 3.0
 OPEN_METRICS = "flota daemon --metrics-host ADDRESS"
-# Certificates are renewed between 50 % and 80 % of their lifetime: beyond that, renewal has failed.
+# Fraction of a certificate's lifetime after which renewal counts as failed. Renewal is due between 50 % and 80 %.
 _LATE = 0.9
 
 
@@ -28,7 +28,7 @@ def only_here(address: str) -> bool:
 
 
 def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
-    """The daemon, and this node's place in the swarm."""
+    """Check the daemon and this node's swarm membership."""
     from flota.v1.local_pb2 import InfoResponse
 
     if info.version != client_version:
@@ -61,7 +61,7 @@ def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
 
 
 def certificate(directory: Path, now: datetime.datetime) -> Iterator[Finding]:
-    """This node's certificate is renewed in time."""
+    """Check that this node's certificate is valid and is being renewed on time."""
     from flota.rpc.auth import x509_facts
     from flota.rpc.auth.identity import Identity
 
@@ -85,7 +85,7 @@ def certificate(directory: Path, now: datetime.datetime) -> Iterator[Finding]:
 
 
 async def managers_reached(addresses: Iterable[str]) -> list[Finding]:
-    """Every manager can be reached from here."""
+    """Check that every manager is reachable from this node."""
     listed = sorted(set(addresses))
 
     async def reach(address: str) -> Finding | None:

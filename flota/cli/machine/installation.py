@@ -13,7 +13,7 @@ from pathlib import Path
 
 from flota.base import blocking_programs
 
-# The program in the units of the Debian package.
+# The program's path in the unit files, as shipped in the Debian package.
 _PACKAGED = "/usr/bin/flota"
 _PACKAGE = "flota.cli.machine"
 _PLACES = {
@@ -45,25 +45,25 @@ def needed_packages() -> list[str]:
 
 
 def missing_packages(run: Run = run) -> list[str]:
-    """Those of them that are not installed. Raises FileNotFoundError on a machine without dpkg."""
+    """Return the needed packages that are not installed. Raises FileNotFoundError on a machine without dpkg."""
     wanted = needed_packages()
     status, printed = run(["dpkg-query", "--show", "--showformat=${binary:Package} ${db:Status-Status}\n", *wanted])
     if status == 127:
         raise FileNotFoundError("dpkg-query")
-    # Libraries are called name:architecture.
+    # dpkg lists libraries as name:architecture.
     there = {line.split()[0].partition(":")[0] for line in printed.splitlines() if line.endswith(" installed")}
     return [package for package in wanted if package not in there]
 
 
 def wanted_files(program: Path, root: Path = Path("/etc")) -> Iterator[tuple[Path, str]]:
-    """Path and text of each file; units start `program`."""
+    """Yield the path and content of each file to install. The units run `program`."""
     for name, places in _PLACES.items():
         text = (files(_PACKAGE) / name).read_text().replace(_PACKAGED, str(program))
         yield from ((root / place, text) for place in places)
 
 
 def place(program: Path, root: Path = Path("/etc")) -> list[Path]:
-    """Write missing and changed files; returns what was written."""
+    """Write missing and changed files, and return their paths."""
     written = []
     for path, text in sorted(wanted_files(program, root)):
         if not path.exists() or path.read_text() != text:

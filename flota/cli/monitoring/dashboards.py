@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 
 _DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 _WIDTH, _STATS = 24, 6
-# Only the leader's values are reliable for these.
+# A PromQL filter for metrics that are reliable only on the leader.
 _LEADER = " and on (instance) swarm_manager_leader == 1"
 _PICK = '{container_label_com_docker_swarm_service_name=~"$service"}'
 
 
 class Panel(NamedTuple):
-    """One panel: lines, or single numbers."""
+    """A Grafana panel: a time series graph, or a stat if `numbers` is set."""
 
     title: str
     # Expression and legend.
@@ -175,7 +175,7 @@ def _dashboard(uid: str, title: str, panels: Sequence[Panel], variables: list[di
 
 
 def _placed(panels: Sequence[Panel]) -> list[dict[str, Any]]:
-    """Place panels: four numbers in a row, or two graphs."""
+    """Lay out the panels: four stats or two graphs per row."""
     placed, x, y, last = [], 0, 0, 0
     for number, panel in enumerate(panels, 1):
         width, height = (_STATS, 4) if panel.numbers else (_WIDTH // 2, 8)

@@ -1,4 +1,4 @@
-"""Prometheus' alert rules: the leader's list of problems, and what only an outside observer can see."""
+"""Prometheus alert rules: the leader's list of problems, and failures that are visible only from outside."""
 
 RULES = """# Alerts about the swarm. Written by `flota monitoring export`.
 groups:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 MANAGERS, WORKERS = 9323, 9324
 SOCKET = "/run/flota/docker.sock"
-# Where the stack puts the files for Prometheus.
+# The directory of Prometheus' configuration files in its container.
 HOME = "/etc/prometheus"
 
 _HEAD = """# How Prometheus watches the swarm. Written by `flota monitoring export`.
@@ -22,7 +22,7 @@ scrape_configs:
   - job_name: prometheus
     static_configs: [{targets: ["localhost:9090"]}]
 """
-# The manager's page is on managers only; the other one on all nodes.
+# Only managers serve the manager metrics; all nodes serve the worker metrics.
 _SWARM = """
   - job_name: flota-%(job)s
     dockerswarm_sd_configs: [{host: "unix://%(socket)s", role: nodes, refresh_interval: 30s}]

@@ -1,4 +1,4 @@
-"""The stack: Prometheus on a manager, Grafana beside it, with their configuration."""
+"""The monitoring stack: Prometheus and Grafana on managers, with their configuration."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _PROVIDERS = """apiVersion: 1
 providers:
   - {name: flota, type: file, options: {path: /etc/grafana/dashboards}}
 """
-# Everything but how the nodes are found.
+# The files that do not depend on the service discovery method.
 COMMON = {
     "rules.yml": RULES,
     **dashboards.files(),
@@ -72,7 +72,7 @@ configs:
 
 
 def compose(found: Iterable[str], *, socket: bool) -> str:
-    """The Compose file. `found`: files that list the nodes; `socket`: Docker's API, for service discovery instead."""
+    """Return the Compose file. `found` names the discovery files; `socket` mounts Docker's API for discovery."""
     own = [*found, "rules.yml"]
     named = {file: file.replace(".", "-") for file in (*own, *_GRAFANA)}
     return _FILE % {

@@ -29,12 +29,12 @@ def explanation(
     git: str = "",
     refusals: ListRefusalsResponse | None = None,
 ) -> str:
-    """All lines; `names` maps ids of nodes to hostnames, and `git` says what the service's stack follows."""
+    """Return the whole report. `names` maps node IDs to hostnames; `git` describes the stack's git branch."""
     lines = [*_service(answer.service), *[f"git: {git}"] * bool(git), *(f"reported: {text}" for text in answer.alerts)]
     lines += [f"{problem_line(one)}  {acknowledgement_line(one)}".rstrip() for one in answer.problems]
     if refusals is not None:
         lines += _policy(answer.service, refusals)
-    # Ended tasks that will not be restarted represent their slots.
+    # Also show finished tasks that will not be restarted, because their slots have no newer task.
     resting = {task.id for task in at_rest(answer.service, [each.task for each in answer.tasks]).values()}
     shown = [
         each

@@ -1,4 +1,4 @@
-"""Objects as text: `Field:   value` in lines, one below the other, parts indented by a space (`inspect --pretty`).
+"""Formats objects for `inspect --pretty`: one `Field:   value` per line, with sections indented by a space.
 
 Names and order are Docker's, so that scripts which grep for `State:` work.
 """
@@ -12,38 +12,38 @@ _WIDTH = 24
 
 
 class Lines:
-    """Collects lines; values begin in column `width` (0: right behind their names)."""
+    """Collects output lines. Values start in column `width`, or directly after their names if it is 0."""
 
     def __init__(self, width: int = _WIDTH) -> None:
         self._lines: list[str] = []
         self._width = width
 
     def field(self, name: str, value: Any, depth: int = 0) -> None:
-        """`name: value`, the values below each other."""
+        """Add a `name: value` line, with the value aligned."""
         self._lines.append(f"{' ' * depth}{f'{name}: ':<{max(0, self._width - depth)}}{value}".rstrip())
 
     def some(self, name: str, value: Any, depth: int = 0) -> None:
-        """A field, unless its value is empty."""
+        """Add a field unless its value is empty."""
         if value not in (None, "", 0, [], (), {}):
             self.field(name, value, depth)
 
     def title(self, name: str, depth: int = 0) -> None:
-        """A heading for the lines below."""
+        """Add a heading."""
         self._lines.append(f"{' ' * depth}{name}:")
 
     def text(self, text: str) -> None:
-        """A text as it is."""
+        """Add text verbatim."""
         self._lines.append(text.rstrip("\n"))
 
     def mapping(self, name: str, values: Mapping[str, str], depth: int = 0, mark: str = "") -> None:
-        """A title and KEY=VALUE lines, when there are any."""
+        """Add a heading and KEY=VALUE lines, unless `values` is empty."""
         if values:
             self.title(name, depth)
             for key, value in sorted(values.items()):
                 self._lines.append(f"{' ' * (depth + 1)}{mark}{key}{f'={value}' if value else ''}")
 
     def listed(self, name: str, values: Iterable[str], depth: int = 0) -> None:
-        """A title and one line per value, when there are any."""
+        """Add a heading and one line per value, unless `values` is empty."""
         found = list(values)
         if found:
             self.title(name, depth)

@@ -14,7 +14,6 @@ from flota.v1.types_pb2 import NodePressure, NodeState
 
 
 def pretty_node(node: Node) -> str:
-    """The lines."""
     lines, description = Lines(), node.description
     lines.field("ID", node.id)
     lines.some("Name", node.spec.annotations.name)

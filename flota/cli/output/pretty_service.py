@@ -33,7 +33,7 @@ _DONE = (UpdateStatus.STATE_COMPLETED, UpdateStatus.STATE_ROLLBACK_COMPLETED)
 
 
 def pretty_service(service: Service, networks: Mapping[str, str], updated: int = 0) -> str:
-    """The lines; `networks` maps ids to names, `updated` tasks match the service's current spec."""
+    """Format a service. `networks` maps IDs to names; `updated` is the number of tasks with the current spec."""
     spec, lines = service.spec, Lines()
     lines.field("ID", service.id)
     lines.field("Name", spec.annotations.name)
@@ -95,7 +95,7 @@ def _settings(
     depth: int = 0,
     table: Iterable[Setting] = SERVICE_SETTINGS,
 ) -> None:
-    """A line for each setting of the section that has a value."""
+    """Add a line for each setting of the section that has a value."""
     for setting in table:
         parent, _, label = setting.label.rpartition("/")
         if label and parent == section:

@@ -11,7 +11,7 @@ from flota.v1.problems_pb2 import Problem
 
 
 def problem_line(problem: Problem) -> str:
-    """Severity, code and age, then the text and the fix."""
+    """Format a problem as one line: severity, code, age, text and fix."""
     notes = [f"{severity_word(problem)} {problem.code}"]
     if problem.HasField("since") and not is_advice(problem):
         notes.append(duration_in_words(max(0.0, age_of(seconds_of(problem.since)))).lower())
@@ -20,7 +20,7 @@ def problem_line(problem: Problem) -> str:
 
 
 def acknowledgement_line(problem: Problem) -> str:
-    """Empty unless the problem is acknowledged."""
+    """Return who acknowledged the problem, until when and why, or "" if nobody did."""
     if not problem.HasField("acknowledgement"):
         return ""
     given = problem.acknowledgement

@@ -1,4 +1,4 @@
-"""Routes of the front door in words: for `flota route`, `service ps` and `doctor`."""
+"""Formats reverse proxy routes for `flota route`, `service ps` and `doctor`."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ _WORDS = {
 
 @dataclass(frozen=True)
 class Listing:
-    """The managers' routes, and what nodes leave out (NodeDescription.door_faults)."""
+    """The managers' routes, and the nodes' reasons for rejecting some of them (NodeDescription.door_faults)."""
 
     answer: ListRoutesResponse
     faults: dict[str, str]
 
     def fault(self, service_id: str, route: HttpRoute) -> str:
-        """Why nodes leave the route out; empty if none does."""
+        """Return the reason why nodes reject the route, or "" if none does."""
         return self.faults.get(f"{service_id} {title_of(route)}", "")
 
     def certificate(self, host: str) -> ListRoutesResponse.Certificate | None:
-        """The one that visitors get."""
+        """Return the certificate that clients get for `host`."""
         return certificate_for(self.answer, host)
 
 
 async def listing(session: Session) -> Listing:
-    """Raises AioRpcError."""
+    """Fetch the routes and the nodes' route faults. Raises AioRpcError."""
     answer, nodes = await session.gather(
         session.control.ListRoutes(ListRoutesRequest()), session.control.ListNodes(ListNodesRequest())
     )
@@ -52,7 +52,7 @@ async def listing(session: Session) -> Listing:
 
 
 async def listing_if_known(session: Session, nodes: Iterable[Node]) -> Listing:
-    """The listing; it has no routes if the user may not list them, or if the managers cannot."""
+    """Like `listing`, but with no routes if the user lacks permission or the managers lack the RPC."""
     try:
         answer = await unless_unimplemented(session.control.ListRoutes(ListRoutesRequest()), ListRoutesResponse())
     except Exception as error:
@@ -67,7 +67,7 @@ def _faults(nodes: Iterable[Node]) -> dict[str, str]:
 
 
 def problems(found: Listing) -> Iterator[tuple[str, str]]:
-    """Services' names, each with a line about a route that is closed or left out, or a label without effect."""
+    """Yield (service name, warning) for each closed or rejected route and each label that has no effect."""
     for service in sorted(found.answer.services, key=lambda one: one.service_name):
         yield from ((service.service_name, line) for line in service.warnings)
         for route in service.routes:
@@ -76,7 +76,7 @@ def problems(found: Listing) -> Iterator[tuple[str, str]]:
 
 
 def rows(found: Listing) -> Iterator[dict[str, str]]:
-    """For `route ls`."""
+    """Yield the rows of `route ls`."""
     for service in found.answer.services:
         for route in service.routes:
             kinds = (step.WhichOneof("kind") or "" for step in route.resolution.steps)
@@ -94,7 +94,7 @@ def rows(found: Listing) -> Iterator[dict[str, str]]:
 
 
 def request_of(url: str, method: str, headers: Iterable[str], client: str) -> Request:
-    """Raises CommandFailed."""
+    """Build a Request from the arguments of `route explain`. Raises CommandFailed."""
     try:
         parts = urlsplit(url if "://" in url else f"https://{url}")
         if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -111,7 +111,7 @@ def request_of(url: str, method: str, headers: Iterable[str], client: str) -> Re
 
 
 def explanation(request: Request, found: Listing) -> Iterator[tuple[str, str]]:
-    """Names and texts of lines. Raises CommandFailed if no route matches."""
+    """Yield the (label, text) lines of `route explain`. Raises CommandFailed if no route matches."""
     routes = [(service, route) for service in found.answer.services for route in service.routes]
     route = route_for(request, (route for _, route in routes))
     if route is None:
@@ -150,7 +150,7 @@ def explanation(request: Request, found: Listing) -> Iterator[tuple[str, str]]:
 
 
 def _walk(request: Request, route: HttpRoute) -> Iterator[tuple[str, str]]:
-    """The steps that the request passes, up to the one that answers it."""
+    """Yield the middleware steps that the request passes through, up to the first that responds."""
     path, query = request.path, f"?{request.query}" if request.query else ""
     for step in route.resolution.steps:
         url = f"{'https' if request.secure else 'http'}://{request.host}{path}{query}"

@@ -47,7 +47,7 @@ class _Guarded:
 
 @contextmanager
 def guarded() -> Iterator[None]:
-    """Standard output and standard error, where they are terminals."""
+    """Filter standard output and standard error, if they are terminals, for the duration of the block."""
     before = sys.stdout, sys.stderr
     sys.stdout, sys.stderr = (cast(TextIO, _Guarded(one)) if one.isatty() else one for one in before)
     try:

@@ -24,7 +24,7 @@ CONFIG_COLUMNS = (_ID, _NAME, *_TIMES)
 def print_files(
     columns: tuple[Column, ...], things: Iterable[T], wanted: Filters, form: str | None, quiet: bool
 ) -> None:
-    """Print those that match the filters, sorted by name. Raises BadFlag for a bad template."""
+    """Print the secrets or configs that match the filters, sorted by name. Raises BadFlag for a bad template."""
     shown = [
         thing
         for thing in things
@@ -50,7 +50,7 @@ def _row(thing: Secret | Config, with_driver: bool) -> dict[str, str]:
 
 
 def pretty_file(thing: Secret | Config, uses: Iterable[str] = ()) -> str:
-    """The lines; a config's data is at the end; a secret's cannot be read back."""
+    """Format a secret or config for --pretty. A config's data comes last; a secret's data cannot be read back."""
     lines = Lines()
     lines.field("ID", thing.id)
     lines.field("Name", thing.spec.annotations.name)

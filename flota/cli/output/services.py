@@ -20,7 +20,7 @@ COLUMNS = (
     Column("Image", "IMAGE"),
     Column("Ports", "PORTS"),
 )
-# In tables and JSON only if a listed service has a schedule; always for templates.
+# Tables and JSON have these columns only if a listed service has a schedule. Templates always have them.
 _RUN_COLUMNS = (Column("NextRun", "NEXT RUN"), Column("LastResult", "LAST RESULT"))
 
 
@@ -62,7 +62,7 @@ def _row(service: Service, status: ServiceStatus, no_trunc: bool) -> dict[str, s
 
 
 def replicas(service: Service, status: ServiceStatus) -> str:
-    """3/3, followed by a maximum per node, the tasks that are not restarted, and a job's progress, if any."""
+    """Return the REPLICAS cell: "3/3", plus any per-node maximum, given-up tasks or job progress."""
     text = f"{status.running_tasks}/{status.desired_tasks}"
     mode = service.spec.WhichOneof("mode")
     if is_scheduled(service):

@@ -99,7 +99,7 @@ def _cell(value: object) -> str:
 
 
 def align(lines: Sequence[Sequence[str]]) -> str:
-    """Lines of cells in columns; nothing is padded at a line's end."""
+    """Align rows of cells in columns, without trailing padding."""
     widths: list[int] = []
     for cells in lines:
         for index, cell in enumerate(cells[:-1]):

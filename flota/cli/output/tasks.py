@@ -1,7 +1,7 @@
 """The table of tasks: `service ps`, `node ps`, `stack ps`.
 
-Tasks are grouped by slot, the newest first; the earlier ones below it are marked with ` \\_ `. Columns and words are
-Docker's, but a table does not call the successor of a crashed program ready.
+Tasks are grouped by slot, newest first; earlier tasks are marked with ` \\_ `. Columns and words are Docker's, except
+that a table shows the replacement of a crashed task as restarting instead of ready.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def print_tasks(
     for task in ordered:
         name = display_name(task, no_resolve)
         row = _row(task, no_trunc, task.id in given_up)
-        # Scripts get Swarm's states.
+        # Only tables show the restart states; scripts get Swarm's state names.
         if table and is_to_restart(task):
             row["DesiredState"] = "Restart"
             if awaits_restart(task):
@@ -91,7 +91,7 @@ def print_tasks(
 
 
 def _short_error(error: str) -> str:
-    """The beginning of an error; after a kill for want of memory, which memory ran out."""
+    """Shorten an error. For an OOM kill, keep the part that says which memory limit was hit."""
     cause = _OUT_OF_MEMORY.search(error)
     return cause[0] if cause else ellipsis(error, _MAX_ERROR)
 
@@ -113,7 +113,7 @@ def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
 
 
 def _restarting(task: Task) -> str:
-    """In a crash loop the wait is longer than the restart delay."""
+    """Describe a task that waits for its restart. In a crash loop the wait is longer than the restart delay."""
     left = math.ceil(seconds_until(task.not_before.ToNanoseconds() / 1e9))
     return "Restarting" + (f" in {left}s" if left > 0 else "") + (" (crash loop)" if task.restarts.backoff else "")
 

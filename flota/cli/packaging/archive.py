@@ -10,7 +10,7 @@ from typing import IO, NamedTuple
 
 import zstandard
 
-# Compiled modules for different Pythons are much alike, and a window of 2^27 bytes reaches from one to the next. dpkg
+# Compiled modules for different Python versions are similar, and a 2^27-byte window spans from one to the next. dpkg
 # accepts no larger window.
 _COMPRESSION = zstandard.ZstdCompressionParameters.from_level(
     6, window_log=27, enable_ldm=True, write_checksum=True, threads=2
@@ -18,7 +18,7 @@ _COMPRESSION = zstandard.ZstdCompressionParameters.from_level(
 
 
 class File(NamedTuple):
-    """A regular file: its content, or the file that has it."""
+    """A regular file, given as bytes or as the path to read them from."""
 
     content: bytes | Path
     is_executable: bool = False
@@ -38,7 +38,7 @@ class Link(NamedTuple):
 
 
 def write_deb(path: Path, control: Mapping[str, File], data: Mapping[str, File | Link], modified: int) -> None:
-    """The keys are relative paths; directories are implied. Root owns everything. Raises OSError."""
+    """Write a .deb file. Keys are relative paths, directories are implied, and root owns everything. Raises OSError."""
     with path.open("wb") as deb:
         deb.write(b"!<arch>\n")
         _add_member(deb, "debian-binary", io.BytesIO(b"2.0\n"), modified)
@@ -62,7 +62,7 @@ def _write_tar(target: IO[bytes], entries: Mapping[str, File | Link], modified: 
     directories = {str(parent) for name in entries for parent in PurePosixPath(name).parents}
     # dpkg does not read PAX headers.
     with tarfile.open(fileobj=target, mode="w|", format=tarfile.GNU_FORMAT) as tar:
-        # Links last, as dpkg-deb writes them: their targets exist by then.
+        # Write links last, as dpkg-deb does, so that their targets already exist.
         for name in sorted([*directories, *entries], key=lambda name: (isinstance(entries.get(name), Link), name)):
             info, entry = tarfile.TarInfo("." if name == "." else f"./{name}"), entries.get(name)
             info.mtime, info.uname, info.gname = modified, "root", "root"

@@ -1,7 +1,7 @@
-"""What the Debian package contains: this flota's own files, its libraries, units, manual pages and scripts for dpkg.
+"""The contents of the Debian package: flota's files, its libraries, units, manual pages and maintainer scripts.
 
-One package serves Debian 12, Debian 13 and Ubuntu 24.04. So a repository needs one suite, and a machine that goes to
-the next Debian keeps the package it has.
+One package serves Debian 12, Debian 13 and Ubuntu 24.04. A repository therefore needs only one suite, and a machine
+keeps its package across a Debian upgrade.
 """
 
 import gzip
@@ -41,7 +41,7 @@ _Entries = Iterator[tuple[str, File | Link]]
 
 
 def make_package(version: str, architecture: str, folder: Path) -> Path:
-    """Make the package in `folder`, and return its file. Blocks. Raises BadPackage."""
+    """Build the package in `folder` and return its path. Blocks. Raises BadPackage."""
     if architecture not in PROCESSORS:
         raise BadPackage(f"invalid architecture {architecture!r}: {' or '.join(PROCESSORS)} is needed")
     if not VERSION.fullmatch(version) or not re.fullmatch(r"(\d+:\d[^:]*|[^:]*)(?<!-)", version):
@@ -54,7 +54,7 @@ def make_package(version: str, architecture: str, folder: Path) -> Path:
             own = {f"flota/{path}": file for path, file in files_below(_FLOTA)}
             data = dict(_environment(version, fetch_libraries(architecture, scratch) | own))
             data.update([*_system_files(), *_documents(scratch)])
-            # Not the present time: a command that is run again makes the file that the nodes have already.
+            # Use the sources' time, not the current time, so that a repeated command builds an identical file.
             modified = int(max(file.stat().st_mtime for file in own.values()))
             write_deb(scratch / target.name, _control(version, architecture, data), data, modified)
             (scratch / target.name).replace(target)
@@ -95,7 +95,7 @@ def _documents(scratch: Path) -> _Entries:
 
 
 def _control(version: str, architecture: str, data: Mapping[str, File | Link]) -> dict[str, File]:
-    """What dpkg is told of the package."""
+    """Return the control file and the maintainer scripts."""
     major, minor = PYTHONS[-1].split(".")
     fields = {
         "version": version,

@@ -1,7 +1,7 @@
-"""The libraries in the package: the wheels that uv.lock pins, for another machine's processor and Pythons.
+"""The package's libraries: the wheels that uv.lock pins, for the target's architecture and Python versions.
 
 uv or pip fetches them, so that the user's package indexes, credentials and cache apply. Each wheel must have a hash
-that uv.lock lists, and no code of theirs runs on this computer.
+that uv.lock lists. No code from the wheels runs on this computer.
 """
 
 import filecmp
@@ -19,26 +19,27 @@ from pathlib import Path
 from flota.base import blocking_programs
 from flota.base.package_files import BadPackage
 
-# Of Debian 12, Ubuntu 24.04 and Debian 13.
+# The Python versions of Debian 12, Ubuntu 24.04 and Debian 13.
 PYTHONS = ("3.11", "3.12", "3.13")
-# By Debian's name of the architecture.
+# Maps Debian's architecture names to those in wheel tags.
 PROCESSORS = {"amd64": "x86_64", "arm64": "aarch64"}
-# Minor versions of the C library that wheels may ask for: Debian 12 has 2.36.
+# The range of glibc minor versions that wheels may require. Debian 12 has 2.36.
 _OLDEST_GLIBC, _NEWEST_GLIBC = 17, 34
 _TIMEOUT = 1800.0
 _UNUSED_SUFFIXES = (".pyc", ".pyi", ".pyx", ".pxd", ".c", ".h")
-# What an installer notes of its own run.
+# Bookkeeping files that the installer writes.
 _INSTALLER_FILES = ("INSTALLER", "RECORD", "REQUESTED", "direct_url.json", "uv_cache.json")
 
 
 def own_architecture() -> str:
-    """Debian's name for this computer's processor, if the package is made for it."""
+    """Return Debian's name for this machine's architecture, or the kernel's name if it is unsupported."""
     return next((name for name, processor in PROCESSORS.items() if processor == platform.machine()), platform.machine())
 
 
 def requirements() -> str:
-    """All that flota needs on a node, with hashes, as a requirements file. It has no markers: they would be evaluated
-    for this computer.
+    """Return flota's dependencies as a requirements file with hashes.
+
+    It has no environment markers, because they would be evaluated for this machine instead of the target.
     """
     locked = {one["name"]: one for one in tomllib.loads((files(__package__) / "uv.lock").read_text())["package"]}
     needed: set[str] = set()
@@ -54,9 +55,10 @@ def requirements() -> str:
 
 
 def fetch_libraries(architecture: str, scratch: Path) -> dict[str, Path]:
-    """The files of all libraries, in `scratch`, by their paths below site-packages. Raises BadPackage, OSError.
+    """Download all libraries into `scratch`, and return their files by path below site-packages.
 
-    Only compiled modules differ between Pythons, and their names say for which one they are.
+    Only compiled modules differ between Python versions, and their file names include the version. Raises BadPackage,
+    OSError.
     """
     wanted = scratch / "requirements.txt"
     wanted.write_text(requirements())
@@ -80,7 +82,7 @@ def fetch_libraries(architecture: str, scratch: Path) -> dict[str, Path]:
 
 
 def files_below(folder: Path) -> Iterator[tuple[str, Path]]:
-    """The files that programs need at run time, with their relative paths. Follows links, which a checkout has."""
+    """Yield the files needed at run time, with their relative paths. Follows symlinks, which a checkout contains."""
     for path in sorted(folder.iterdir()):
         if path.is_dir() and path.name != "__pycache__":
             yield from ((f"{path.name}/{name}", file) for name, file in files_below(path))
@@ -89,11 +91,11 @@ def files_below(folder: Path) -> Iterator[tuple[str, Path]]:
 
 
 def _installer(processor: str, scratch: Path) -> list[str]:
-    """The start of a command that installs for that processor; by preference of the program that installed flota."""
+    """Return the install command prefix for that architecture. Prefers the installer that installed flota."""
     uv = shutil.which("uv")
     has_own_pip = importlib.util.find_spec("pip") is not None
     if uv and not (has_own_pip and (distribution("flota").read_text("INSTALLER") or "").strip() == "pip"):
-        # In the user's directory uv would also take the settings of a project that happens to be there.
+        # Run uv in `scratch`: in the user's directory it would apply the settings of any project there.
         system = f"--python-platform={processor}-manylinux_2_{_NEWEST_GLIBC}"
         return [uv, "--directory", str(scratch), "pip", "install", "--python", sys.executable, system]
     pip = [sys.executable, "-P", "-m", "pip"] if has_own_pip else [shutil.which("pip3") or ""]
@@ -105,6 +107,6 @@ def _installer(processor: str, scratch: Path) -> list[str]:
 
 
 def _reason(done: blocking_programs.Result) -> str:
-    """uv and pip explain a failure in several lines, after their warnings."""
+    """Condense the error output of uv or pip to one line, without the warnings."""
     lines = [line for line in done.errors.splitlines() if not line.lower().startswith("warning")]
     return " ".join(" ".join(lines).split())[:500] or done.last_error

@@ -8,7 +8,7 @@ from flota.base.package_files import running_version
 
 
 def own_version() -> str:
-    """The version of the package that this command is part of, or makes."""
+    """Return the version of the Debian package that this command belongs to, or would build."""
     return running_version() or debian_version(version_of("flota"))
 
 
@@ -35,7 +35,10 @@ def _parts(version: str) -> tuple[str, str, str]:
 
 
 def _runs(part: str) -> list[tuple[list[int], int]]:
-    """Pairs of text and number. A tilde sorts before the text's end, and letters before other characters."""
+    """Split a version part into (text, number) sort keys.
+
+    A tilde sorts before the end of the text, and letters sort before other characters.
+    """
     return [
         ([-1 if one == "~" else ord(one) + 256 * (not one.isalpha()) for one in text] + [0], int(digits or 0))
         for text, digits in re.findall(r"(\D*)(\d*)", part)

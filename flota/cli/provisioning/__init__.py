@@ -1,1 +1,1 @@
-"""Machines over the user's ssh: `flota node add` and `flota node rm --uninstall`."""
+"""Provisions machines over the user's ssh, for `flota node add` and `flota node rm --uninstall`."""

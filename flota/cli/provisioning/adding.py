@@ -1,6 +1,6 @@
-"""Makes machines nodes: checks all of them, and only then installs flota, has them join and tests the network.
+"""Adds machines as nodes: checks all of them first, then installs flota, joins them and tests the network.
 
-Every step looks at the machine first, so the command can be run again after any failure.
+Every step checks the machine's current state, so the command can be repeated after any failure.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 
-# Where a worker looks for packages (worker/kept_packages.py).
+# The directory in which a worker stores packages (worker/kept_packages.py).
 _KEPT = "/var/lib/flota/upgrade/packages"
 _MAX_MACHINES_AT_ONCE = 10
-# In the error of `swarm join`.
+# Part of the error of `swarm join` when the existing managers cannot connect to a new one.
 _UNREACHED = "managers cannot reach this one"
 # Seconds.
 _UPLOAD_TIMEOUT, _INSTALL_TIMEOUT, _READY_TIMEOUT, _POLL = 1800.0, 1800.0, 120.0, 0.25
@@ -47,7 +47,7 @@ _UPLOAD_TIMEOUT, _INSTALL_TIMEOUT, _READY_TIMEOUT, _POLL = 1800.0, 1800.0, 120.0
 
 @dataclass(frozen=True)
 class Wanted:
-    """The command line."""
+    """The options of `node add`."""
 
     destinations: Sequence[str]
     as_managers: bool = False
@@ -64,7 +64,7 @@ class _Candidate:
     machine: Machine
     is_manager: bool
     facts: Facts = field(default_factory=Facts)
-    # What is to be installed; None: nothing.
+    # The package that still has to be installed, if any.
     file: PackageFile | None = None
 
     @property
@@ -76,7 +76,7 @@ class _Candidate:
 
 
 async def add(session: Session | None, wanted: Wanted) -> None:
-    """Add the machines to the session's swarm; without one, the first begins a swarm. Raises ClientError."""
+    """Add the machines to the session's swarm. Without a session, the first creates a swarm. Raises ClientError."""
     async with AsyncExitStack() as stack:
         if session is not None:
             await require_admin(session, "node add")
@@ -94,7 +94,7 @@ async def add(session: Session | None, wanted: Wanted) -> None:
                 wanted.context_name, first.facts.hostname, wanted.destinations, first.facts.is_manager
             )
             if first.facts.is_manager:
-                # The swarm of an earlier run.
+                # An earlier run has already created the swarm.
                 session = await stack.enter_async_context(connect(ssh_destinations.address(first.machine.destination)))
                 nodes = await _nodes(session)
                 found = checks.init_obstacles([one.facts for one in candidates], nodes)
@@ -141,7 +141,7 @@ async def _poll(candidates: Sequence[_Candidate], managers: Sequence[str]) -> li
 
 
 def _blocked(candidates: Sequence[_Candidate], nodes: Sequence[Node]) -> list[_Candidate]:
-    """Those that cannot join, as a manager's port does not answer them."""
+    """Return the candidates that cannot join because they cannot connect to a manager's port."""
     outside = (one for one in candidates if not one.facts.node_id)
     return [one for one in outside if checks.blocked_managers(one.facts, one.is_manager, _managers(nodes))]
 
@@ -152,7 +152,7 @@ def _refuse(obstacles: Sequence[str]) -> None:
 
 
 async def _each(candidates: Sequence[_Candidate], step: Callable[[_Candidate], Awaitable[None]]) -> list[str]:
-    """Take a step on several machines at once; returns a line for each where it failed."""
+    """Run a step on several machines in parallel. Return an error line for each machine where it failed."""
     slots = asyncio.Semaphore(_MAX_MACHINES_AT_ONCE)
 
     async def one(candidate: _Candidate) -> str:
@@ -173,7 +173,7 @@ async def _nodes(session: Session) -> list[Node]:
 
 
 def _managers(nodes: Sequence[Node]) -> list[str]:
-    """The addresses of the managers that work, the leader's first."""
+    """Return the addresses of the reachable managers, the leader's first."""
     statuses = sorted((node.manager_status for node in nodes), key=lambda status: not status.leader)
     return [one.address for one in statuses if one.address and one.reachability == ManagerStatus.REACHABILITY_REACHABLE]
 
@@ -185,7 +185,7 @@ async def _check(
     nodes: Sequence[Node],
     wanted: Wanted,
 ) -> None:
-    """Choose what each machine gets. Raises CommandFailed with the obstacles of all."""
+    """Check the machines and choose a package for each. Raises CommandFailed with the obstacles of all machines."""
     managers, obstacles = _managers(nodes), []
     for number, candidate in enumerate(candidates):
         facts, destination = candidate.facts, candidate.machine.destination
@@ -215,7 +215,7 @@ async def _check(
 
 
 async def _warn_of_subnets(session: Session, candidates: Sequence[_Candidate], nodes: Sequence[Node]) -> None:
-    """A collision is no obstacle: the command that mends it avoids a machine's ranges only once it is a node."""
+    """Warn of subnet collisions. They do not block: renumbering avoids a machine's ranges only once it has joined."""
     cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
     for candidate in candidates:
@@ -224,7 +224,7 @@ async def _warn_of_subnets(session: Session, candidates: Sequence[_Candidate], n
 
 
 async def _choose_package(candidate: _Candidate, packages: Packages) -> list[str]:
-    """Returns the obstacles."""
+    """Choose the candidate's package. Return the obstacles, if any."""
     try:
         candidate.file = await packages.for_machine(candidate.facts)
     except CommandFailed as error:
@@ -257,13 +257,13 @@ async def _init(candidates: Sequence[_Candidate], wanted: Wanted) -> None:
 
 
 async def _first_address(candidates: Sequence[_Candidate]) -> str:
-    """Empty: the daemon chooses."""
-    # The package has brought iproute2.
+    """Return the address for the first manager to advertise, or "" to let the daemon choose."""
+    # Gather missing addresses again: installing the package has added iproute2.
     await _poll([one for one in candidates if not one.facts.addresses], ())
     first, *others = candidates
     choice = addresses.candidates([one.facts for one in candidates])
     if len(choice) > 1 and choice[0] != first.machine.address:
-        # Its IPv4 address may be private to a network that the others are not in.
+        # Probe which addresses the others can reach: the IPv4 address may be in a private network.
         at_sshd = {address: f"[{address}]:{first.machine.port}" for address in choice}
         await _poll(others, list(at_sshd.values()))
         choice.sort(key=lambda address: any((address, first.machine.port) not in one.facts.reaches for one in others))
@@ -275,18 +275,18 @@ def _advertising(address: str) -> list[str]:
 
 
 class _Joining:
-    """Has machines join, managers one at a time, and waits until each works."""
+    """Joins machines to the swarm, managers one at a time, and waits until each is ready."""
 
     def __init__(self, session: Session, wanted: Wanted, context: str) -> None:
         self._session, self._wanted, self._context = session, wanted, context
         self._manager_turn = asyncio.Lock()
-        # Of the machines that have joined, whether or not they work.
+        # The nodes that have joined, whether or not they became ready.
         self.node_ids: list[str] = []
-        # New managers whose port does not answer the others.
+        # New managers that the existing managers cannot connect to.
         self.unreached: list[_Candidate] = []
 
     async def join(self, candidate: _Candidate) -> None:
-        """Raises MachineFailed, ClientError."""
+        """Join one machine and wait until it is ready. Raises MachineFailed, ClientError."""
         destination = candidate.machine.destination
 
         def describe_node(spec: NodeSpec) -> None:

@@ -12,7 +12,10 @@ from flota.cli.provisioning.facts import Facts
 
 
 def own_addresses(facts: Facts) -> dict[int, str]:
-    """By IP version: the address that ssh reached, one of the same interface, or one with a default route."""
+    """Return the machine's best address per IP version.
+
+    The order of preference is: the address that ssh connected to, another on that interface, one with a default route.
+    """
     reached = _usable(facts.ssh_address)
     beside = {interface for interface, address in facts.addresses if address == reached}
     ranked = [
@@ -24,14 +27,14 @@ def own_addresses(facts: Facts) -> dict[int, str]:
 
 
 def shared_versions(machines: Sequence[Facts]) -> set[int]:
-    """The IP versions that all machines have; those whose addresses are unknown do not count."""
+    """Return the IP versions that all machines have, ignoring machines whose addresses are unknown."""
     return {4, 6}.intersection(
         *({_version(one) for _, one in facts.addresses} for facts in machines if facts.addresses)
     )
 
 
 def candidates(machines: Sequence[Facts]) -> list[str]:
-    """The first machine's addresses of the versions that all have, the better one first."""
+    """Return the first machine's addresses in the IP versions that all machines have, IPv4 first."""
     shared = shared_versions(machines)
     return [address for version, address in sorted(own_addresses(machines[0]).items()) if version in shared]
 
@@ -41,7 +44,7 @@ def _version(address: str) -> int:
 
 
 def _usable(address: str) -> str:
-    """Empty if no other machine could use it."""
+    """Return the address, or "" if it is invalid, loopback or link-local."""
     try:
         parsed = ipaddress.ip_address(address)
     except ValueError:

@@ -1,6 +1,6 @@
-"""Whether a machine can become a node, judged by its facts before anything is changed. Pure.
+"""Preflight checks: whether a machine can become a node, judged by its facts. Pure.
 
-Each function gives sentences with a cause and a remedy; an obstacle stops the command, a warning does not.
+Each function yields messages with a cause and a remedy. An obstacle stops the command; a warning does not.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _OTHER_PORTS = {
 
 
 def membership_obstacles(facts: Facts, nodes: Sequence[Node]) -> Iterator[str]:
-    """For a machine that is, or was, in a swarm. `nodes`: those of the swarm that it is to be in."""
+    """Yield the obstacles caused by a machine's current or former swarm. `nodes` are the target swarm's nodes."""
     if not facts.state and facts.has_membership:
         yield "it is a node of a swarm, but its daemon does not answer: start it there (systemctl start flota)"
     elif facts.state in ("error", "locked", "pending"):
@@ -45,7 +45,10 @@ def membership_obstacles(facts: Facts, nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def init_obstacles(machines: Sequence[Facts], nodes: Sequence[Node]) -> Iterator[str]:
-    """For --init on a manager. New machines join its swarm only if an earlier run of this command may have made it."""
+    """Check --init on a machine that is already a manager.
+
+    New machines may join its swarm only if an earlier run of this command could have created that swarm.
+    """
     named = {facts.node_id for facts in machines}
     if "" in named and (others := sorted(node.description.hostname for node in nodes if node.id not in named)):
         yield (
@@ -55,7 +58,7 @@ def init_obstacles(machines: Sequence[Facts], nodes: Sequence[Node]) -> Iterator
 
 
 def installation_obstacles(facts: Facts) -> Iterator[str]:
-    """For a machine that is to get the package."""
+    """Yield the obstacles to installing the package on the machine."""
     if facts.system not in _SYSTEMS:
         yield f"it runs {facts.system_name or 'an unknown system'}: Debian 12, Debian 13 or Ubuntu 24.04 is needed"
         return
@@ -68,7 +71,7 @@ def installation_obstacles(facts: Facts) -> Iterator[str]:
 
 
 def joining_obstacles(facts: Facts, is_manager: bool, managers: Sequence[str]) -> Iterator[str]:
-    """For a machine that is to enter a swarm with managers at these addresses."""
+    """Yield the obstacles to joining a swarm whose managers have these addresses."""
     if abs(facts.clock_offset) > _MAX_CLOCK_OFFSET:
         yield f"{_clock(facts)}, and certificates need the right time: set the wrong one (timedatectl set-ntp true)"
     if is_manager and ("tcp", MANAGER_PORT) in facts.listening:
@@ -89,7 +92,7 @@ def blocked_managers(facts: Facts, is_manager: bool, managers: Sequence[str]) ->
 
 
 def _needed_in_vain(facts: Facts, is_manager: bool, managers: Sequence[str]) -> list[str]:
-    """A worker follows the leader through any manager; a manager needs each of them."""
+    """Return the required managers that the machine cannot reach. A worker needs any one; a manager needs all."""
     missed = _unreached(facts, managers)
     return missed if is_manager or len(missed) == len(managers) else []
 
@@ -100,7 +103,7 @@ def _lacks_version(facts: Facts, manager: str) -> bool:
 
 
 def version_obstacles(facts: Facts, others: Sequence[tuple[str, Facts]]) -> Iterator[str]:
-    """For a new swarm, whose nodes need one IP version. `others`: as for name_obstacles."""
+    """Check that the machines of a new swarm share an IP version. `others` is as for `name_obstacles`."""
     for destination, other in others:
         if not shared_versions([facts, other]):
             [own], [theirs] = shared_versions([facts]), shared_versions([other])
@@ -109,7 +112,7 @@ def version_obstacles(facts: Facts, others: Sequence[tuple[str, Facts]]) -> Iter
 
 
 def warnings(facts: Facts, managers: Sequence[str]) -> Iterator[str]:
-    """What works less well on a machine that enters a swarm."""
+    """Yield the problems of a joining machine that do not prevent the join."""
     if _NOTABLE_CLOCK_OFFSET < abs(facts.clock_offset) <= _MAX_CLOCK_OFFSET:
         yield f"{_clock(facts)} (timedatectl set-ntp true)"
     for (protocol, port), effect in _OTHER_PORTS.items():
@@ -120,12 +123,12 @@ def warnings(facts: Facts, managers: Sequence[str]) -> Iterator[str]:
 
 
 def name_obstacles(facts: Facts, others: Sequence[tuple[str, Facts]], nodes: Sequence[Node]) -> Iterator[str]:
-    """A hostname must name one node. `others`: the machines before it on the command line, with their destinations."""
+    """Check that the hostname is unique. `others` has the destination and facts of each earlier machine argument."""
     rename = "give it a name of its own (hostnamectl set-hostname NAME)"
     for destination, other in others:
         if other.hostname == facts.hostname:
             yield f"its hostname {facts.hostname} is also that of {destination}: if it is another machine, {rename}"
-    # A node that is down may be this machine's former self: `swarm join` decides that, and says so.
+    # A down node may be this machine's previous identity. `swarm join` detects and reports that.
     names = {node.description.hostname for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN}
     if not facts.node_id and facts.hostname in names:
         yield f"the swarm has a node {facts.hostname} already: {rename}, or remove that node (flota node rm)"

@@ -1,4 +1,4 @@
-"""What is known of a machine before anything is changed on it: the output of facts.sh, parsed."""
+"""Facts about a machine, gathered before anything is changed on it: the parsed output of facts.sh."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from flota.v1.node_addresses import node_address
 
 @dataclass(frozen=True)
 class Facts:
-    """One machine."""
+    """The facts about one machine."""
 
     hostname: str = ""
     # ID and VERSION_ID of os-release(5): "debian 12".
@@ -23,45 +23,45 @@ class Facts:
     system_name: str = ""
     has_systemd: bool = False
     architecture: str = ""
-    # Seconds by which its clock is at least ahead of this computer's; negative: behind.
+    # The minimum number of seconds that its clock is ahead of this computer's (negative if behind).
     clock_offset: float = 0.0
     free_bytes: int | None = None
     listening: frozenset[tuple[str, int]] = frozenset()
     interfaces: frozenset[str] = frozenset()
     # The address at which ssh reached it, as the machine sees it.
     ssh_address: str = ""
-    # Interface and address, of those that other machines may reach; none if it lacks iproute2.
+    # (interface, address) pairs that other machines may be able to reach. Empty without iproute2.
     addresses: Sequence[tuple[str, str]] = ()
-    # Interface and IP version.
+    # The (interface, IP version) of each default route.
     default_routes: frozenset[tuple[str, int]] = frozenset()
     # The address ranges that it has addresses in or routes to.
     ranges: Sequence[Range] = ()
-    # The managers whose port it can connect to, as host and port.
+    # The (host, port) of each manager that the machine can connect to.
     reaches: frozenset[tuple[str, str]] = frozenset()
-    # The version of its flota package, and the digests of the package files that it keeps.
+    # The installed flota package's version, and the digests of the package files stored on the machine.
     installed: str = ""
     kept: frozenset[str] = frozenset()
-    # Its owner has told apt to leave the package alone.
+    # The package is held (`apt-mark hold`).
     is_held: bool = False
-    # The words of `flota info`; the state is empty if no daemon answers.
+    # Fields of `flota info`. `state` is empty if no daemon responds.
     state: str = ""
     error: str = ""
     node_id: str = ""
     is_manager: bool = False
-    # It has the files of a swarm's member, whether or not a daemon runs.
+    # The machine has a swarm member's state files, whether or not a daemon is running.
     has_membership: bool = False
-    # The number of its containers without a service, running or not.
+    # The number of standalone containers, running or not.
     containers: int = 0
 
 
 def host_and_port(address: str) -> tuple[str, str]:
-    """The parts of HOST:PORT, an IPv6 address without its brackets."""
+    """Split HOST:PORT, removing the brackets of an IPv6 address."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), port
 
 
 async def gather_facts(machine: Machine, managers: Sequence[str] = ()) -> Facts:
-    """`managers`: the addresses that it is to try. Raises MachineFailed."""
+    """Run facts.sh on the machine, which also probes the `managers` addresses. Raises MachineFailed."""
     before = wall_time()
     clock = await machine.run("date", "+%s")
     after = wall_time()
@@ -73,12 +73,12 @@ async def gather_facts(machine: Machine, managers: Sequence[str] = ()) -> Facts:
 
 
 def clock_offset(theirs: int, before: float, after: float) -> float:
-    """The least offset that explains whole seconds read between two readings of our clock."""
+    """Return the smallest clock offset consistent with `theirs` (whole seconds, read between `before` and `after`)."""
     return max(theirs - after, 0.0) + min(theirs + 1 - before, 0.0)
 
 
 def parse(text: str, offset: float = 0.0) -> Facts:
-    """Raises ValueError."""
+    """Parse the output of facts.sh. Raises ValueError."""
     said: dict[str, list[str]] = defaultdict(list)
     for line in text.splitlines():
         name, _, value = line.partition(" ")

@@ -1,5 +1,5 @@
-# facts.sh [HOST PORT]…: prints what `flota node add` checks, as lines of a name and a value. Changes nothing.
-# The arguments are the managers. Needs only what the smallest Debian has.
+# facts.sh [HOST PORT]…: prints the facts that `flota node add` checks, one name and value per line. Changes nothing.
+# The arguments are the managers to probe. Needs only the programs of a minimal Debian.
 say() { sed "s/^/$1 /"; }
 uname -n | say hostname
 [ ! -e /var/lib/flota/node.json ] || echo member yes

@@ -14,12 +14,12 @@ _TUNNEL_DEVICES = "fl-wg_*"
 
 
 class Host(NamedTuple):
-    """A node, or a machine that is to be one."""
+    """A node, or a machine that is being added as one."""
 
     name: str
     # Empty if unknown.
     address: str
-    # For ssh; empty if unknown.
+    # The SSH destination; empty if unknown.
     destination: str = ""
 
 
@@ -33,30 +33,30 @@ class Opening(NamedTuple):
 
 
 def tunnel(host: Host) -> Opening:
-    """WireGuard authenticates its peers, whose addresses change behind routers."""
+    """Open the tunnel port to any source: WireGuard authenticates peers, and their addresses change behind NAT."""
     return Opening(host, "udp", TUNNEL_PORT)
 
 
 def manager(host: Host, port: int) -> Opening:
-    """Mutual TLS protects it, and nodes behind NAT come from addresses that are not theirs."""
+    """Open the manager port to any source: mutual TLS protects it, and NAT changes the nodes' source addresses."""
     return Opening(host, "tcp", port)
 
 
 def between(one: Host, other: Host, protocol: str, ports: Iterable[int]) -> Iterator[Opening]:
-    """The ports at both ends."""
+    """Open the ports on each of the two hosts to the other."""
     for port in ports:
         yield Opening(one, protocol, port, other.address)
         yield Opening(other, protocol, port, one.address)
 
 
 def all_between(one: Host, other: Host, vxlan_port: int) -> Iterator[Opening]:
-    """What two nodes of one private network need."""
+    """Yield all openings that two nodes in the same private network need."""
     yield from between(one, other, "udp", (vxlan_port, *ENCRYPTED_PORTS))
     yield from between(one, other, "tcp", (IMAGE_PORT, *VOLUME_PORTS))
 
 
 def instructions(host: Host, openings: Collection[Opening], firewalls: Sequence[str] | None) -> Iterator[str]:
-    """Lines for the user. `firewalls`: the output of firewalls.sh there, or None if the machine could not be asked."""
+    """Yield the instructions for opening a host's ports. `firewalls` is its firewalls.sh output, or None if unknown."""
     rules = _rules(one for one in openings if one.host == host)
     yield f"On {host.name}{f' ({host.destination})' if host.destination else ''}, allow:"
     for rule in rules:
@@ -75,7 +75,7 @@ class _Rule(NamedTuple):
     sources: tuple[str, ...]
 
     def spans(self, dash: str) -> list[str]:
-        """Consecutive ports as one range."""
+        """Return the ports as text, with consecutive ports merged into ranges."""
         runs = [[*run] for _, run in itertools.groupby(self.ports, lambda port: port - self.ports.index(port))]
         return [f"{run[0]}{dash}{run[-1]}" if run[1:] else str(run[0]) for run in runs]
 
@@ -84,7 +84,7 @@ class _Rule(NamedTuple):
 
 
 def _rules(openings: Iterable[Opening]) -> list[_Rule]:
-    """One for the ports of a protocol that have the same sources."""
+    """Group the openings into one rule per protocol and set of sources."""
     sources: dict[tuple[str, int], set[str]] = {}
     for one in openings:
         sources.setdefault((one.protocol, one.port), set()).add(one.source)
@@ -112,7 +112,7 @@ def _commands(firewall: str, rules: Sequence[_Rule]) -> Iterator[str]:
         elif kind in ("iptables", "ip6tables") and (not source or is_six == (kind == "ip6tables")):
             sender = f"-s {source} " if source else ""
             yield f"{kind} -I INPUT {sender}-p {protocol} -m multiport --dports {rule.listed(':', ',')} -j ACCEPT"
-    # In the other firewalls flota admits its tunnels itself.
+    # For the other firewalls, flota adds the rule for its tunnel interfaces itself.
     if kind == "nft" and any(TUNNEL_PORT in rule.ports for rule in rules):
         yield _nft(place, f'iifname "{_TUNNEL_DEVICES}"')
     if kind == "firewalld":

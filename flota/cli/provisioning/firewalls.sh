@@ -1,4 +1,4 @@
-# firewalls.sh: prints a line for each firewall that may keep other machines out. Changes nothing.
+# firewalls.sh: prints a line for each firewall that may block other machines. Changes nothing.
 if ufw status 2>/dev/null | grep -q '^Status: active'; then
   echo ufw
 else

@@ -1,6 +1,6 @@
-"""The end of `flota node add`: nodes send each other packets as for `flota network doctor`, and try each other's ports.
+"""The last step of `flota node add`: nodes probe each other and their ports, as for `flota network doctor`.
 
-A port that is closed fails the command, with the firewall rules that open it. So does a test that did not take place.
+A closed port fails the command, which prints the firewall rules to open it. A test that could not run fails it too.
 """
 
 from __future__ import annotations
@@ -58,18 +58,18 @@ class Outsider(NamedTuple):
 
 
 def _host_of(node: Node) -> Host:
-    """A node reports its own address, which goes into commands that the user runs as root."""
+    """Return the node as a Host. Its self-reported address is validated, because the user runs it in root commands."""
     destination = node.spec.annotations.labels.get(DESTINATION_LABEL, "")
     return Host(node_name(node), node_address(data_path_of(node)), destination)
 
 
 def _vxlan_port_of(cluster: Cluster) -> int:
-    """The UDP port of the swarm's networks."""
+    """Return the swarm's VXLAN port."""
     return cluster.data_path_port or _DEFAULT_VXLAN_PORT
 
 
 def _is_public(node: Node) -> bool:
-    """Encrypted networks between such nodes do not take their tunnel."""
+    """Whether the node has a public address. Encrypted networks between such nodes bypass the node tunnel."""
     return not (is_inside(node) or is_hidden(node) or is_translated(node))
 
 
@@ -79,7 +79,10 @@ async def _swarm(session: Session) -> tuple[Cluster, Sequence[Node]]:
 
 
 async def check_network(session: Session, added: Collection[str]) -> tuple[list[str], set[Opening]]:
-    """What fails between the nodes with these ids and all others, and the ports to open. Raises ClientError."""
+    """Test the network between the `added` nodes and all others. Return the failures and the ports to open.
+
+    Raises ClientError.
+    """
 
     async def ask() -> list[NetworkReport]:
         return [one async for one in session.checks.CheckNetworks(CheckNetworksRequest(added_node_ids=added))]
@@ -119,7 +122,10 @@ async def check_network(session: Session, added: Collection[str]) -> tuple[list[
 
 
 def _untested(reports: Sequence[NetworkReport], added: Collection[str], names: Names) -> Iterator[Finding]:
-    """Added nodes that sent no packets because they, or all others, were late. An earlier release is only a warning."""
+    """Fail the added nodes that sent no probes because they, or all others, timed out.
+
+    A node that sent none because of an earlier release gets only a warning, elsewhere.
+    """
     late = ", ".join(sorted(names.node(one.node_id) for one in reports if one.was_late))
     for report in reports:
         if late and report.node_id in added and not report.trials and not report.error:
@@ -128,7 +134,7 @@ def _untested(reports: Sequence[NetworkReport], added: Collection[str], names: N
 
 
 def _concerning(report: NetworkReport, added: Collection[str]) -> NetworkReport:
-    """Without what is between two nodes that the swarm had before."""
+    """Return the report without the results between two nodes that were already in the swarm."""
     if report.node_id in added:
         return report
     return NetworkReport(
@@ -142,7 +148,7 @@ def _concerning(report: NetworkReport, added: Collection[str]) -> NetworkReport:
 
 
 def closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vxlan_port: int) -> Iterator[Opening]:
-    """The ports to open. Only VXLAN is always sent from the advertised address: the rest may come from another one."""
+    """Yield the ports to open, also for the observed source address: only VXLAN always uses the advertised one."""
     hosts = {node_id: _host_of(node) for node_id, node in nodes.items()}
     sources = {
         (hosts[report.node_id].address, hosts[way.node_id]): node_address(way.source)
@@ -158,7 +164,7 @@ def closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vx
 
 
 def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vxlan_port: int) -> Iterator[Opening]:
-    """A trial's packet goes there and back, so its loss does not tell which end has the port closed."""
+    """Yield the ports that seem closed. A lost probe is a round trip, so it implicates both ends."""
     passed = {(one.node_id, trial.node_id, trial.encrypted) for one in reports for trial in one.trials if trial.passes}
     hosts = {node_id: _host_of(node) for node_id, node in nodes.items()}
     for report in (one for one in reports if one.node_id in nodes):
@@ -170,7 +176,7 @@ def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], v
             if trial.passes or trial.error or (there, here, trial.encrypted) in passed or there not in nodes:
                 continue
             if there in direct or (trial.encrypted and _is_public(nodes[here]) and _is_public(nodes[there])):
-                # WireGuard may pass a closed port for as long as both ends send.
+                # Also open the WireGuard ports: WireGuard can pass a closed port while both ends keep sending.
                 ports = ENCRYPTED_PORTS if trial.encrypted else (vxlan_port, *ENCRYPTED_PORTS)
                 yield from firewall_rules.between(hosts[here], hosts[there], "udp", ports)
             elif there in tunnelled and not trial.encrypted:
@@ -178,7 +184,7 @@ def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], v
         for way in (one for one in report.ways if one.node_id in direct):
             yield from (Opening(hosts[way.node_id], "udp", port, hosts[here].address) for port in way.rejected_ports)
         for port in report.ports:
-            # A leader of an earlier release has published ports tried instead.
+            # Skip published ports, which a leader of an earlier release probes instead of the nodes' own.
             if port.service or port.answer != CheckedPort.ANSWER_NONE or port.node_id not in nodes:
                 continue
             if port.port != IMAGE_PORT and port.port not in VOLUME_PORTS:
@@ -189,7 +195,7 @@ def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], v
 
 
 async def needed_ports(session: Session, outsiders: Sequence[Outsider]) -> set[Opening]:
-    """All ports that these machines and the nodes need of each other: none can be tested before they have joined."""
+    """Return all ports needed between the outsiders and the nodes. None can be tested until the outsiders join."""
     if not outsiders:
         return set()
     cluster, nodes = await _swarm(session)
@@ -218,11 +224,11 @@ async def needed_ports(session: Session, outsiders: Sequence[Outsider]) -> set[O
 
 
 async def rules_for(closed: Collection[Opening], machines: Sequence[Machine]) -> str:
-    """The message for closed ports. To find their firewalls it also logs in to nodes that the command does not name."""
+    """Return the message about closed ports. To detect firewalls, this also logs in to nodes that were not named."""
     hosts = sorted({one.host for one in closed})
     firewalls = await _firewalls([one for one in machines if any(one.destination == it.destination for it in hosts)])
     others = {host.destination for host in hosts} - {"", *(machine.destination for machine in machines)}
-    # Anybody may have changed the label.
+    # The destinations come from a label that anyone may have changed, so they may be invalid.
     with suppress(InvalidInput):
         async with connected(sorted(others)[:_MAX_LOGINS], may_ask=False) as (opened, _):
             firewalls |= await _firewalls(opened)

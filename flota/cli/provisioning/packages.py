@@ -15,12 +15,12 @@ from flota.cli.upgrade.packages import NoSwarmPackage, PackageFile, own_package,
 from flota.client.session import Session
 from flota.v1.objects_pb2 import Node
 
-# By architecture.
+# The package, or the failure to get it, by architecture.
 _Found = dict[str, PackageFile | CommandFailed]
 
 
 class Packages:
-    """Each architecture's is fetched or made once, into `folder`."""
+    """Provides the package for each machine. Each architecture's package is fetched or built once, into `folder`."""
 
     def __init__(
         self, files: Mapping[str, PackageFile], session: Session | None, nodes: Sequence[Node], folder: Path
@@ -30,7 +30,9 @@ class Packages:
         self._own: _Found = {}
 
     async def for_machine(self, facts: Facts) -> PackageFile | None:
-        """None: the flota that runs there will do. Raises CommandFailed, with the obstacles one a line."""
+        """Return the package to install, or None to keep the running flota. Raises CommandFailed, one obstacle per
+        line.
+        """
         may_stay = bool(facts.state) and not self._files
         try:
             if obstacles := list(checks.installation_obstacles(facts)):
@@ -59,7 +61,7 @@ class Packages:
                         f"{error}, and this command makes packages of flota {own}: use a command of the swarm's "
                         "release, upgrade the swarm first (flota upgrade), or give --package FILE"
                     ) from None
-        # A flota that pip or uv installed was chosen by the machine's owner, and so was a newer package.
+        # Keep a flota that pip or uv installed, or a newer package: the machine's owner chose it.
         if facts.state and not running_version() and not (facts.installed and is_newer(own, facts.installed)):
             return None
         return await _once(self._own, architecture, partial(own_package, folder=self._folder))

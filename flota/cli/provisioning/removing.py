@@ -1,6 +1,6 @@
-"""Takes a machine out of the swarm and flota off the machine: drain, leave, purge, remove the node.
+"""Removes a machine from the swarm and uninstalls flota: drain, leave, purge, remove the node.
 
-The node is removed last, so the command can be run again after any failure. Volumes are never deleted.
+The node is removed last, so the command can be repeated after any failure. Volumes are never deleted.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
-# Seconds: for tasks to stop, for apt, and for a new leader to hear of a node.
+# Seconds to wait for tasks to stop, for apt, and for a new leader to learn a node's state; then the poll interval.
 _LEAVE_TIMEOUT, _PURGE_TIMEOUT, _UNKNOWN_TIMEOUT, _POLL = 3600.0, 900.0, 15.0, 0.5
 _UNCHANGED = "nothing was changed"
 
 
 async def uninstall(host: Session, wanted: str, destination: str, force: bool) -> None:
-    """`destination`: empty for the one that the node was added with. Raises ClientError, AioRpcError."""
+    """Uninstall a node. An empty `destination` means the one it was added with. Raises ClientError, AioRpcError."""
     await require_admin(host, "node rm")
     node = await _known_node(host, wanted)
     name, address = name_of(node), node.status.address
@@ -61,7 +61,7 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
                 _refuse(name, homes, undo if facts.node_id else _UNCHANGED)
             if facts.node_id:
                 click.echo(f"{name}: leaving the swarm")
-                # A manager must be demoted in any case, or it would count for the quorum.
+                # Never force a manager to leave: without a demotion it would still count towards the quorum.
                 forced = ["--force"] if force and not is_manager(node) else []
                 await machines[0].run("flota", "swarm", "leave", *forced, limit=_LEAVE_TIMEOUT)
             click.echo(f"{name}: removing flota")
@@ -76,7 +76,7 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
 
 
 async def _known_node(session: Session, wanted: str) -> Node:
-    """After an election a healthy node is Unknown for a moment, which is no reason for --force."""
+    """Look up the node, waiting while its state is Unknown, as a healthy node's briefly is after an election."""
     deadline = asyncio.get_running_loop().time() + _UNKNOWN_TIMEOUT
     while True:
         node = await lookup.node(session, wanted)
@@ -86,7 +86,7 @@ async def _known_node(session: Session, wanted: str) -> Node:
 
 
 async def _check_managers(session: Session, node: Node) -> None:
-    """Before the drain, what would make `swarm leave` refuse after it."""
+    """Fail before the drain if `swarm leave` would refuse this manager after it."""
     if is_manager(node):
         nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
         others = [other for other in nodes if is_manager(other) and other.id != node.id]
@@ -97,7 +97,7 @@ async def _check_managers(session: Session, node: Node) -> None:
 
 
 async def _through_another(session: Session, node: Node, stack: AsyncExitStack) -> tuple[Session, str]:
-    """A session that outlasts the node, and the context's destination for the node if it had to be avoided."""
+    """Return a session that does not go through `node`, and the node's SSH destination if the session had to change."""
     if (await session.info()).node_id != node.id:
         return session, ""
     used = session.tunnel.machine if session.tunnel is not None else ""
@@ -108,7 +108,7 @@ async def _through_another(session: Session, node: Node, stack: AsyncExitStack) 
 
 
 def _check_identity(node: Node, facts: Facts) -> None:
-    """The destination may lead to another machine by now."""
+    """Check that the SSH destination still leads to this node, and that a package installed its flota."""
     if facts.has_membership and not facts.node_id:
         raise MachineFailed("its daemon does not say which node it is: see flota info there")
     if facts.node_id != node.id and (facts.node_id or facts.hostname != node.description.hostname or not absent(node)):
@@ -142,8 +142,8 @@ async def _drain(session: Session, node: Node) -> None:
 
 
 async def _remove(session: Session, node: Node) -> None:
-    # It has left; the managers may not have missed it yet.
+    # The node has left, but the managers may not have marked it down yet.
     request = RemoveNodeRequest(node_id=node.id, force=True)
-    # The answer to an earlier attempt may have been lost.
+    # An earlier attempt may have succeeded although its response was lost.
     with suppress(Missing):
         await until_answered(session, lambda: session.control.RemoveNode(request))

@@ -1,4 +1,4 @@
-"""The user's role is checked before a machine is touched: over SSH they are root there, whatever the swarm allows."""
+"""Checks the user's role before a machine is changed: over SSH the user is root there, regardless of that role."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from flota.v1.users_pb2 import GetCallerRequest, UserRole
 
 
 async def require_admin(session: Session, command: str) -> None:
-    """Raises Forbidden, AioRpcError."""
+    """Raise Forbidden unless the user is an admin. Also raises AioRpcError."""
     if session.remote:
         user = (await session.users.GetCaller(GetCallerRequest())).user
         if user.role != UserRole.USER_ROLE_ADMIN:

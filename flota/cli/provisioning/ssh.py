@@ -25,12 +25,12 @@ from flota.client.ssh import ssh_command
 _SSH_FAILED = 255
 _TIMEOUT = 120.0
 _OPTIONS = (
-    # The shared connection ends by itself if this command is killed. A machine that installs may answer slowly.
+    # The shared connection expires if this command is killed. A machine may respond slowly during an installation.
     "ControlMaster=auto", "ControlPersist=600", "ConnectTimeout=20", "ServerAliveInterval=20",
     # A user may have configured these for interactive sessions.
     "ClearAllForwardings=yes", "ForwardAgent=no",
 )  # fmt: skip
-# A login script may print anything before a command's output.
+# Marks the start of a command's output, because a login script may print anything before it.
 _MARK = "flota-output-begins"
 
 
@@ -39,18 +39,18 @@ class MachineFailed(Exception):
 
 
 class _NeedsAnswer(MachineFailed):
-    """It may succeed if ssh or sudo can ask the user."""
+    """A failure that may be resolved if ssh or sudo can prompt the user."""
 
 
 def destination_of(text: str) -> str:
-    """[USER@]HOST[:PORT], from that with or without ssh://. Raises InvalidInput."""
+    """Validate [ssh://][USER@]HOST[:PORT] and return it without the scheme. Raises InvalidInput."""
     destination = text.removeprefix(SSH)
     parts_of(destination)
     return destination
 
 
 class Machine:
-    """One machine. `open` it before anything else."""
+    """An SSH connection to one machine. Call `open` first."""
 
     def __init__(self, destination: str, control_path: Path) -> None:
         self.destination = destination
@@ -63,7 +63,7 @@ class Machine:
 
     @property
     def needs_password(self) -> bool:
-        """Whether sudo asks for one."""
+        """Whether sudo requires a password."""
         return bool(self._password)
 
     def warn(self, text: str) -> None:
@@ -73,9 +73,10 @@ class Machine:
             warn(f"{self.destination}: {text}")
 
     async def open(self, interactive: bool, is_context: bool = False) -> None:
-        """Connect, and find the way to root. Raises MachineFailed.
+        """Connect, and determine how to run commands as root. Raises MachineFailed.
 
-        `interactive`: ssh and sudo may ask the user. `is_context`: later commands log in there, and cannot answer sudo.
+        `interactive`: ssh and sudo may prompt the user. `is_context`: later commands will log in to this machine, and
+        cannot answer a sudo prompt.
         """
         who = ("sh", "-c", f'echo {_MARK}; id -u; echo "$SSH_CONNECTION"')
         user, _, connection = (await self._call(who, b"", 600.0, interactive)).partition("\n")
@@ -93,22 +94,22 @@ class Machine:
             if "password" not in str(error) or not interactive:
                 kind = _NeedsAnswer if "password" in str(error) else MachineFailed
                 raise kind(f"the user is not root, and sudo does not work without asking: {error}") from None
-            # Nothing else runs meanwhile, and Ctrl-C must reach the prompt.
+            # Blocking is fine: nothing else runs meanwhile, and Ctrl-C must reach the prompt.
             self._password = getpass.getpass(f"{self.destination}: password for sudo: ").encode() + b"\n"
             self._sudo = ("sudo", "-k", "-S", "-p", "", "--")
             await self.run("true")
 
     async def run(self, *argv: str, given: bytes = b"", limit: float = _TIMEOUT) -> str:
         """Run a command as root, with `given` as its input; returns its output. Raises MachineFailed."""
-        # Root there may have a context of its own.
+        # Force the local daemon: the machine's root user may have selected another context.
         wrapper = f'export FLOTA_HOST={DEFAULT_HOST}; echo {_MARK}; exec "$@"'
         command = ("env", "LC_ALL=C", *self._sudo, "sh", "-c", wrapper, "sh", *argv)
         return await self._call(command, self._password + given, limit, interactive=False)
 
     async def script(self, name: str, *arguments: str, limit: float = _TIMEOUT) -> str:
-        """The same for a script of this package."""
+        """Run one of this package's shell scripts as root, and return its output."""
         text = (files(__package__) / name).read_bytes()
-        # In braces the shell reads all of it first: a broken connection runs no half of it.
+        # The braces make the shell read the whole script first, so a broken connection cannot run part of it.
         return await self.run("sh", "-s", "--", *arguments, given=b"{\n%s\n} </dev/null\n" % text, limit=limit)
 
     async def _call(self, argv: Sequence[str], given: bytes, limit: float, interactive: bool) -> str:
@@ -152,7 +153,7 @@ class Machine:
         user, host, port = parts_of(self.destination)
         host = host.strip("[]")
         if "IDENTIFICATION HAS CHANGED" in errors:
-            # Only ssh knows the file, and the name behind an alias.
+            # Prefer ssh's own hint: only ssh knows the known_hosts file and the host behind an alias.
             told = re.search(r"^ *(ssh-keygen .*-R .*?)\r?$", errors, re.MULTILINE)
             remove = told[1] if told else shlex.join(["ssh-keygen", "-R", f"[{host}]:{port}" if port else host])
             return MachineFailed(f"its host key has changed: if the machine was installed anew, run {remove}")
@@ -173,10 +174,10 @@ class Machine:
 async def connected(
     destinations: Sequence[str], may_ask: bool = True, context: str = ""
 ) -> AsyncIterator[tuple[list[Machine], list[str]]]:
-    """The machines that could be opened, and a line for each other one.
+    """Yield the machines that could be connected to, and an error line for each of the others.
 
-    All are tried at once without questions; at a terminal, those that need an answer follow one after the other,
-    unless another has failed for good. `context`: the destination at which later commands log in.
+    All are first tried in parallel without prompts. On a terminal, those that need a prompt are then retried one at a
+    time, unless another machine has failed permanently. `context` is the destination that later commands log in to.
     """
     # A socket's path has at most 104 bytes, and a Mac's TMPDIR takes half of that.
     with tempfile.TemporaryDirectory(prefix="flota-", dir="/tmp") as folder:

@@ -1,4 +1,4 @@
-"""Where machines' SSH destinations are remembered: managers in the user's context, every node in a label."""
+"""Records the machines' SSH destinations: those of managers in the user's context, and every node's in a label."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ DESTINATION_LABEL = "flota.ssh"
 
 
 def address(destination: str) -> str:
-    """As -H takes it."""
+    """Return the destination as a value for -H."""
     return f"{SSH}{destination}"
 
 
 def name_for(given: str, hostname: str, destinations: Sequence[str], is_begun: bool) -> str:
-    """The name of the context for --init; that of an earlier run may be taken again. Raises InvalidInput, Conflict.
+    """Return the context name for --init. An earlier run's context may be reused. Raises InvalidInput, Conflict.
 
-    `is_begun`: the first machine is a manager already. Otherwise further machines of the context may be another swarm.
+    `is_begun`: the first machine is already a manager. If it is not, a context with further machines may belong to
+    another swarm and is not reused.
     """
     name = given or re.sub(r"[^a-zA-Z0-9_.+-]", "-", hostname)[:63]
     contexts.check_name(name)
@@ -38,7 +39,7 @@ def name_for(given: str, hostname: str, destinations: Sequence[str], is_begun: b
 
 
 def begin(name: str, destination: str, swarm: str) -> None:
-    """Make the context if it is new, or was that of another swarm, and use it."""
+    """Create the context, replacing one that belonged to another swarm, and make it current."""
     former = contexts.load(name) if name in contexts.names() else None
     if former is None or former.swarm not in ("", swarm):
         contexts.save(contexts.Context(name, (address(destination),), swarm=swarm))
@@ -51,18 +52,18 @@ def begin(name: str, destination: str, swarm: str) -> None:
 
 
 def name_in_use(session: Session) -> str:
-    """The context that the session comes from; empty if from none."""
+    """Return the name of the session's context, or "" if it has none."""
     return session.target.context.name if session.target.context is not None else ""
 
 
 def add_manager(name: str, destination: str) -> None:
-    """Add a manager to a context over SSH."""
+    """Add a manager to an SSH context."""
     if name in contexts.names() and (machines := _machines(context := contexts.load(name))):
         _store(context, [*machines, destination])
 
 
 def remove_manager(name: str, destination: str) -> None:
-    """Take a machine out of a context over SSH, unless it is the last."""
+    """Remove a machine from an SSH context, unless it is the last one."""
     if name in contexts.names():
         context = contexts.load(name)
         if machines := [machine for machine in _machines(context) if machine != destination]:

@@ -1,4 +1,4 @@
-# uninstall.sh: removes flota's package and state from a machine that is in no swarm. Prints the volumes, which stay.
+# uninstall.sh: removes flota's package and state from a machine that is in no swarm. Prints the kept volumes.
 set -u
 fail() { echo "$*" >&2; exit 1; }
 state=/var/lib/flota
@@ -10,7 +10,7 @@ if dpkg-query --show flota >/dev/null 2>&1; then
 fi
 grep -q " /run/flota[ /]" /proc/self/mounts || rm -rf --one-file-system /run/flota
 [ -d "$state" ] || exit 0
-# rm would go into a mount, and delete somebody else's files.
+# Refuse if anything is mounted below the state directory: rm would descend into it and delete unrelated files.
 mounted=$(grep -o " $(realpath "$state")/[^ ]*" /proc/self/mounts | grep -v "^ $(realpath "$state")/volumes\(/\|$\)" | head -n 1)
 [ -z "$mounted" ] || fail "flota is removed, but its files stay, as$mounted is mounted: unmount it, and run this again"
 find "$state/" -mindepth 1 -maxdepth 1 ! -name volumes -exec rm -rf --one-file-system {} + || exit

@@ -1,6 +1,6 @@
-"""What the swarm would lose with a node that is uninstalled. Changes nothing.
+"""Finds the services, images and volumes that uninstalling a node would lose. Changes nothing.
 
-Each function gives sentences with a cause and a remedy, and raises AioRpcError.
+Each function returns messages with a cause and a remedy, and raises AioRpcError.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from flota.v1.volume_copies_pb2 import ListHomesRequest
 
 
 async def before_drain(session: Session, node: Node) -> list[str]:
-    """Services that no other node may run, and services' images that no other node has."""
+    """Report services that no other node may run, and service images that no other node has."""
     services = (await session.control.ListServices(ListServicesRequest())).services
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
     others = [one for one in nodes if one.id != node.id and one.status.state == NodeState.NODE_STATE_READY]
@@ -32,7 +32,7 @@ async def before_drain(session: Session, node: Node) -> list[str]:
 
 
 async def after_drain(session: Session, node: Node) -> list[str]:
-    """Volumes whose home the node still is."""
+    """Report the volumes that have not moved off the node."""
     homes = (await session.volume_copies.ListHomes(ListHomesRequest())).homes
     names = sorted(home.name for home in homes if home.node_id == node.id)
     return [f"volume {', '.join(names)} has not moved: flota volume move or rm"] if names else []
@@ -52,7 +52,10 @@ async def _pinned_services(
 
 
 async def _only_images(session: Session, node: Node, services: Sequence[Service], others: Sequence[Node]) -> list[str]:
-    """The leader's second copy of an image takes time: after the removal of one holder it may not be there yet."""
+    """Return the service images that only this node has.
+
+    The leader copies each image to a second node, but that copy may lag behind the removal of another node.
+    """
     used = {name for one in services for spec in (one.spec, one.previous_spec) for name in images_of(spec.task) if name}
     if not used or node.status.state != NodeState.NODE_STATE_READY:
         return []
@@ -60,10 +63,10 @@ async def _only_images(session: Session, node: Node, services: Sequence[Service]
         image.id: name.partition("@")[0]
         for image in await _images(session, node)
         for name in used
-        # Services call an image that no registry has by its id, or by a tag.
+        # Services refer to an image that is in no registry by its ID or by a tag.
         if name.endswith(image.id) or (name in image.references and not image.digests)
     }
-    # Managers first: they get the copies.
+    # Ask managers first: they receive the copies.
     for other in reversed(in_order(others)):
         for image in await _images(session, other) if alone else ():
             alone.pop(image.id, None)

@@ -1,1 +1,1 @@
-"""The parts of `flota recover`: it reads the target, makes the plan, and takes the managers through its steps."""
+"""The implementation of `flota recover`: reads the target, makes a plan, and has the managers execute its steps."""

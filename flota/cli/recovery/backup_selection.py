@@ -33,7 +33,7 @@ class Catalog:
     errors: dict[str, str] = field(default_factory=dict)
 
     def add(self, target: str, volume: str, snapshots: Sequence[BackupSnapshot], cluster_id: str) -> None:
-        """Backups of other swarms are ignored."""
+        """Add a volume's backups, ignoring those of other swarms."""
         own = [Found(target, one) for one in snapshots if one.cluster_id == cluster_id]
         if found := [*self.backups.get(volume, []), *own]:
             targets = {one.snapshot.id: one.target for one in found}
@@ -46,20 +46,20 @@ class Catalog:
 
 
 def full_name(volume: LostVolume, recovery: Recovery) -> str:
-    """NAME, or NAME@NODE if each node had its own."""
+    """Return the volume's name: NAME, or NAME@NODE for a per-node volume."""
     hostname = next((one.hostname for one in recovery.nodes if one.id == volume.lost_node_id), "")
     return f"{volume.volume.name}@{hostname}" if volume.per_node and hostname else volume.volume.name
 
 
 def unrestored_storage(volume: LostVolume) -> str:
-    """What a volume with driver options starts with if it is not restored: flota neither reads nor empties a device."""
+    """Describe the initial content of an unrestored volume with a device, which flota neither reads nor empties."""
     device = volume.volume.options.get("device")
     is_unrestored = volume.source in (LostVolume.SOURCE_EMPTY, LostVolume.SOURCE_EXISTING)
     return f"starts with the files at {device}, if there are any" if device and is_unrestored else ""
 
 
 def named(name: str, recovery: Recovery) -> list[int]:
-    """The indices of the volumes that a name of `--volume` stands for."""
+    """Return the indices of the volumes that a `--volume` name matches."""
     return [index for index, one in enumerate(recovery.volumes) if name in (one.volume.name, full_name(one, recovery))]
 
 
@@ -93,7 +93,7 @@ def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Seq
         else:
             _choose_newest(volume, found, catalog)
             automatic.append(volume)
-    # Repeated, because a volume that loses its source leaves the rest of its set incomplete.
+    # Repeat, because refusing one volume's backup leaves the rest of its backup set incomplete.
     while apart := [(one, other) for one in automatic if (other := _other_set(one, recovery, catalog))]:
         for volume, other in apart:
             _refuse(volume, f"its newest backup was taken with {other}, which is not restored from the same set")
@@ -106,14 +106,14 @@ def _candidates(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> lis
 
 
 def _offered(name: str, volume: LostVolume, own: list[Found], catalog: Catalog) -> tuple[LostVolume, list[Found]]:
-    """NAME@NODE may choose any node's backup, because its node may have had another hostname."""
+    """Return the backups that `name` may choose from. NAME@NODE gets all: the node may have had another hostname."""
     return volume, own if name == volume.volume.name else catalog.backups.get(volume.volume.name, [])
 
 
 def _newer_of_unknown_node(
     volume: LostVolume, own: list[Found], recovery: Recovery, catalog: Catalog
 ) -> BackupSnapshot | None:
-    """A backup that is newer than all of the volume's node, from a hostname that the swarm's backup does not have.
+    """Return a backup from a hostname unknown to the swarm's backup, if it is newer than all of the volume's node.
 
     If an earlier recovery gave the node another hostname, its newest data may be stored under either one.
     """
@@ -126,9 +126,9 @@ def _newer_of_unknown_node(
 
 
 def _apply(word: str, volume: LostVolume, found: list[Found], is_one_of_several: bool) -> bool:
-    """Whether the word of `--volume` applies to the volume."""
+    """Apply a `--volume` choice to the volume. Return whether it matched."""
     if word in _SOURCES:
-        # Only NAME@NODE gives up the backup of one of several nodes.
+        # For a per-node volume, discarding a backup requires the explicit NAME@NODE form.
         if is_one_of_several and (volume.done or (found and word == "empty")):
             return False
         volume.source, volume.problem, volume.target, volume.snapshot_id = _SOURCES[word], "", "", ""
@@ -169,13 +169,13 @@ def _choose_newest(volume: LostVolume, found: list[Found], catalog: Catalog) -> 
 
 
 def _is_complete(snapshot: BackupSnapshot, catalog: Catalog) -> bool:
-    """A node that is lost during a backup may have written only a part of its set."""
+    """Whether all volumes of the snapshot's set were backed up. A node may have been lost in the middle."""
     others = (catalog.backups.get(name, []) for name in snapshot.other_volumes)
     return all(any(one.snapshot.set_id == snapshot.set_id for one in found) for found in others)
 
 
 def _other_set(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> str:
-    """The name of a volume of the same set and service that comes from elsewhere."""
+    """Return the name of a mounted volume of the same backup set that is not restored from that set, or ""."""
     if (snapshot := catalog.chosen(volume)) is None:
         return ""
     for other in recovery.volumes:

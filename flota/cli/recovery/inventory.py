@@ -82,7 +82,7 @@ class State:
         return found[0].name
 
     def lost_nodes(self) -> list[LostNode]:
-        """All nodes, by hostname."""
+        """Return all nodes, sorted by hostname."""
         nodes = sorted(self.nodes.values(), key=node_name)
         return [
             LostNode(
@@ -96,9 +96,9 @@ class State:
 
 
 def lost_volumes(state: State, backed_up: Mapping[str, bool]) -> list[LostVolume]:
-    """The volumes that had data, by name. Shares and caches have their source set.
+    """Return the volumes that had data, sorted by name. Network shares and caches already have their source set.
 
-    `backed_up` has the volumes with backups, and whether the newest one is newer than the swarm's.
+    `backed_up` maps each volume with backups to whether its newest backup is newer than the swarm's.
     """
     uses = _uses(state)
     holders: dict[str, dict[str, Volume]] = defaultdict(dict)

@@ -42,7 +42,7 @@ _SOURCES = {
 
 @dataclass
 class Plan:
-    """A recovery that has not begun. `file` is the swarm's backup."""
+    """A recovery that has not started yet. `file` is the content of the swarm's backup."""
 
     recovery: Recovery
     backup: BackupSnapshot
@@ -61,7 +61,7 @@ async def make_plan(
     unlock_key_file: TextIO | None,
     asked: Mapping[str, Sequence[str]],
 ) -> Plan:
-    """Raises ResticError, FlotaError (the file), CommandFailed."""
+    """Fetch the swarm's backup and plan its recovery. Raises ResticError, FlotaError (invalid file), CommandFailed."""
     if not contents.swarm:
         raise CommandFailed(f"{access.url} has no backup of a swarm: `flota backup contents` lists what it holds")
     if not backup_id and len(swarms := {one.cluster_id: one for one in contents.swarm}) > 1:
@@ -89,7 +89,7 @@ async def make_plan(
 
 
 async def _catalog(state: State, own_target: str, contents: Contents) -> Catalog:
-    """Also reads the swarm's other targets, with the secrets in its backup."""
+    """Collect the volume backups of all the swarm's targets, using the secrets in the swarm's backup."""
     catalog = Catalog()
     for target in state.targets:
         expected = {one.volume for one in state.statuses if one.target == target.name} - {""}
@@ -115,7 +115,7 @@ def _gaps(state: State, recovery: Recovery, catalog: Catalog) -> Iterator[str]:
 
 
 async def signs_of_life(access: BackupRepository, contents: Contents, cluster_id: str) -> str:
-    """Why the old swarm seems to be still writing to the target; empty if nothing suggests it."""
+    """Return the evidence that the old swarm is still writing to the target, or "" if there is none."""
     if await is_in_use(access, contents.volumes):
         return "a backup is being written to the target now"
     own = (one for one in contents.snapshots() if one.cluster_id == cluster_id)
@@ -126,7 +126,7 @@ async def signs_of_life(access: BackupRepository, contents: Contents, cluster_id
 
 
 def obstacles(plan: Plan, mapping: Mapping[str, str], own: NodeDescription) -> Iterator[str]:
-    """What will keep services from starting if only this machine and the nodes in `mapping` are there."""
+    """Yield the reasons why services would not start with only this machine and the nodes in `mapping`."""
     recovery, nodes = plan.recovery, [Node(description=own, role=NodeRole.NODE_ROLE_MANAGER)]
     for id, hostname in mapping.items():
         # Constraints that name the lost node are changed to name its replacement.
@@ -146,7 +146,7 @@ def obstacles(plan: Plan, mapping: Mapping[str, str], own: NodeDescription) -> I
 
 
 def _outdated_files(state: State, mapping: Mapping[str, str]) -> Iterator[str]:
-    """A stack's next deploy, which git sync may begin at once, brings back the hostnames in its Compose file."""
+    """Warn of Compose files that name a lost hostname. A deploy, which git sync may start at once, restores it."""
     renamed = {node_name(state.nodes[id]).lower(): new for id, new in mapping.items()}
     for service in state.services.values():
         if not (stack := service.spec.annotations.labels.get(STACK)):
@@ -161,7 +161,7 @@ def _outdated_files(state: State, mapping: Mapping[str, str]) -> Iterator[str]:
 
 
 def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:
-    """`mapping` has the hostnames of the replacements, by the ids of lost nodes."""
+    """Print the plan. `mapping` maps the IDs of lost nodes to the hostnames of their replacements."""
     recovery, state = plan.recovery, plan.state
     kind = "drill" if recovery.drill else "recovery"
     click.echo(f"Plan for the {kind} of swarm {state.cluster.id} from backup {described(plan.backup)}:\n")

@@ -1,4 +1,4 @@
-"""Runs a recovery from its plan to its verdict, or continues one that was interrupted."""
+"""Runs a recovery from the plan to the final result, or resumes an interrupted one."""
 
 import io
 import time
@@ -32,7 +32,7 @@ _DRILL = (
 
 @dataclass(frozen=True)
 class Request:
-    """The command line."""
+    """The options of `flota recover`."""
 
     access: BackupRepository
     options: RestoreRequest.Options
@@ -48,7 +48,7 @@ class Request:
 
 
 async def recover(session: Session, request: Request) -> None:
-    """Raises CommandFailed unless everything is back; also ResticError and FlotaError."""
+    """Run the recovery. Raises CommandFailed unless everything is restored; also ResticError and FlotaError."""
     session.require_one_node()
     info = await session.info()
     if not features.supports(Node(description=info.description), features.RECOVERY):
@@ -81,7 +81,7 @@ async def recover(session: Session, request: Request) -> None:
 
 
 async def _stored(session: Session, info: InfoResponse, request: Request) -> Recovery:
-    """The recovery that this machine's swarm comes from. Raises CommandFailed if the request is for another one."""
+    """Return the recovery that created this machine's swarm. Raises CommandFailed if the request is for another."""
     if info.state == InfoResponse.STATE_LOCKED:
         raise CommandFailed("this manager is locked: run `flota swarm unlock` first")
     is_manager = info.role == NodeRole.NODE_ROLE_MANAGER
@@ -99,7 +99,7 @@ async def _stored(session: Session, info: InfoResponse, request: Request) -> Rec
 
 
 async def _begin(session: Session, request: Request, contents: Contents, own: NodeDescription) -> bool:
-    """Show the plan, and restore the swarm's state. False for a dry run."""
+    """Show the plan and restore the swarm's state. Return False for a dry run."""
     access, hostname = request.access, own.hostname
     plan = await make_plan(
         access, contents, request.backup_id, request.target, request.unlock_key_file, request.volumes
@@ -123,7 +123,7 @@ async def _begin(session: Session, request: Request, contents: Contents, own: No
 
 
 async def _warn_of_new_backups(access: BackupRepository, before: Contents, cluster_id: str) -> None:
-    """This swarm's own backups are still suspended, so a new one is from the old swarm."""
+    """Warn of backups written during the recovery. This swarm's are still suspended, so the old swarm wrote them."""
     known = {one.id for one in before.snapshots()}
     now = await read_contents(access)
     known |= {one.id for name in before.errors for one in now.volumes.get(name, ())}

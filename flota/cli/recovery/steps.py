@@ -25,7 +25,7 @@ from flota.v1.types_pb2 import NodeState
 
 
 def node_mapping(recovery: Recovery, asked: Sequence[str], hostnames: Sequence[str]) -> dict[str, str]:
-    """The hostname of each lost node's replacement: that of `--map`, else its own if a node has it. Raises BadFlag."""
+    """Map each lost node's ID to its replacement's hostname: from `--map`, else the same hostname. Raises BadFlag."""
     is_single = len(recovery.nodes) == len(hostnames) == 1
     mapping = {
         one.id: hostnames[0] if is_single else one.hostname
@@ -43,12 +43,12 @@ def node_mapping(recovery: Recovery, asked: Sequence[str], hostnames: Sequence[s
 
 
 def planned_mapping(recovery: Recovery, asked: Sequence[str], own: str) -> dict[str, str]:
-    """The result of `node_mapping` once the nodes that `--map` names have joined this machine. Raises BadFlag."""
+    """Return what `node_mapping` will be once the nodes named by `--map` have joined. Raises BadFlag."""
     return node_mapping(recovery, asked, sorted({own, *node_mapping(recovery, asked, []).values()}))
 
 
 async def replace_nodes(session: Session, recovery: Recovery, asked: Sequence[str], limit: float | None) -> list[str]:
-    """Wait for the nodes that `--map` names, and give nodes their lost nodes' places. Returns the failures."""
+    """Wait for the nodes named by `--map`, and record them as replacements of the lost nodes. Return the failures."""
     own = (await session.info()).description.hostname
     awaited = {own, *node_mapping(recovery, asked, []).values()}
     ready = _ready((await session.control.ListNodes(ListNodesRequest())).nodes)
@@ -129,7 +129,7 @@ def _has(images: Sequence[Image], reference: str) -> bool:
 
 
 async def _load(session: Session, access: BackupRepository, snapshot_id: str) -> str:
-    """The id of the loaded image."""
+    """Load an image from the backup, and return its ID."""
     call = session.agent.LoadImage()
     try:
         async with aclosing(fetch_stream(repository(access, images=True), snapshot_id)) as parts:
@@ -137,7 +137,7 @@ async def _load(session: Session, access: BackupRepository, snapshot_id: str) ->
                 await call.write(LoadImageRequest(data=part))
         await call.done_writing()
     except asyncio.InvalidStateError:
-        # The worker has ended the call; its answer says why.
+        # The worker has closed the call. Awaiting the call below raises the reason.
         pass
     except ResticError:
         call.cancel()
@@ -146,7 +146,7 @@ async def _load(session: Session, access: BackupRepository, snapshot_id: str) ->
 
 
 async def restore_volumes(session: Session, recovery: Recovery, asked: Mapping[str, Sequence[str]]) -> list[str]:
-    """Returns the failures. An unused volume without a backup is only warned of."""
+    """Restore the volumes and return the failures. An unused volume without a backup causes only a warning."""
     failures = []
     names = {one.id: one.description.hostname for one in (await session.control.ListNodes(ListNodesRequest())).nodes}
     replaced = {index for name, words in asked.items() if REPLACE in words for index in named(name, recovery)}

@@ -1,4 +1,4 @@
-"""Reads what a backup target holds, without a daemon. It writes nothing and takes no lock."""
+"""Reads the contents of a backup target without a daemon. It writes nothing and takes no lock."""
 
 import asyncio
 import copy
@@ -19,7 +19,7 @@ _MAX_CONCURRENT = 4
 
 @dataclass
 class Contents:
-    """Snapshots, the oldest first."""
+    """The snapshots at a target, oldest first."""
 
     swarm: list[BackupSnapshot]
     volumes: dict[str, list[BackupSnapshot]] = field(default_factory=dict)
@@ -27,13 +27,13 @@ class Contents:
     errors: dict[str, str] = field(default_factory=dict)
 
     def snapshots(self) -> Iterator[BackupSnapshot]:
-        """Those of swarms and of volumes."""
+        """Yield all swarm and volume snapshots."""
         yield from self.swarm
         for snapshots in self.volumes.values():
             yield from snapshots
 
     def rows(self) -> Iterator[dict[str, str]]:
-        """One row for each swarm, volume and image of each swarm."""
+        """Yield a row for each swarm, and for each of its volumes and images."""
         groups = defaultdict(list)
         for snapshot in self.swarm:
             groups["swarm", "", snapshot.cluster_id].append(snapshot)
@@ -63,14 +63,14 @@ def image_names(backup: BackupSnapshot) -> list[str]:
 
 
 def repository(access: BackupRepository, volume: str = "", images: bool = False) -> Repository:
-    """Another repository of the same target."""
+    """Return the target's repository for a volume, for images, or by default for the swarm."""
     other = copy.deepcopy(access)
     other.volume, other.images = volume, images
     return Repository(other)
 
 
 async def read_contents(access: BackupRepository) -> Contents:
-    """Raises ResticError if the target, or its repository of the swarm, cannot be read."""
+    """List the target's snapshots. Raises ResticError if the target or its swarm repository cannot be read."""
     names = await volume_names(access)
     found, slots = Contents(await repository(access).snapshots()), asyncio.Semaphore(_MAX_CONCURRENT)
 

@@ -21,7 +21,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 MODES = ("replicated", "global", "replicated-job", "global-job")
 
-# `service create --env` is what `service update --env-add` is.
+# The list flags. `service create --env` corresponds to `service update --env-add`.
 _LISTS = {each.name for each in LISTS}
 
 
@@ -54,7 +54,7 @@ def changed_spec(
 
 def _change(spec: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[str, str], warn: Warn) -> None:
     if spec.task.HasField("log_driver") and flags.get("log_driver") not in (None, spec.task.log_driver.name):
-        # A new driver does not take the old one's options.
+        # The old driver's options do not apply to a new driver.
         spec.task.log_driver.options.clear()
     values = read_settings(SERVICE_SETTINGS, flags)
     _reset_health(spec, values, disable=bool(flags.get("no_healthcheck")))

@@ -32,7 +32,7 @@ from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import ConfigReference, GenericResource, PortConfig, SecretReference
 
 Flags = Mapping[str, Any]
-# Takes one line for the user. Forms that Docker refuses and earlier releases accepted get one, and keep working.
+# Receives a warning for the user. Input that Docker refuses but earlier releases accepted causes a warning only.
 Warn = Callable[[str], None]
 
 
@@ -43,7 +43,7 @@ def _read(flags: Flags, name: str, read: Callable[[str], Any]) -> list[Any]:
 
 
 def _last_of_each(items: list[Any], what: str, key: str, warn: Warn) -> list[Any]:
-    """Of those with the same `key` the last one, with a warning if it differs from an earlier one."""
+    """Keep the last item for each `key`, and warn if it differs from an earlier one."""
     last: dict[str, Any] = {}
     for item in items:
         name = getattr(item, key)
@@ -64,7 +64,7 @@ def _change_list(
     for each in added:
         kept[key(each)] = each
     items = list(kept.values())
-    # A copy: the items may live in the field that is about to be emptied.
+    # Copy the items first: they may belong to the field that is about to be cleared.
     copies = [item if isinstance(item, str) else type(item).FromString(item.SerializeToString()) for item in items]
     del field[:]
     field.extend(copies)
@@ -78,7 +78,7 @@ def _change_map(field: Any, added: Iterable[tuple[str, str]], removed: Iterable[
 
 
 def _change_plain(field: Any, setting: Setting, flags: Flags) -> None:
-    """A list of texts, or KEY=VALUE pairs."""
+    """Apply the -add and -rm flags of a list of strings or a map of KEY=VALUE pairs."""
     added, removed = f"{setting.name}_add", flags.get(f"{setting.name}_rm") or ()
     if isinstance(field, MutableMapping):
         _change_map(field, _read(flags, added, values.strict_key_value), map(_env_key, removed))
@@ -86,10 +86,10 @@ def _change_plain(field: Any, setting: Setting, flags: Flags) -> None:
         read = {"ADDRESS": values.address, "DOMAIN": values.search_domain}.get(setting.value, _itself)
         gone = set(removed)
         for text in removed:
-            # What is not valid is not there, or was stored by an earlier release as it is.
+            # An invalid value is either absent, or was stored verbatim by an earlier release.
             with suppress(BadValue):
                 gone.add(read(text))
-        # In these lists Docker's client lets a removal win.
+        # In these lists a removal overrides an addition, as in Docker's client.
         _change_list(field, [each for each in _read(flags, added, read) if each not in gone], gone, _itself)
 
 
@@ -158,7 +158,10 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
 
 
 def _change_variables(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
-    """A name alone had no value in the user's shell: it unsets the image's variable, but never the service's own."""
+    """Apply --env-add and --env-rm.
+
+    A bare name has no value in the user's shell. It unsets the image's variable, but never the service's own.
+    """
     field, removed = spec.task.container.env, flags.get("env_rm") or ()
     variables = list(flags.get("env_add") or ())
     valued = {_env_key(each) for each in field if "=" in each} - set(removed)
@@ -168,14 +171,14 @@ def _change_variables(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
         warn(f"the variable {name} has no value in this shell: {result}")
     variables = [each for each in variables if each not in valued]
     if flags.get("creating"):
-        # A variable that is given again stands where it was given last.
+        # A repeated variable takes the position of its last occurrence.
         last = {_env_key(each): each for each in variables}
         variables = [each for each in variables if each == last[_env_key(each)]]
     _change_list(field, variables, removed, _env_key)
 
 
 def _change_backups(spec: ServiceSpec, flags: Flags) -> None:
-    """A target's name alone removes all plans with that target."""
+    """Apply --backup-add and --backup-rm. A bare target name removes all plans with that target."""
 
     def key(plan: BackupPlan) -> str:
         return f"{plan.to}:{plan.path}"
@@ -274,7 +277,7 @@ def _change_hosts(spec: ServiceSpec, flags: Flags) -> None:
 
 
 def _without(line: str, removed: Iterable[tuple[str, str]]) -> str:
-    """A line of /etc/hosts without these (name, address or nothing); empty if it has no other name."""
+    """Remove the (name, optional address) pairs from an /etc/hosts line. Return "" if no name is left."""
     address, *names = line.split() or [""]
     gone = {name for name, at in removed if at in ("", address)}
     kept = [name for name in names if name not in gone]
@@ -287,7 +290,7 @@ def _change_networks(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, 
     staying = {attachment.target for attachment in spec.task.networks} - set(removed)
     for attachment in _read(flags, "network_add", values.network):
         name, attachment.target = attachment.target, network_ids.get(attachment.target, attachment.target)
-        # With aliases or options it is a change of those; a name alone would only drop them.
+        # Adding an attached network updates its aliases and options, but a bare name would only drop them.
         if attachment.target in staying and len(attachment.ListFields()) == 1:
             warn(f"the service is already attached to network {name}")
         else:
@@ -330,7 +333,7 @@ def _change_routes(spec: ServiceSpec, flags: Flags) -> None:
                 "--port says where routes lead, and there is none: --route HOST makes one, -p publishes a port"
             )
     if added or gone:
-        # Routers of labels may share a place; a route for it takes the place of them all.
+        # Routes from labels may share a host and path. A flag for that host and path replaces or removes them all.
         places = {*gone, *map(place_of, added)}
         for index in reversed(range(len(spec.routes))):
             place = place_of(spec.routes[index])
@@ -347,7 +350,7 @@ def _change_routes(spec: ServiceSpec, flags: Flags) -> None:
 
 
 def _ports_to_remove(text: str) -> list[tuple[int, int]]:
-    """TARGET[/PROTOCOL] or the form that published it."""
+    """Parse a --publish-rm value: TARGET[/PROTOCOL], or the syntax of --publish."""
     if any(mark in text for mark in "=:-"):
         return [(port.target_port, port.protocol) for port in parse_port(text)]
     number, slash, protocol = text.partition("/")

@@ -25,7 +25,7 @@ Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 # `create` has --NAME for these; `update` has --NAME-add and --NAME-rm.
 LISTS = [each for each in SERVICE_SETTINGS if each.repeated and each not in ACCUMULATING]
-# What --x-rm takes, unless it is the part of --x-add before the "=".
+# The metavar of --x-rm, where it is not the part of --x-add's metavar before the "=".
 _RM = {
     "mount": "TARGET",
     "publish": "TARGET[/udp]",

@@ -31,7 +31,7 @@ _NETWORK_KEYS = ("name", "alias", "driver-opt", "ip", "ip6")
 
 
 def _hold_to(text: str, rule: Callable[[T], R], value: T) -> R:
-    """Apply the managers' checks here, where the flag is known."""
+    """Apply one of the managers' validation rules locally, so that the error can name the flag."""
     try:
         return rule(value)
     except SpecError as error:
@@ -39,7 +39,7 @@ def _hold_to(text: str, rule: Callable[[T], R], value: T) -> R:
 
 
 def strict_key_value(text: str) -> tuple[str, str]:
-    """KEY=VALUE, both needed."""
+    """Parse KEY=VALUE. The key and the "=" are required."""
     key, equals, value = text.partition("=")
     if not equals or not key:
         raise BadValue(text, "KEY=VALUE is needed")
@@ -47,7 +47,7 @@ def strict_key_value(text: str) -> tuple[str, str]:
 
 
 def network(text: str) -> NetworkAttachmentConfig:
-    """A network's name, or name=NAME,alias=ALIAS,…"""
+    """Parse a network's name, or name=NAME,alias=ALIAS,…"""
     if "=" not in text:
         if not text:
             raise BadValue(text, "a network's name is needed")
@@ -74,7 +74,7 @@ def network(text: str) -> NetworkAttachmentConfig:
 
 
 def secret_reference(text: str) -> tuple[str, FileTarget, str]:
-    """As `file_reference`, and the name of the variable that env= gives the secret to, if any."""
+    """Like `file_reference`, but also return the variable name given by env=, if any."""
     keys = (*_FILE_KEYS, "env")
     name, file = file_reference(text, "", keys)
     variables = [value for key, value in read_pairs(text, keys) if key == "env"] if "=" in text else []

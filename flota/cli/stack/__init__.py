@@ -1,1 +1,1 @@
-"""flota.cli.stack: shared by the commands of `flota stack`: Compose files, a stack's objects, deploying, removing."""
+"""flota.cli.stack: code shared by the `flota stack` commands: loading Compose files, printing plans and progress."""

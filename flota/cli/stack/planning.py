@@ -87,7 +87,7 @@ def _change(change: Change) -> str:
 
 
 def _near_difference(old: str, new: str) -> tuple[str, str]:
-    """Two texts without a common beginning that would hide their difference when they are shortened."""
+    """Drop the common prefix of two texts if it would hide their difference when they are shortened."""
     if _short(old) != _short(new):
         return old, new
     same = next((n for n, (a, b) in enumerate(zip(old, new, strict=False)) if a != b), min(len(old), len(new)))

@@ -44,7 +44,7 @@ def file_options(function: F) -> F:
 
 
 def read_sources(files: Sequence[str]) -> tuple[list[str], list[Source]]:
-    """The paths of the files, and the files. Raises CommandFailed, BadFlag."""
+    """Return the paths and the contents of the Compose files. Raises CommandFailed, BadFlag."""
     from flota.stacks.compose.loading import Source, read_source
     from flota.stacks.errors import ComposeError
 
@@ -122,7 +122,7 @@ def load_stack(
         if not own:
             raise BadFlag("the stack needs a name: flota stack deploy -c FILE NAME, or name: at the top of the file")
         stack = translate(project, check_stack_name(own), building=building, preview=preview)
-        # Text from a pipe may have been decrypted, or have its variables substituted.
+        # Do not store text from a pipe as the source: it may be decrypted, or have its variables substituted.
         if not preview and all(path != "-" and os.path.isfile(path) for path in paths):
             stack.source = source_of(sources, project_folder(paths[0]), profiles, project, stack)
         return stack

@@ -1,4 +1,4 @@
-"""Prints the progress of a deploy, a rollback or a removal, and says what Ctrl-C leaves behind."""
+"""Prints the progress of a deploy, a rollback or a removal, and the state that Ctrl-C leaves it in."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from flota.stacks.changes import not_deployed
 
 
 class Printer(Reporter):
-    """With `quiet`, waits show nothing."""
+    """A Reporter that prints to the terminal. `quiet` hides the progress display."""
 
     def __init__(self, quiet: bool) -> None:
         super().__init__()

@@ -1,7 +1,6 @@
 """Follows the cluster's events and prints them: as Docker does, through a Go template, as JSON lines, or as YAML.
 
-Survives a change of leader: it then requests the events since the last one from the next manager, and prints none
-twice.
+After a change of leader it resumes from the last event, and prints no event twice.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from flota.cli.arguments.filters import Filters
     from flota.cli.session import Session
 
-# Docker's names for them.
+# Maps Docker's object kinds to flota's.
 _DOCKERS_KINDS = {"container": "task", "daemon": "node"}
 
 
@@ -65,7 +64,7 @@ class EventPrinter:
             click.echo(line(event))
 
     def takes(self, event: SwarmEvent) -> bool:
-        """Docker's rules: values of one filter are or-ed, filters and-ed."""
+        """Whether the event passes the filters. As in Docker, all keys must match, and any value of one key may."""
         wanted, attributes = self._wanted, event.attributes
         if not (wanted.equals("type", event.kind) and wanted.equals("event", event.action)):
             return False
@@ -83,7 +82,7 @@ class EventPrinter:
 
 
 def _of(values: list[str], key: str, kind: str, id: str, attributes: Mapping[str, str]) -> bool:
-    """Whether an event belongs to the object in the filter `key`: its own, or those of a service's or node's tasks."""
+    """Whether an event passes the object filter `key`. A service or node filter also matches that object's tasks."""
     if not values:
         return True
     if kind == key:
@@ -96,13 +95,13 @@ def _of(values: list[str], key: str, kind: str, id: str, attributes: Mapping[str
 
 
 def line(event: SwarmEvent) -> str:
-    """Docker's format: time, type and action, object (and attributes)."""
+    """Format an event as Docker does: time, type, action, object ID and attributes."""
     attributes = ", ".join(f"{key}={value}" for key, value in sorted(event.attributes.items()))
     return f"{event.at.ToJsonString()} {event.kind} {event.action} {event.id} ({attributes})"
 
 
 def shape(event: SwarmEvent) -> dict[str, Any]:
-    """The format of Docker's API."""
+    """Return the event in the format of Docker's API."""
     return {
         "Type": event.kind,
         "Action": event.action,
@@ -110,7 +109,7 @@ def shape(event: SwarmEvent) -> dict[str, Any]:
         "scope": "swarm",
         "time": event.at.seconds,
         "timeNano": event.at.ToNanoseconds(),
-        # Their names in templates.
+        # The same fields under the names that Docker's templates use.
         "ID": event.id,
         "Scope": "swarm",
         "Time": event.at.seconds,
@@ -119,7 +118,7 @@ def shape(event: SwarmEvent) -> dict[str, Any]:
 
 
 async def follow(session: Session, request: EventsRequest, printer: EventPrinter, seconds: float | None) -> None:
-    """Print events for so many seconds (None: until the stream ends)."""
+    """Print events for `seconds`, or until the stream ends if that is None."""
     try:
         async with asyncio.timeout(seconds):
             await _follow(session, request, printer)
@@ -145,14 +144,14 @@ async def _follow(session: Session, request: EventsRequest, printer: EventPrinte
                     continue
                 told.add(event.id)
                 printer.print(event)
-                # From here on the index selects the events: the next leader's clock may be behind.
+                # From now on, deduplicate by index instead of by time: the next leader's clock may be behind.
                 request.since.FromSeconds(0)
             return True
         finally:
-            # A stream without events was open if it lasted.
+            # A stream that stayed open this long counts as connected, even without events.
             if time.monotonic() - opened > reconnect.RECONNECT_SECONDS:
                 hear()
-            # Not from now: an unreachable manager is noticed only after some seconds.
+            # Resume from the start time, not from now: an unreachable manager is noticed only after some seconds.
             if not request.HasField("since"):
                 request.since.FromNanoseconds(began)
 

@@ -30,14 +30,14 @@ from flota.v1.tasks_pb2 import (
     TerminalSize,
 )
 
-# Signals forwarded to a program without a terminal. (With one, keys are bytes.)
+# Signals forwarded to a program without a terminal. With a terminal, control keys are sent as input bytes.
 _PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _HUNG_UP = 129
 _INTERRUPTED = 130
 
 
 class Conversation:
-    """One connection: `hold` runs it and returns the exit status."""
+    """One exec or attach session. `hold` runs it and returns the exit status."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Conversation:
         passes_signals: bool = True,
         interrupts: bool = False,
     ) -> None:
-        """`call`: an open call of Exec or Attach. `keys` leave the program running.
+        """`call` is an open Exec or Attach call. `keys` are the detach keys, which leave the program running.
 
         With `interrupts`, Ctrl-C also reaches a program that has a terminal but gets no input.
         """
@@ -62,18 +62,18 @@ class Conversation:
         self._tty = isinstance(start, ExecStart) and start.tty
         self._asked_to_end = 0
         self._detached = False
-        # The exit status when this side ended it.
+        # The exit status to report if the client aborted the session, else 0.
         self.given_up = 0
-        # The first answer of an attach.
+        # The first response of an attach.
         self.attached: AttachStarted | None = None
-        # Messages are written one after the other.
+        # Serializes writes to the call.
         self._turn = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def hold(self) -> int:
-        """Run until the program ends or the user detaches.
+        """Run until the program exits or the user detaches.
 
-        Raises AioRpcError, CommandFailed when it could not be run.
+        Raises AioRpcError, or CommandFailed if the program could not be started.
         """
         start = self._start
         rows, columns = terminal.size()
@@ -175,7 +175,7 @@ class Conversation:
         if number in (signal.SIGINT, signal.SIGTERM):
             self._asked_to_end += 1
             if self._asked_to_end > 1:
-                # The command ignores the signal: its node kills it.
+                # The command ignored the first signal. Aborting the call makes its node kill it.
                 self._abort(_INTERRUPTED)
                 return
         self._do(self._say(self._request(signal=number.name)))

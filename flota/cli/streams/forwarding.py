@@ -1,6 +1,6 @@
-"""The client's end of `flota forward`: a local listener, and one stream for each connection that it accepts.
+"""The client side of `flota forward`: a local listener, and one stream for each accepted connection.
 
-A connection that fails is reported and reset; the listener goes on.
+A connection that fails is reported and reset; the listener keeps running.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ async def _forward(session: Session, connection: socket.socket, start: ForwardSt
                 await _send(call, ForwardRequest(part=part))
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             await call.done_writing()
-        # The node may still be writing: it ends the stream.
+        # Wait for the node to close the stream: it may still be sending.
         await receiving
     except grpc.aio.AioRpcError as error:
         if error.code() == grpc.StatusCode.UNAVAILABLE:
@@ -70,7 +70,7 @@ async def _forward(session: Session, connection: socket.socket, start: ForwardSt
     except CommandFailed as error:
         session.warn(f"a connection failed: {error}")
     finally:
-        # The relay has closed it, unless the stream did not begin.
+        # The relay has already closed the connection, unless the stream never started.
         reset(connection)
         call.cancel()
         await cancel(receiving)

@@ -34,8 +34,7 @@ _TIME = re.compile(
 
 
 def parse_since(text: str, now: float) -> Timestamp:
-    """A point in time: a duration before `now`, RFC 3339 (this machine's time zone unless it says one), or Unix
-    seconds.
+    """Parse a duration before `now`, an RFC 3339 time (local unless it has a zone), or Unix seconds.
 
     Raises BadValue.
     """
@@ -72,13 +71,13 @@ class Style:
     colour: bool = False
     # Width of the service's slot numbers.
     slot_width: int = 1
-    # The lines come from nodes, not from tasks.
+    # True for access logs, whose lines come from nodes instead of tasks.
     access: bool = False
 
 
 @dataclass
 class Writer(LineSink):
-    """Prints messages. Only whole lines: parts are buffered until the line is complete."""
+    """Prints log messages as whole lines, buffering partial ones."""
 
     session: Session
     style: Style
@@ -176,7 +175,7 @@ class Writer(LineSink):
 
 
 def details_of(task: Task) -> str:
-    """Labels and environment variables of the container that --log-opt labels=… and env=… name."""
+    """Return the container's labels and environment variables selected by --log-opt labels=… and env=…."""
     options, container = task.spec.log_driver.options, task.spec.container
     environment = dict(variable.split("=", 1) for variable in container.env if "=" in variable)
     pairs = [

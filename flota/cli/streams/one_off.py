@@ -19,11 +19,11 @@ from flota.v1.task_states import is_terminal, task_name
 from flota.v1.tasks_pb2 import AttachStart, SignalTaskRequest
 from flota.v1.types_pb2 import TaskState
 
-# Seconds from the end of the program until its node's report has to be stored.
+# Seconds to wait, after the program exits, for the task's final state to be stored.
 _REPORT_TIMEOUT = 60.0
-# gRPC reports INTERNAL when a write notices the break first.
+# The codes of a broken connection. gRPC reports INTERNAL if a write detects the break first.
 _BROKEN = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.INTERNAL)
-# The beginning of an error that says no more than the exit status.
+# The prefix of a task error that only repeats the exit status.
 _OWN_EXIT = "task: non-zero exit"
 _NOT_RUNNING = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
 
@@ -76,7 +76,7 @@ def exit_status(task: Task) -> int:
 
 
 def kill_reason(task: Task) -> str:
-    """Why the node killed a program that has an exit status: memory, a full disk or a lease. Else empty."""
+    """Return why the node killed the program (out of memory, full disk or expired lease), or "" if it did not."""
     status = task.status
     is_own_exit = status.error.startswith(_OWN_EXIT) and not status.container.oom_killed
     return status.error if status.state == TaskState.TASK_STATE_FAILED and not is_own_exit else ""
@@ -87,7 +87,7 @@ def _is_over(task: Task) -> bool:
 
 
 async def _until(session: Session, task: Task, state: "TaskState.ValueType") -> Task:
-    """The task when it has reached `state` or is over. Warns of what keeps it from starting."""
+    """Wait until the task has reached `state` or has ended, and return it. Warns of errors that delay its start."""
     told: set[str] = set()
 
     def is_done(view: View) -> bool:
@@ -107,7 +107,7 @@ async def _until(session: Session, task: Task, state: "TaskState.ValueType") -> 
 
 
 class _Client:
-    """Attaches to the task, and again after a manager was lost."""
+    """Attaches to the task, and reattaches after a manager fails."""
 
     def __init__(self, session: Session, task: Task) -> None:
         self._session, self._task = session, task
@@ -120,16 +120,16 @@ class _Client:
         self.refusal = ""
 
     async def attach(self, hear: Callable[[], None]) -> bool:
-        """One connection; False if it broke. Raises AioRpcError."""
+        """Attach once. Return False if the connection broke. Raises AioRpcError."""
         container = self._task.spec.container
-        # Only a terminal's input can go on after an interruption.
+        # Only terminal input can resume after an interruption.
         stdin = container.open_stdin and (container.tty or not self._was_attached)
         start = AttachStart(task=self._task.id, stdin=stdin)
         conversation = Conversation(self._session.tasks.Attach(), start, b"", interrupts=True)
         try:
             await conversation.hold()
         except BrokenPipeError:
-            # Other commands then exit with 0, which here would say that the program has succeeded.
+            # Other commands exit with 0 on a closed pipe, but here 0 would claim that the program succeeded.
             discard_output()
             self.given_up = OUTPUT_CLOSED
             return True

@@ -1,6 +1,6 @@
-"""Resource usage of tasks, as in `docker stats`: rates from two samples of counters, the latest of each node.
+"""Resource usage of tasks, as in `docker stats`. Rates are computed from each node's last two samples.
 
-Percent of processor: 100 % is one fully used processor.
+100 % CPU is one fully used core.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _NEW_SCREEN = "\x1b[H\x1b[J"
 
 
 class Board:
-    """The latest sample of each node's tasks, and its output."""
+    """Stores the latest sample of each node's tasks, and prints them as a table."""
 
     def __init__(self, form: str | None = None, no_trunc: bool = False) -> None:
         self._form = form
@@ -47,7 +47,7 @@ class Board:
         self._warned: set[str] = set()
 
     def take(self, answer: StatsResponse) -> None:
-        """Store a node's sample: tasks that are not in it no longer run there."""
+        """Store a node's sample. Tasks that are missing from it no longer run on that node."""
         for warning in answer.warnings:
             if warning not in self._warned:
                 self._warned.add(warning)
@@ -56,7 +56,7 @@ class Board:
         self._nodes[answer.node_id] = {one.task_id: one for one in answer.tasks}
 
     def name_nodes(self, names: dict[str, str]) -> None:
-        """Node ids to hostnames."""
+        """Set the hostnames, by node ID."""
         self._names = names
 
     def rows(self) -> list[dict[str, Any]]:
@@ -89,7 +89,7 @@ class Board:
 
 
 async def _hostnames(session: Session) -> dict[str, str]:
-    """Empty on a worker, which shows only its own tasks."""
+    """Return the hostnames by node ID. Empty on a worker, which shows only its own tasks."""
     import grpc
 
     from flota.cli.output.tasks import hostnames

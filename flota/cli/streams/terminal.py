@@ -1,4 +1,4 @@
-"""The user's terminal while a remote one is attached: raw mode, forwarded size, always restored at the end.
+"""Manages the user's terminal during exec and attach: sets and restores raw mode, and reads its size.
 
 Also reads standard input without blocking the event loop, and parses the detach keys.
 """
@@ -20,7 +20,7 @@ _PIECE = 16 << 10
 
 
 def detach_keys(text: str) -> bytes:
-    """ "ctrl-p,ctrl-q" as the bytes a terminal sends; empty = none. Raises BadFlag."""
+    """Convert keys such as "ctrl-p,ctrl-q" to the bytes that a terminal sends. Empty means none. Raises BadFlag."""
     try:
         return keys_of(text)
     except ValueError as error:
@@ -70,9 +70,9 @@ def signals(handlers: dict[signal.Signals, Callable[[], None]]) -> Iterator[None
 
 
 async def typed() -> AsyncIterator[bytes]:
-    """Standard input until its end, for any kind of file; reads ahead at most one chunk.
+    """Yield standard input in chunks until EOF, reading ahead at most one chunk.
 
-    A thread reads it, because regular files cannot be polled; the thread ends with the process.
+    A daemon thread does the reading, because regular files cannot be polled.
     """
     loop = asyncio.get_running_loop()
     pieces: asyncio.Queue[bytes] = asyncio.Queue()

@@ -1,4 +1,4 @@
-"""Asks every node of the swarm the same, through the managers."""
+"""Sends the same request to every node of the swarm, through the managers."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ _AT_ONCE = 32
 
 @dataclass
 class Answers(Generic[T]):
-    """Hostnames with the nodes' answers, sorted; and a line for each node that gave none."""
+    """The (hostname, response) pairs, sorted by hostname, and an error line for each node that failed."""
 
     given: list[tuple[str, T]] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
 
     def require_all(self) -> None:
-        """Call it after the answers are shown. Raises CommandFailed."""
+        """Raise CommandFailed if any node failed. Call this after printing the responses."""
         if self.failures:
             raise CommandFailed("not all nodes answered: " + "; ".join(sorted(self.failures)))
 
 
 async def ask_all(session: Session, ask: Callable[[str], Awaitable[T]]) -> Answers[T]:
-    """`ask` gets a node's id. Raises AioRpcError if the nodes cannot be listed, or the user may ask none."""
+    """Call `ask` with each node's ID. Raises AioRpcError if the nodes cannot be listed, or all deny permission."""
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
     answers: Answers[T] = Answers()
     few = asyncio.Semaphore(_AT_ONCE)

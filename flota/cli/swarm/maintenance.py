@@ -30,7 +30,7 @@ _OUTCOMES = {
 
 
 async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool) -> None:
-    """Each node's plan assumes that the others are up. Raises CommandFailed if one would not go through now."""
+    """Print each node's plan, assuming that the others are up. Raises CommandFailed if a plan cannot run now."""
     hindered = []
     for number, node in enumerate(nodes):
         plan = await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain))
@@ -64,7 +64,7 @@ async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool) -
 async def follow_reboots(session: Session, nodes: Sequence[Node], requests: Mapping[str, int], limit: float) -> None:
     """Print the progress until no node is pending. Raises CommandFailed unless all have rebooted and are back.
 
-    The manager that this command talks to may be among the nodes, so it may be unreachable for `limit` seconds.
+    The connected manager may be one of the nodes, so it may be unreachable for up to `limit` seconds.
     """
     shown: dict[str, str] = {}
     failures: dict[str, str] = {}

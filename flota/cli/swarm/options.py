@@ -41,13 +41,13 @@ def address_options(function: F) -> F:
 
 
 def cluster_options(function: F) -> F:
-    """The settings of the swarm that `swarm init` and `swarm update` both have."""
+    """Add the options for the swarm settings that `swarm init` and `swarm update` share."""
     external_ca = refused_option("--external-ca", "the managers issue all certificates themselves")
     return all_of(options_only_of(""), external_ca)(function)
 
 
 def options_only_of(command: str) -> Callable[[F], F]:
-    """The settings of the swarm that only this command has."""
+    """Return the options for the swarm settings that only `command` has."""
     return all_of(*(setting_option(each) for each in SWARM_SETTINGS if each.flag and each.command == command))
 
 
@@ -63,7 +63,7 @@ def unlock_words(key: str) -> str:
 
 
 def checked_address(flag: str, text: str | None, add_port: bool = False) -> str:
-    """HOST[:PORT], or an interface's name, empty when not given. Raises BadFlag for an invalid port."""
+    """Validate HOST[:PORT] or an interface name; return "" if none is given. Raises BadFlag for an invalid port."""
     if not text:
         return ""
     host, port = _split(text)

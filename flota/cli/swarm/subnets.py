@@ -1,4 +1,4 @@
-"""The options of `swarm update` that change address pools and subnets, and the report of what they did."""
+"""The `swarm update` options that change address pools and subnets, and the report of the renumbering."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def subnet_options(function: F) -> F:
 
 
 def subnet_change(flags: Mapping[str, Any]) -> SubnetChange | None:
-    """What the options ask for; None without any."""
+    """Return the SubnetChange that the options request, or None if none of them is given."""
     from flota.v1.control_pb2 import SubnetChange
 
     change = SubnetChange(
@@ -63,7 +63,7 @@ def subnet_change(flags: Mapping[str, Any]) -> SubnetChange | None:
 
 
 async def report_renumbering(session: Session, cluster: Cluster, before: int) -> None:
-    """Wait until the networks of a request after number `before` have moved, and say so. Raises CommandFailed."""
+    """Wait for a renumbering newer than number `before`, and print the moved networks. Raises CommandFailed."""
     from flota.v1.control_pb2 import ListTasksRequest
 
     if cluster.renumbering.number == before:
@@ -117,6 +117,6 @@ def retired_addresses(network: Network, tasks: Iterable[Task]) -> Iterator[tuple
 
 
 def replacement(task: Task) -> str:
-    """The command that gives a task's program another address."""
+    """Return the command that replaces the task, which gives it a new address."""
     name = task.service_annotations.name
     return f"docker restart {name}" if task.attachment_of else f"flota service update --force {name}"

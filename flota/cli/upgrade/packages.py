@@ -1,4 +1,4 @@
-"""Package files on their way: from the user to nodes, and from a node to the user's computer."""
+"""Transfers package files: from the user's computer to nodes, and from a node to the user's computer."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from flota.v1.upgrades_pb2 import (
     PackagePart,
 )
 
-# Copies pass through the leader, beside its other work.
+# Limit of concurrent copies, which pass through the leader and compete with its other work.
 _MAX_COPIES = 3
 # Seconds for one transfer: 60 MB at 300 kbit/s.
 _TRANSFER_TIMEOUT = 1800.0
@@ -51,7 +51,7 @@ class NoSwarmPackage(CommandFailed):
 
 
 async def own_package(architecture: str, folder: Path) -> PackageFile:
-    """Make the package of this command's release in `folder`. Raises CommandFailed."""
+    """Build the package of this command's release in `folder`. Raises CommandFailed."""
     click.echo(f"making the package of flota {own_version()} for {architecture}")
     try:
         return await asyncio.to_thread(_own_package, architecture, folder)
@@ -65,7 +65,7 @@ def _own_package(architecture: str, folder: Path) -> PackageFile:
     from flota.cli.packaging.contents import make_package
     from flota.cli.packaging.libraries import own_architecture
 
-    # The installed files need no package index.
+    # Repack the installed files, which needs no package index.
     if running_version() and architecture == own_architecture():
         pack_installed(running_version(), path := folder / "own.deb")
     else:
@@ -93,7 +93,7 @@ def read_files(paths: Iterable[Path]) -> dict[str, PackageFile]:
 async def distribute(
     session: Session, files: Mapping[str, PackageFile], nodes: Sequence[Node], releases: Mapping[str, NodeRelease]
 ) -> None:
-    """Have each node keep the file of its architecture. It leaves this computer once. Raises CommandFailed."""
+    """Send each node the package for its architecture. Each file is uploaded only once. Raises CommandFailed."""
     slots = asyncio.Semaphore(_MAX_COPIES)
 
     async def transfer(node: Node, file: PackageFile, source_id: str) -> Package:
@@ -115,7 +115,7 @@ async def distribute(
         click.echo(f"{name_of(node)}: has the package")
 
     for architecture, file in files.items():
-        # The leader first: the others get their copies through it.
+        # Upload to the leader first, because the copies to the other nodes pass through it.
         wanting = [node for node in reversed(in_order(nodes)) if releases[node.id].architecture == architecture]
         having = [node for node in wanting if file.package in releases[node.id].packages]
         lacking = [node for node in wanting if file.package not in releases[node.id].packages]

@@ -1,9 +1,11 @@
-"""Decides which node to upgrade next, when a node has recovered, and when to stop. Pure: its input are snapshots of the
-swarm and a clock.
+"""Decides which node to upgrade next, when a node has recovered, and when to stop.
 
-Workers come first, then managers, the leader last. New data formats of a release are written only once all managers run
+Pure: the inputs are snapshots of the swarm and a clock.
+
+Workers come first, then managers, the leader last. A release's new data formats are written only once all managers run
 it (docs/internals/releases.md), and by then every worker must understand them. A downgrade is possible until ten
-minutes after the last manager. The leader is last, so that leadership moves only once, to an upgraded manager.
+minutes after the last manager's upgrade. The leader is last, so that leadership moves only once, to an upgraded
+manager.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade
 
 # Log entries that a manager may lack and still count as caught up, as some are always in flight.
 _CLOSE = 100
-# Seconds for which a node must stay healthy to count as recovered: a daemon that soon crashes also starts well.
+# Seconds that a node must stay healthy to count as recovered, to catch a daemon that crashes soon after starting.
 SETTLED_SECONDS = 3.0
 _UNLOCK = "with autolock it needs its key: run flota swarm unlock there"
 
@@ -36,7 +38,7 @@ class Snapshot:
     services: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     # Autolock: managers need the unlock key after each start.
     autolock: bool = False
-    # Why the snapshot is empty: no manager answers.
+    # The error, if the snapshot is empty because no manager responded.
     trouble: str = ""
 
 
@@ -82,7 +84,7 @@ def offered(releases: Iterable[NodeRelease]) -> list[str]:
 
 
 def hindrance(node: Node, release: NodeRelease | None, target: str, packages: Sequence[Package] = ()) -> str:
-    """Why a node cannot be upgraded; empty when it can, or need not be. `packages`: the user's files."""
+    """Return why a node cannot be upgraded, or "" if it can or need not be. `packages` are the user's files."""
     if release is None:
         return f"it is {_state(node)}"
     if release.error:
@@ -99,12 +101,12 @@ def hindrance(node: Node, release: NodeRelease | None, target: str, packages: Se
 
 
 def is_done(release: NodeRelease, target: str) -> bool:
-    """Whether a node runs the release, and no installation that has begun will replace it."""
+    """Whether a node runs the target release and has no installation in progress."""
     return release.running == target and not release.unfinished and release.upgrade.state != Upgrade.STATE_INSTALLING
 
 
 def absent(node: Node) -> str:
-    """Why a node is not working in the swarm; empty when it is."""
+    """Return why a node is not healthy, or "" if it is."""
     if node.status.state != NodeState.NODE_STATE_READY:
         return f"it is {_state(node)}"
     if not is_manager(node):
@@ -123,12 +125,14 @@ class Plan:
     """One rolling upgrade."""
 
     def __init__(self, target: str, ids: Iterable[str], limit: float) -> None:
-        """`ids`: the nodes to upgrade; `limit`: seconds for a node to begin, and to recover."""
+        """`ids` are the nodes to upgrade. `limit` is the seconds that a node gets to start upgrading, and again to
+        recover.
+        """
         self.target = target
         self.done: list[str] = []
-        # The current node, whose release must be in the next snapshot.
+        # The ID of the node being upgraded. The next snapshot must include its release.
         self.current = ""
-        # Its last known state, for times when no manager answers.
+        # That node's last known state, used while no manager responds.
         self._node = Node()
         self._left = set(ids)
         self._limit = limit
@@ -139,11 +143,11 @@ class Plan:
         self._before = Snapshot()
 
     def begun(self, now: float) -> None:
-        """The node has accepted the upgrade."""
+        """Record that the current node has accepted the upgrade request."""
         self._begun, self._since = True, now
 
     def not_begun(self, why: str) -> None:
-        """The node could not be reached; the request is repeated."""
+        """Record that the current node was unreachable. The request will be retried."""
         self._refusal = why
 
     def step(self, snapshot: Snapshot, now: float) -> Step:
@@ -170,7 +174,7 @@ class Plan:
         if now - self._since > self._limit:
             return Step(Do.STOP, node, f"{why or self._refusal} (for {now - self._since:.0f} s)")
         if snapshot.trouble and self._takes_quorum(node):
-            # The managers' own message advises to force a new cluster.
+            # Replace the managers' error, which would advise forcing a new cluster.
             unlock = f"; {_UNLOCK}" if self._before.autolock else ""
             why = f"it is one of two managers, so the swarm has no quorum until it is back{unlock}"
         if why:
@@ -189,7 +193,7 @@ class Plan:
             self._since, self._begun, self._refusal, self._whole_since = now, False, "", None
 
     def _settle(self, node: Node, now: float) -> Step:
-        """The node is healthy: check whether for long enough."""
+        """Decide whether the healthy node has stayed healthy for long enough."""
         self._whole_since = now if self._whole_since is None else self._whole_since
         if now - self._whole_since < SETTLED_SECONDS:
             return Step(Do.WAIT, node, "is back; a moment to see that it stays")
@@ -217,8 +221,8 @@ class Plan:
         return next((line for line in lines if line.startswith("E: ")), lines[-1])
 
     def _obstacle(self, node: Node, nodes: Mapping[str, Node]) -> str:
-        """Why this node must not be restarted now."""
-        # Such a node looks healthy until it shuts down.
+        """Return why the node must not be restarted now, or ""."""
+        # A node that is about to reboot looks healthy until it shuts down.
         if (rebooting := next(filter(is_expected_back, nodes.values()), None)) is not None:
             return f"{name_of(rebooting)} is being rebooted"
         for id in self.done:
@@ -235,7 +239,7 @@ class Plan:
         return f"only {there} of the other {len(others)} managers are whole, and {needed} are needed to decide anything"
 
     def _missing(self, node: Node, release: NodeRelease | None, snapshot: Snapshot) -> str:
-        """What must recover before the next node; empty when nothing."""
+        """Return what has yet to recover before the next node is upgraded, or ""."""
         if why := self._lacks(node, release):
             locked = snapshot.autolock and is_manager(node) and absent(node)
             return f"{why}; {_UNLOCK}" if locked else why

@@ -1,4 +1,4 @@
-"""The end of `flota upgrade`: lists the protections that the upgraded swarm has not switched on yet."""
+"""The last step of `flota upgrade`: lists the protections that the upgraded swarm has not enabled yet."""
 
 import click
 import grpc
@@ -10,7 +10,7 @@ from flota.specs.problems import NO_LEADER_CODE, PROTECTION, no_leader
 
 
 async def print_missing_protections(session: Session) -> None:
-    """The upgrade has succeeded by now, so a failure to get the list is only a warning."""
+    """Print the disabled protections. A failure to list them is only a warning, because the upgrade has succeeded."""
     try:
         problems = await list_problems(session)
     except (grpc.aio.AioRpcError, ClientError):

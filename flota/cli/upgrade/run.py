@@ -1,7 +1,7 @@
-"""Carries out a plan (upgrade/plan.py) on a real swarm, and prints its progress.
+"""Executes an upgrade plan (upgrade/plan.py) on a real swarm, and prints its progress.
 
-The manager that this command is connected to is upgraded, too: then calls fail for a while, and the command waits. All
-modules are imported beforehand, because the upgrade replaces this command's own files on disk.
+The connected manager is upgraded too; calls fail meanwhile, and the command waits. All modules are imported beforehand,
+because the upgrade replaces this command's own files on disk.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Swarm(Protocol):
         ...
 
     async def begin(self, node: Node, version: str) -> str:
-        """Tell the node to install a release. Returns why it could not be reached, or nothing. Raises Stopped."""
+        """Tell the node to install a release. Return the error if it is unreachable, else "". Raises Stopped."""
         ...
 
 
@@ -63,7 +63,7 @@ class RealSwarm:
         self._autolock = False
 
     async def survey(self, offers: bool) -> Snapshot:
-        """A snapshot with the releases of all nodes; `offers`: also those that apt offers. Raises AioRpcError."""
+        """Return a snapshot with all nodes' releases, including apt's candidates if `offers`. Raises AioRpcError."""
         answer = await self._session.control.GetCluster(GetClusterRequest())
         self._autolock = answer.cluster.spec.encryption.auto_lock_managers
         request = CheckReleasesRequest(offers=offers)
@@ -72,7 +72,6 @@ class RealSwarm:
         )
 
     async def poll(self, node_id: str) -> Snapshot:
-        """See Swarm."""
         try:
             async with asyncio.timeout(_POLL_TIMEOUT):
                 releases: dict[str, NodeRelease] = {}
@@ -107,7 +106,6 @@ class RealSwarm:
         )
 
     async def begin(self, node: Node, version: str) -> str:
-        """See Swarm."""
         try:
             await self._session.upgrades.BeginUpgrade(BeginUpgradeRequest(node_id=node.id, version=version))
         except grpc.aio.AioRpcError as error:

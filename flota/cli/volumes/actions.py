@@ -1,6 +1,6 @@
-"""The volumes of the cluster's nodes: lists, creates and removes them.
+"""Lists, creates and removes the volumes of the cluster's nodes.
 
-Calls for this machine go to its own worker, which works without a quorum; others to the managers.
+Calls for this machine go to its own worker, which works without a quorum. Calls for other nodes go to the managers.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Placed(NamedTuple):
     volume: Volume
     node: str
     node_id: str = ""
-    # Whether the data is from the node itself: then path, tasks and size are known.
+    # True if the data comes from the node itself, and therefore includes path, tasks and size.
     asked: bool = False
 
 
@@ -103,7 +103,7 @@ async def create(session: Session, node: str, request: CreateVolumeRequest) -> s
     from flota.v1.volumes_pb2 import CreateNodeVolumeRequest
 
     if not node and request.accept and (info := await session.info()).node_id:
-        # Only the leader can check where the volume's home is, and change it.
+        # Go through the leader: only it can check and change the volume's home node.
         if info.role != NodeRole.NODE_ROLE_MANAGER:
             command = f"flota volume create --accept --node {info.description.hostname} {request.name}"
             raise CommandFailed(f"a worker cannot check where the data is: on a manager, run `{command}`")

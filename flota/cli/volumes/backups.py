@@ -1,4 +1,4 @@
-"""What `flota backup` and `flota volume backup` share: calls to the Backups service, and their output."""
+"""Calls to the Backups service and their output, shared by `flota backup` and `flota volume backup`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _row(snapshot: BackupSnapshot) -> dict[str, str]:
 
 
 def described(snapshot: BackupSnapshot) -> str:
-    """Id, time and size."""
+    """Describe a backup by its ID, time and size."""
     return "{ID} ({Created}, {Size})".format_map(_row(snapshot))
 
 
@@ -71,7 +71,7 @@ def print_test(answer: VerifyResponse, source: str) -> None:
 
 
 async def create(session: Session, request: BackUpRequest, form: str | None) -> None:
-    """Make a backup and print it. Raises CommandFailed if a step after it has failed."""
+    """Create a backup and print it. Raises CommandFailed if a follow-up step has failed."""
     from flota.cli.output.objects import print_object
 
     made, volume = await session.backups.BackUp(request), request.location.volume
@@ -105,7 +105,7 @@ def print_snapshots(snapshots: Iterable[BackupSnapshot], form: str | None, quiet
 
 
 async def print_statuses(session: Session, target: str, node_id: str, form: str | None, quiet: bool) -> None:
-    """One row for each volume and target; `target` and `node_id` select, if given."""
+    """Print one row per volume and target, filtered by `target` and `node_id` if given."""
     from google.protobuf.empty_pb2 import Empty
 
     from flota.cli.output.tasks import hostnames

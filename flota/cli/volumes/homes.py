@@ -1,4 +1,4 @@
-"""Homes and copies of volumes, as `volume ls` and `volume inspect` show them."""
+"""Formats the home node and the copies of volumes for `volume ls` and `volume inspect`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Homes:
-    """What the leader has said."""
+    """The leader's list of volume homes, indexed by volume name."""
 
     def __init__(self, listed: ListHomesResponse) -> None:
         self._now = listed.now
@@ -30,18 +30,18 @@ class Homes:
         return next((home for home in homes if home.hostname == node), homes[0] if homes else None)
 
     def has_copies(self, name: str) -> bool:
-        """Whether a volume exists as a copy, at least."""
+        """Whether the volume has at least one copy."""
         return any(home.copies for home in self._by_name.get(name, ()))
 
     def columns(self, name: str, node: str) -> dict[str, str]:
-        """Home and Copies of the volume with that name on that node; those of its volume for a copy."""
+        """Return the Home and Copies cells of a volume on a node. A copy shows those of its original."""
         if (home := self._of(name, node)) is None:
             return {"Home": "", "Copies": ""}
         copies = ", ".join(f"{copy.hostname} {age_of(copy, self._now)}" for copy in home.copies)
         return {"Home": home.hostname, "Copies": f"{copies or 'none'} (behind)" if home.copy_trouble else copies}
 
     def shape(self, name: str, node: str) -> dict[str, Any]:
-        """Further keys for `volume inspect`."""
+        """Return the home and copy fields for `volume inspect`."""
         if (home := self._of(name, node)) is None:
             return {}
         shape: dict[str, Any] = {"Home": {"Node": home.hostname, "NodeID": home.node_id, "Epoch": home.epoch}}
@@ -65,7 +65,10 @@ class Homes:
 
 
 async def homes(session: Session, *names: str, limit: float | None = None) -> Homes:
-    """None are known on a worker, without a leader within `limit` seconds, and to managers of an earlier release."""
+    """Fetch the volumes' homes from the leader.
+
+    The result is empty on a worker, with managers of an earlier release, or if no leader responds in `limit` seconds.
+    """
     import grpc
 
     from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse
@@ -82,7 +85,7 @@ async def homes(session: Session, *names: str, limit: float | None = None) -> Ho
 
 
 def age_of(copy: VolumeCopy, now: Timestamp) -> str:
-    """Rounded up to seconds: 12s, 1m30s."""
+    """Return the copy's age, rounded up to seconds: 12s, 1m30s."""
     from flota.specs.syntax.units import NANO, format_duration
 
     if not copy.HasField("taken_at"):

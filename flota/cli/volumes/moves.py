@@ -1,4 +1,4 @@
-"""Follows the moves of volumes, and puts them into words."""
+"""Follows volume moves and formats their progress."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ POLL = 0.2
 
 
 async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> VolumeMoveStatus | None:
-    """Show a move until it has ended, also under a new leader; None after Ctrl-C. Raises CommandFailed."""
+    """Show a move's progress until it ends, across leader changes. Return None after Ctrl-C. Raises CommandFailed."""
     progress, status, shown = ProgressBar(), begun, ""
 
     async def read(hear: Callable[[], None]) -> bool:
@@ -57,7 +57,7 @@ async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> Volu
 
 
 def activity(status: VolumeMoveStatus) -> str:
-    """What happens now; it changes with each step, not with each byte."""
+    """Describe the move's current step. The text changes per step, not with the bytes copied."""
     if status.move.returning:
         return f"moving back to {status.target_hostname}, because {status.move.start_failure}"
     if status.waits_for:
@@ -72,7 +72,7 @@ def activity(status: VolumeMoveStatus) -> str:
 
 
 def report(session: Session, status: VolumeMoveStatus) -> str:
-    """Print the result of a move that succeeded; of one that failed return the reason."""
+    """Print the result of a successful move and return "", or return the reason for a failed one."""
     move, names = status.move, ", ".join(status.volumes)
     if move.phase == VolumeMove.PHASE_FAILED:
         return (
@@ -93,7 +93,7 @@ def report(session: Session, status: VolumeMoveStatus) -> str:
 
 
 def row(status: VolumeMoveStatus) -> dict[str, str]:
-    """For `volume moves`."""
+    """Return the move's row for `volume moves`."""
     move = status.move
     details = activity(status) if is_unfinished(move) else move.error
     if move.phase == VolumeMove.PHASE_COPYING and move.size_bytes and not status.waits_for:

@@ -34,7 +34,7 @@ _ON_FAILURE = {"": api.ON_FAILURE_UNSPECIFIED, "rollback": api.ON_FAILURE_ROLLBA
 
 
 async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[Plan, list[str]]:
-    """What deploying `stack` would change, and warnings."""
+    """Return the plan for deploying `stack`, and warnings."""
     stack, warnings = await _with_digests(session, stack, options)
     if stack.is_too_large_for_leader or not await leader_deploys(session):
         return await client_side.plan(session, stack, options), warnings
@@ -43,7 +43,7 @@ async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> 
 
 
 async def plan_rollback(session: Session, name: str, revision: api.StackRevision) -> tuple[Plan, list[str]]:
-    """What a rollback to `revision` would change, and warnings."""
+    """Return the plan for a rollback to `revision`, and warnings."""
     stack = stack_of(name, revision)
     if not stack.is_too_large_for_leader and await leader_deploys(session):
         return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
@@ -116,7 +116,7 @@ async def remove(
     """Remove a stack. Returns a line for each object that could not be removed; None if there is no such stack."""
     reporter = reporter or Reporter()
     if not name:
-        # As a filter it would select every stack.
+        # An empty name, used as a filter, would select every stack.
         return None
     there = await inventory(session, name)
     if not await leader_deploys(session):
@@ -162,7 +162,7 @@ async def _run(
         work = without_leader()
     else:
         work = RunWatcher(session, await submit(session, stack.name, reporter, call), reporter).run()
-    # Concurrently: a name server may be slow.
+    # Check the hosts concurrently, because a name server may be slow.
     checking = asyncio.create_task(check_hosts(), name="hosts of new routes")
     try:
         await work
@@ -176,7 +176,7 @@ async def _run(
 
 
 def _preparer(session: Session, stack: Stack, options: Options, reporter: Reporter) -> Callable[[], Awaitable[Stack]]:
-    """A function that gives the stack with digests and credentials. Call it once the stack's turn has come."""
+    """Return a function that adds digests and credentials to the stack. Call it when the deploy is ready to start."""
     warned: set[str] = set()
 
     async def prepare() -> Stack:
@@ -193,7 +193,10 @@ def _preparer(session: Session, stack: Stack, options: Options, reporter: Report
 
 
 async def _with_digests(session: Session, stack: Stack, options: Options) -> tuple[Stack, list[str]]:
-    """Resolved by this machine's node, which knows the images built here; for a remote session by the leader."""
+    """Return the stack with pinned images, and warnings.
+
+    The local node resolves the images, because it knows those built here. For a remote session the leader does.
+    """
     pinned = replace(stack, services=copy.deepcopy(stack.services))
     existing = {service.spec.annotations.name: service for service in await services_of(session, stack.name)}
     to_resolve, warnings = [], []

@@ -36,10 +36,10 @@ from flota.v1.types_pb2 import Mount, Platform
 if TYPE_CHECKING:
     from flota.stacks.model import Stack
 
-# For each architecture.
+# The limit applies per architecture.
 _MAX_PARALLEL_BUILDS = 4
 
-# Runs one build with the given options, and returns its image as NAME@ID. The options' platform says where.
+# Runs one build and returns its image as NAME@ID. The platform in the options determines the node.
 Runner = Callable[[Build, Options], Awaitable[str]]
 
 
@@ -49,7 +49,7 @@ class Built:
 
     # NAME@ID
     images: defaultdict[str, dict[str, str]] = field(default_factory=lambda: defaultdict(dict))
-    # Why a build that the deploy can do without has failed.
+    # The errors of optional builds, which do not fail the deploy.
     failures: defaultdict[str, dict[str, str]] = field(default_factory=lambda: defaultdict(dict))
 
 
@@ -107,7 +107,7 @@ async def run_builds(stack: Stack, run: Runner, swarm: Swarm) -> Built:
 def use_images(stack: Stack, built: Built, swarm: Swarm, first: str = "") -> list[str]:
     """Replace the names of built images in the stack's services by NAME@ID. Returns warnings.
 
-    Of several architectures, the spec names the image for `first`, and has the others as variants. Raises
+    With several architectures, the spec names the image for `first` and lists the others as variants. Raises
     ClientError.
     """
     by_image, warnings = providers(stack.builds), []
@@ -141,16 +141,16 @@ def use_images(stack: Stack, built: Built, swarm: Swarm, first: str = "") -> lis
 
 
 def _keep_on_architectures(spec: ServiceSpec, stack: Stack, built: Built, swarm: Swarm) -> list[str]:
-    """Let the service run only where its built images do. Returns a warning for each architecture that it loses."""
+    """Restrict the service to the architectures of its built images. Return a warning for each one that it loses."""
     used, allowed = builds_used_by(spec, stack), architectures_for(spec, swarm)
     if not used or not allowed:
         return []
     name, placement = spec.annotations.name, spec.task.placement
     has = set.intersection(*(set(built.images[one.service]) for one in used))
     if allowed <= has and stack.build_of(spec) is None:
-        # Only its mounts or steps have built images: its own image decides.
+        # Only its mounts or steps use built images, so its own image determines the platforms.
         return []
-    # Another service may need the image for more architectures than this one's `platform` allows.
+    # The image may be built for more architectures, for another service, than this service's `platform` allows.
     kept = sorted(allowed & has if placement.platforms else has)
     reasons = [_why_missing(architecture, used, built, swarm) for architecture in sorted(allowed - has)]
     if not kept:
@@ -170,14 +170,14 @@ def _why_missing(architecture: str, used: Iterable[Build], built: Built, swarm: 
 
 
 def check_architecture(image: Image, options: Options) -> None:
-    """An image has the architecture of its base, whichever node builds it. Raises ClientError."""
+    """Raise ClientError if the image has the wrong architecture, which it inherits from its base image."""
     asked, has = architecture_in(options.platform), normal_architecture(image.platform.architecture)
     if asked and has not in ("", asked, *ALSO.get(asked, ())):
         raise ClientError(f"the base image is for {has}, not for {asked}")
 
 
 def references_of(images: Iterable[str]) -> set[str]:
-    """Each image as the leader knows it: by its digest, or else by its full name with the tag."""
+    """Return each image's reference as the leader stores it: the digest, or else the full name with the tag."""
     found = set()
     for image in images:
         # The node refuses invalid names.
@@ -221,7 +221,7 @@ def text_of(one: Build) -> bytes | None:
 def images_read_by(one: Build, swarm: Swarm) -> list[str]:
     """Return the images that the build names, as they are written, on any of the swarm's architectures."""
     options = options_of(one)
-    # These names replace images, so they are no dependencies of their own.
+    # These names are served by named contexts, so they do not count as images that the build reads.
     options.contexts.update(dict.fromkeys(one.service_contexts, ""))
     text, found = text_of(one) or read_dockerfile(Path(one.context), dockerfile_of(one)), []
     for architecture in sorted({swarm.own, *filter(None, map(architecture_of, swarm.nodes))}):

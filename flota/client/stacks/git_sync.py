@@ -1,4 +1,4 @@
-"""Stacks that follow a repository."""
+"""Reads and describes the status of stacks that follow a git repository."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def followed(session: Session) -> dict[str, FollowedStack]:
 
 
 def shown(stack: FollowedStack | None) -> dict[str, str]:
-    """For tables: the commit that runs, the state, the last successful look, and what is wrong."""
+    """Return the table cells: the deployed commit, the state, the last successful poll, and any problem."""
     if stack is None:
         return dict.fromkeys(("Commit", "State", "Looked", "Note"), "")
     status, (state, problem) = stack.status, state_of(stack.status)
@@ -39,7 +39,7 @@ def shown(stack: FollowedStack | None) -> dict[str, str]:
 
 
 def in_one_line(stack: FollowedStack) -> str:
-    """For `service explain`."""
+    """Summarize the stack's git status in one line, for `service explain`."""
     facts = shown(stack)
     commit = f"commit {facts['Commit']}" if facts["Commit"] else "no commit yet"
     state = ": ".join(filter(None, [facts["State"], facts["Note"]]))
@@ -47,7 +47,7 @@ def in_one_line(stack: FollowedStack) -> str:
 
 
 def deploy_warning(stack: FollowedStack) -> str:
-    """What happens to a deploy by hand of a followed stack."""
+    """Return the warning for a manual deploy of a stack that follows a repository."""
     name, follows = stack.name, f"stack {stack.name} follows branch {stack.spec.branch} of {stack.spec.url}"
     undone = "this deploy is undone" if stack.spec.undo_drift else "commits overwrite the fields that they change"
     if stack.status.suspended:
@@ -61,7 +61,7 @@ def _indented(status: FollowStatus) -> list[str]:
 
 
 async def until_polled(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
-    """Return when the look that was asked for is over, and what it began. Raises NotConverged, Missing, Unavailable."""
+    """Wait for the requested poll and any deploy that it starts. Raises NotConverged, Missing, Unavailable."""
     said = awaited = ""
     while True:
         try:

@@ -1,4 +1,4 @@
-"""The objects of a stack in the cluster: everything with its label. And its history."""
+"""Reads a stack's objects, which are identified by its label, and its history."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class Inventory(StackState):
     """The objects of one stack, by name."""
 
-    # The revisions that are listed among the configs, the newest first.
+    # The revisions stored as configs, newest first.
     revisions: list[StoredRevision] = field(default_factory=list)
 
     def __bool__(self) -> bool:
@@ -36,7 +36,7 @@ class Revision(NamedTuple):
     """An entry of a stack's history."""
 
     revision: StackRevision
-    # converged, or why not; empty when nobody waited.
+    # "converged", or the reason why it did not. Empty if no client waited for the result.
     outcome: str
 
 
@@ -103,7 +103,7 @@ async def history(session: Session, name: str) -> list[Revision]:
 
 
 def find_revision(revisions: Sequence[Revision], stack: str, number: int) -> StackRevision:
-    """Raises Missing, with the numbers that exist."""
+    """Return the revision with this number. Raises Missing, which lists the existing numbers."""
     for each in revisions:
         if each.revision.revision == number:
             return each.revision

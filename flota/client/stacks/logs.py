@@ -1,4 +1,4 @@
-"""Follows the logs of a stack whose services come and go."""
+"""Follows the logs of a stack while services are added and removed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _POLL_SECONDS = 1.0
 async def follow_stack(
     session: Session, name: str, service_ids: Collection[str], options: LogOptions, new_sink: Callable[[], LineSink]
 ) -> None:
-    """Follow `service_ids`, and each service that the stack gets later, until all are removed or `options` end it."""
+    """Follow `service_ids` and any services added to the stack, until all are removed or `options` end the stream."""
 
     async def current() -> set[str]:
         return {service.id for service in await services_of(session, name)}
@@ -51,7 +51,7 @@ async def follow_stack(
             try:
                 new = await current() - known
             except grpc.aio.AioRpcError as error:
-                # The streams decide when to give up on the managers.
+                # Ignore an outage here: the log streams have their own reconnect deadline.
                 if error.code() != grpc.StatusCode.UNAVAILABLE:
                     raise
                 continue

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from flota.client.waiting import Display
 
 _POLL_SECONDS = 0.25
-# Of a request whose stack is changed by others each time while it is planned.
+# Maximum attempts for a request that conflicts with concurrent changes to its stack.
 _ATTEMPTS = 50
-# Seconds that the display gets to see for itself what the leader has seen.
+# Seconds that the progress display gets to catch up with the leader.
 _DISPLAY_LAG = 10.0
 _REFUSALS = {
     grpc.StatusCode.PERMISSION_DENIED: Forbidden,
@@ -37,7 +37,7 @@ _REFUSALS = {
 
 
 async def submit(session: Session, name: str, reporter: Reporter, call: Callable[[], Awaitable[str]]) -> str:
-    """Wait for the stack's turn, then make `call`, which returns the id of the run."""
+    """Wait until the stack is unlocked, then make `call`, which returns the ID of the run."""
     told = False
 
     async def wait_for_turn(hear: Callable[[], None]) -> bool:
@@ -71,13 +71,13 @@ class RunWatcher:
     def __init__(
         self, session: Session, run_id: str, reporter: Reporter, known_events: int = 0, *, wants_rollback: bool = False
     ) -> None:
-        """With `wants_rollback`, a release that is rolled back has ended well."""
+        """With `wants_rollback`, a release that is rolled back counts as a success."""
         self._session, self._run_id, self._reporter = session, run_id, reporter
         self._reported, self._wants_rollback = known_events, wants_rollback
         self._showing: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
-        """Return when the run has ended well. Raises NotConverged or ClientError with its failure, Unavailable."""
+        """Return when the run has succeeded. Raises NotConverged or ClientError for a failure, or Unavailable."""
         try:
             await until_true(self._session, self._follow)
         except grpc.aio.AioRpcError as error:

@@ -23,14 +23,14 @@ async def release_of(session: Session, name: str) -> Release:
 
 
 async def check_supported(session: Session, what: str) -> None:
-    """Raises Refused while a manager of an earlier release, which would ignore `what`, may lead."""
+    """Raise Refused if a manager of an earlier release, which would ignore `what`, could become the leader."""
     cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
     if not features.supports(cluster, features.ORDERED_RELEASES):
         raise Refused(features.refusal(cluster, features.ORDERED_RELEASES, what))
 
 
 async def decide(session: Session, name: str, reporter: Reporter, *, aborts: bool, detach: bool = False) -> None:
-    """Promote or abort the release, and wait for the result unless detached. Raises like a deploy."""
+    """Promote or abort the release, and wait for the result unless detached. Raises the same errors as a deploy."""
     answer = await session.control.DecideRelease(DecideReleaseRequest(name=name, abort=aborts))
     reporter.accepted = True
     if not detach:

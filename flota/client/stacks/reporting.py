@@ -29,7 +29,7 @@ class Options:
     stall_timeout: float | None = 600.0
     # For the history: where the stack came from.
     source: str = ""
-    # The digest of a plan that the user has seen: any other plan is refused.
+    # The digest of the plan that the user reviewed. Any other plan is refused.
     plan_digest: str = ""
     # rollback or hold; empty = roll back if the service that failed was rolled back.
     on_failure: str = ""
@@ -39,7 +39,7 @@ class Reporter:
     """Receives the progress of one run. Subclasses override `say`, `warn` and `display`; this class shows nothing."""
 
     def __init__(self) -> None:
-        # The leader has accepted the run, and goes on without this client.
+        # The leader has accepted the run, and continues it even without this client.
         self.accepted = False
         # The services that are not deployed yet.
         self.pending: list[str] = []
@@ -50,17 +50,17 @@ class Reporter:
         self.not_removed: list[str] = []
 
     def say(self, text: str) -> None:
-        """A line about a change."""
+        """Report a change."""
 
     def warn(self, text: str) -> None:
-        """A warning."""
+        """Report a warning."""
 
     def display(self, several: bool) -> Display | None:
         """A display for the tasks' progress during a wait, for one or several services; None for a quiet wait."""
         return None
 
     def report(self, event: StackEvent) -> Display | None:
-        """Pass on an entry of the run's log. For one that begins a wait, returns its display."""
+        """Report an entry of the run's log. If the entry starts a wait, return the display for that wait."""
         self.changed = self.changed or bool(event.counts_as)
         match event.kind:
             case StackEvent.KIND_WARNING:
@@ -87,7 +87,7 @@ async def wait_for(
     display: Display,
     stall_timeout: float | None,
 ) -> None:
-    """Follow the wait that `event` begins. All failures of the services with ids in `created` count, however early."""
+    """Show the wait that `event` starts. For the services in `created`, failures from before the wait count too."""
     goals = None
     if event.kind == StackEvent.KIND_WAIT_FOR_DEPENDENCIES:
         goals = {id: goal_of(dependency) for id, dependency in event.waits_for.items()}
