@@ -1,1 +1,4 @@
-"""The cluster in a browser: pages rendered on the server, updated over one stream, with the command line's client."""
+"""The web dashboard: server-rendered pages, updated over an event stream.
+
+It calls the cluster with the CLI's client.
+"""

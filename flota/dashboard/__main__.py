@@ -1,4 +1,4 @@
-"""`python -m flota.dashboard`: started by a manager's daemon (`swarm update --dashboard`), ends with its stdin."""
+"""`python -m flota.dashboard`: started by a manager's daemon (`swarm update --dashboard`). Exits when stdin closes."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ _POLL_INTERVAL = 30.0
 
 
 async def _until_input_ends(identity: Identity, served_version: tuple[int, ...]) -> None:
-    """Also return when this manager's identity was replaced.
+    """Wait until standard input closes, or until this manager's identity is replaced.
 
-    The daemon then restarts this process with the new identity and its root CA.
+    In the second case, the daemon restarts this process with the new identity and its root CA.
     """
     child.ready()
     lines = asyncio.StreamReader()
@@ -54,7 +54,7 @@ async def _serve(daemon: str, listen: str, tls: Path, identity: Path) -> int:
 
 
 def main() -> int:
-    """Serve until standard input ends; returns the exit status."""
+    """Serve until standard input closes. Return the exit status."""
     parser = argparse.ArgumentParser(prog="flota.dashboard", allow_abbrev=False)
     parser.add_argument("--daemon", required=True, help="unix:///path of the daemon's socket")
     parser.add_argument("--listen", required=True, help="HOST:PORT")

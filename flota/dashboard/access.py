@@ -29,21 +29,21 @@ _MAX_PAGES = 8
 
 @dataclass
 class Visitor:
-    """A session: one browser that opened a link."""
+    """The state of one browser session."""
 
-    # The CSRF token of every form and every request that changes something: other sites cannot know it.
+    # The CSRF token that every form and every modifying request must carry.
     csrf: str = field(default_factory=lambda: secrets.token_urlsafe(24))
     seen: float = 0.0
-    # Messages for the next page: tone and text.
+    # Flash messages for the next page: (style, text).
     notes: list[tuple[str, str]] = field(default_factory=list)
-    # What the pages show that were rendered lately and have no stream yet, by their ids: digests of their parts.
+    # Page id → digests of the page's parts, for recently rendered pages that have not yet opened their event stream.
     pages: dict[str, dict[str, int]] = field(default_factory=dict)
     rights: Rights = field(default_factory=Rights)
     # On a manager: the user's name, and a client with the user's rights.
     name: str = ""
-    # Of a session that the cluster stores.
+    # The session token, if the session is stored in the cluster.
     token: str = ""
-    # Open pages, logs and shells: they end with the session.
+    # The tasks that serve open pages, logs and shells. They are cancelled when the session ends.
     requests: set[asyncio.Task[Any]] = field(default_factory=set)
     session: Session | None = None
 
@@ -52,18 +52,18 @@ class Visitor:
         self.notes = [*self.notes[-4:], (tone, text)]
 
     def new_page(self) -> str:
-        """An id for a page that is about to be rendered. Only the newest few are kept."""
+        """Return an id for a page that is about to be rendered, and evict the oldest entries of `pages`."""
         while len(self.pages) >= _MAX_PAGES:
             del self.pages[next(iter(self.pages))]
         return secrets.token_urlsafe(9)
 
     def end_requests(self) -> None:
-        """Close its open pages, logs and shells."""
+        """Close the session's open pages, logs and shells."""
         for request in self.requests:
             request.cancel()
 
     def told(self) -> list[tuple[str, str]]:
-        """Take the pending messages."""
+        """Return and clear the pending messages."""
         notes, self.notes = self.notes, []
         return notes
 
@@ -114,5 +114,5 @@ class Visitors:
 
 
 def is_right(visitor: Visitor, word: str) -> bool:
-    """Whether a request has the session's CSRF token, so comes from its own page."""
+    """Whether `word` is the session's CSRF token."""
     return hmac.compare_digest(visitor.csrf.encode(), word.encode())

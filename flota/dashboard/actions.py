@@ -20,7 +20,7 @@ _MAX_LINES = 200
 
 
 def reason_of(request: web.Request, error: ClientError | grpc.aio.AioRpcError) -> str:
-    """A failure, in words for a page."""
+    """Format an error for display on a page."""
     failure = failure_of(error, request.app[CLUSTER].session.host) if isinstance(error, grpc.aio.AioRpcError) else error
     return str(failure).removeprefix("Error response from daemon: ")
 
@@ -32,7 +32,7 @@ async def field_of(request: web.Request, name: str) -> str:
 
 
 async def unsent(request: web.Request) -> dict[str, str]:
-    """For a page that turns a form away: the form's own page, and the editor's file, which nothing else has."""
+    """For a rejected form, return the form's page and the editor's text, so that the user does not lose the text."""
     if request.method != "POST" or request.content_type != "application/x-www-form-urlencoded":
         return {}
     return {"next": own_path(await field_of(request, "back")), "unsent": str((await request.post()).get("text", ""))}
@@ -45,7 +45,9 @@ async def done(request: web.Request, text: str, back: str = "", *, tone: str = "
 
 
 def own_path(where: str) -> str:
-    """`where` if it is a page of this server, else the overview. Browsers read a backslash as a slash."""
+    """Return `where` if it is a path on this server, otherwise "/". Backslashes are rejected: browsers read them as
+    "/".
+    """
     return where if re.fullmatch(r"/(?!/)[\x21-\x5b\x5d-\x7e]*", where) else "/"
 
 
@@ -82,9 +84,9 @@ class Jobs:
         return [(key.removeprefix(prefix), job) for key, job in reversed(self._jobs.items()) if key.startswith(prefix)]
 
     def start(self, key: str, work: Callable[[Job], Awaitable[None]], touch: Callable[[], None]) -> Job:
-        """Start a job and cancel the current one for the same object, which may be waiting for ever.
+        """Start a job. It cancels the current job for the same key, which may otherwise wait forever.
 
-        `touch` is called when there is new output.
+        `touch` is called when the job ends, to refresh the pages.
         """
         job, old = Job(), self._jobs.pop(key, None)
         self._jobs[key] = job

@@ -1,4 +1,4 @@
-"""The addresses at which services answer: their routes as URLs, with state and certificate."""
+"""The public addresses of services: their routes as URLs, with status and certificate."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.reverse_proxy import BY_SERVER_NAME, place_of
 from flota.v1.routes_pb2 import HttpRoute
 
-# The leader resolves all routes for an answer, so pages share one for this many seconds.
+# Pages share one route listing for this many seconds, because the leader resolves all routes for each listing.
 _FRESH_SECONDS = 3.0
 _CALL_SECONDS = 2.0
 _SOON = 7 * 86400
 
 
 class Address(NamedTuple):
-    """One route. `url` is empty when it names no single page: any host, a wildcard, TCP."""
+    """One route. `url` is empty if the route has no single URL (any host, a wildcard host, or TCP)."""
 
     place: str
     url: str
-    # Why its requests do not reach the service.
+    # Why the route's requests do not reach the service; empty if they do.
     trouble: str
     certificate_tone: str
     certificate: str
 
 
 class Addresses:
-    """The managers' listing of routes and certificates; the last one while they do not answer."""
+    """Caches the managers' listing of routes and certificates. Keeps the last listing while they are unreachable."""
 
     def __init__(self, cluster: Watched) -> None:
         self._cluster = cluster
@@ -44,7 +44,7 @@ class Addresses:
         self._asked = -_FRESH_SECONDS
 
     async def refresh(self) -> None:
-        """Ask again if the listing is old and any service has a route."""
+        """Fetch the listing again if it is stale and any service has a route."""
         cluster = self._cluster
         if time.monotonic() - self._asked < _FRESH_SECONDS or cluster.trouble:
             return
@@ -54,7 +54,7 @@ class Addresses:
                 self._listing = await cluster.session.control.ListRoutes(ListRoutesRequest(), timeout=_CALL_SECONDS)
 
     def of(self, service: Service) -> list[Address]:
-        """One for each host and path."""
+        """Return the service's addresses, one per host and path."""
         return addresses(service, self._listing, wall_time()) if service.spec.routes else []
 
 
@@ -62,7 +62,7 @@ ADDRESSES = web.AppKey("addresses", Addresses)
 
 
 def addresses(service: Service, listing: ListRoutesResponse, now: float) -> list[Address]:
-    """The spec's routes, with what the listing knows of them."""
+    """Return the routes in the service's spec, with their status from `listing`."""
     resolved = [route for one in listing.services if one.service_id == service.id for route in one.routes]
     closed = {place_of(route): route.resolution.closed for route in resolved if route.resolution.closed}
     secure = {place_of(route) for route in resolved if route.resolution.https}
@@ -81,7 +81,7 @@ def addresses(service: Service, listing: ListRoutesResponse, now: float) -> list
 def _certificate(
     service: Service, route: HttpRoute, found: ListRoutesResponse.Certificate | None, now: float
 ) -> tuple[str, str]:
-    """Tone and words."""
+    """Return the status colour and status text of a route's certificate."""
     if route.protocol == HttpRoute.PROTOCOL_PASSTHROUGH:
         return "off", "the container's own"
     failure = service.certificate_troubles.get(route.host, "")

@@ -72,12 +72,12 @@ _VERBS = re.compile(r"^\w+|(?<= or )\w+")
 
 
 def sentence(record: AuditRecord) -> str:
-    """Who did what, or tried to."""
+    """Describe who made the call and what it did, or tried to do if it failed."""
     who = "The leader" if record.who == "leader" else record.who.removeprefix("user ")
     words = re.sub(r"(?<=.)(?=[A-Z])", " ", record.call).lower()
     phrase = _PHRASES.get(record.call, f"{words} {{}}")
     if phrase.partition(" ")[0] not in _PAST:
-        # A call of a newer release.
+        # An unknown call, probably from a newer release.
         phrase = f"{'call' if record.error else 'called'} {record.call}{' on {}' if record.subject else ''}"
     elif not record.error:
         phrase = _VERBS.sub(lambda verb: _PAST[verb[0]], phrase)
@@ -85,7 +85,7 @@ def sentence(record: AuditRecord) -> str:
 
 
 def change_sentence(change: AuditChange) -> str:
-    """One changed field."""
+    """Describe one changed field."""
     if change.old and change.new:
         values = f" from {change.old} to {change.new}" if change.old != change.new else ""
         return f"Changed {change.field}{values}."

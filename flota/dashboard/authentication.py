@@ -1,7 +1,7 @@
-"""Users of a manager's dashboard, known by their certificate, or at the dashboard's route by a session's cookie.
+"""Authenticates the users of a manager's dashboard, by client certificate or (behind the reverse proxy) session cookie.
 
-Their requests go to the manager in their name, which applies their roles as for other clients: this module authorizes
-nothing. The process may make calls for users because it has its manager's identity, as managers do among themselves.
+This module authorizes nothing. Requests go to the manager on the user's behalf, and the manager applies the user's role
+as for any client. This process may make calls on behalf of users because it has its manager's identity.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from flota.v1.sessions_pb2 import BrowserSession, CloseSessionRequest, GetSessio
 if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
 
-# Browsers accept a cookie of this name only from the host itself, not from a service under the same domain.
+# Because of the __Host- prefix, browsers do not accept this cookie from a sibling host under the same domain.
 SESSION_COOKIE = "__Host-flota"
 _TOKEN = re.compile(r"[\w-]{16,128}", re.ASCII)
 _MAX_ENTRIES = 256
-# Of tokens at a time: anybody can send one, and the leader answers.
+# The limit on concurrent token lookups. Anyone can send a token, and each lookup is a call to the leader.
 _MAX_LOOKUPS = 8
 _CALL_SECONDS = 10.0
 _CHECK_SECONDS = 2.0
-# Where the HTTP request that is being answered comes from, for the audit log.
+# The client address of the current HTTP request, for the audit log.
 _client_address: ContextVar[str] = ContextVar("client_address", default="")
 
 
@@ -50,7 +50,7 @@ class PersonSession(Session):
     """The command line's client with the rights of one user."""
 
     def __init__(self, host: str, identity: Identity, address: str, user: str, serial: str) -> None:
-        """`address` is the network address of this machine's manager. An empty `user` is root."""
+        """`address` is the network address of this machine's manager. An empty `user` means root."""
         super().__init__(host)
         self._own = Session(host)
         connection = node_channel(identity, address)
@@ -70,25 +70,23 @@ class PersonSession(Session):
         return self._own.local
 
     async def close(self) -> None:
-        """Close both."""
+        """Close the user's channel and the channel to the local daemon."""
         await super().close()
         await self._own.close()
 
 
 class People:
-    """The visitors of this process, by certificate or by the token of their session."""
+    """The authenticated users' sessions in this process, by certificate or session token."""
 
     def __init__(self, cluster: Watched, connect: Callable[[str, str], Session]) -> None:
-        """`connect` makes the client of a user's name and serial number."""
+        """`connect` creates a client for a user name and certificate serial number."""
         self._cluster = cluster
         self._connect = connect
         self._known: dict[tuple[str, str], Visitor] = {}
         self._lookups = asyncio.Semaphore(_MAX_LOOKUPS)
 
     def is_relayed(self, request: web.Request) -> bool:
-        """Whether the request comes from the front door of one of the cluster's nodes
-        (flota/reverse_proxy/dashboard_relay.py).
-        """
+        """Whether the request was relayed by a node's reverse proxy (flota/reverse_proxy/dashboard_relay.py)."""
         shown = _shown(request)
         return shown.unit in (MANAGER_OU, WORKER_OU) and shown.name in self._cluster.tables.nodes
 
@@ -100,7 +98,10 @@ class People:
         return request.remote or ""
 
     async def of(self, request: web.Request) -> Visitor | None:
-        """None without a user's certificate or a session. Raises AioRpcError, also for a removed user's certificate."""
+        """Return the request's session, or None if it has neither a user certificate nor a valid cookie.
+
+        Raises AioRpcError, for example for the certificate of a removed user.
+        """
         _client_address.set(self.address_of(request))
         shown = _shown(request)
         if shown.unit == USER_OU:
@@ -118,7 +119,7 @@ class People:
         return visitor
 
     async def look_up(self, token: str) -> BrowserSession | None:
-        """The session or link, unless it has ended. Raises AioRpcError."""
+        """Return the session or login link of a token, or None if it is no longer valid. Raises AioRpcError."""
         if not _TOKEN.fullmatch(token):
             return None
         try:
@@ -131,13 +132,13 @@ class People:
             return None
 
     async def leave(self, visitor: Visitor) -> None:
-        """End the visitor's session on all managers. Raises AioRpcError."""
+        """End the session on all managers. Raises AioRpcError."""
         await self._cluster.session.sessions.CloseSession(
             CloseSessionRequest(token=visitor.token), timeout=_CALL_SECONDS
         )
 
     async def end_streams(self) -> None:
-        """Cancel the open pages, logs and shells of sessions that have ended; until cancelled."""
+        """Periodically close the pages, logs and shells of sessions that have ended. Runs until cancelled."""
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
             for visitor in [one for one in self._known.values() if one.token and one.requests]:
@@ -151,11 +152,13 @@ class People:
         if visitor is None:
             visitor = Visitor(name=name, token=token, session=self._connect(name, serial))
             if token:
-                # The same on every manager, so that a form outlives the one that rendered it.
+                # Derive the CSRF token from the session token, so that any manager accepts a form that another
+                # rendered.
                 visitor.csrf = hmac.new(token.encode(), b"csrf", "sha256").hexdigest()
         self._known[key] = visitor
         if len(self._known) > _MAX_ENTRIES:
-            # The least recently seen, but not one with an open shell: a user can log in any number of times.
+            # Evict the least recently seen session, preferring one without open streams. The limit is needed because a
+            # user can log in any number of times.
             await self._forget(min(list(self._known)[:-1], key=lambda one: bool(self._known[one].requests)))
         return visitor
 

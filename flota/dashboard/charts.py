@@ -1,6 +1,6 @@
-"""Lines over time as SVG: pure geometry.
+"""Computes the geometry of SVG time-series charts. Pure.
 
-Sizes are attributes, as the pages' Content-Security-Policy forbids inline styles.
+Sizes are set as attributes, because the pages' Content-Security-Policy forbids inline styles.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ class Curve:
 
 @dataclass(frozen=True)
 class Chart:
-    """One figure over time."""
+    """A chart of one metric over time."""
 
     title: str
     top: str
     curves: tuple[Curve, ...]
     # Label of the left edge.
     start: str
-    # For screen readers.
+    # A text alternative for screen readers.
     text: str
 
 
@@ -42,7 +42,7 @@ Series = Sequence[tuple[float, float]]
 
 
 def charts(points: Sequence[tuple[float, Used]], now: float, far: bool) -> list[Chart]:
-    """Processor, memory and traffic."""
+    """Return the charts of CPU, memory and network traffic."""
     cpu, memory, received, sent = ([(at, used[index]) for at, used in points] for index in range(4))
     return [
         _chart("CPU", percent, 10.0, {"": cpu}, now, far),
@@ -52,7 +52,7 @@ def charts(points: Sequence[tuple[float, Used]], now: float, far: bool) -> list[
 
 
 def request_charts(points: Sequence[tuple[float, Requests]], now: float, far: bool) -> list[Chart]:
-    """Requests and errors a second, and their mean latency; without the step that is still being counted."""
+    """Return the charts of request rate, error rate and mean latency. The current, incomplete interval is omitted."""
     step = FAR_STEP if far else STEP
     whole = [(at, one) for at, one in points if at + step <= now]
     requests, errors = ([(at, one[index] / step) for at, one in whole] for index in range(2))
@@ -78,11 +78,11 @@ def _chart(
     far: bool,
     beside: Series = (),
 ) -> Chart:
-    """`beside` is a neighbour's series, whose time axis it shares."""
+    """Build a chart. `beside` is the series of an adjacent chart, whose time axis this chart should share."""
     many, step = (FAR, FAR_STEP) if far else (NEAR, STEP)
-    # In steps: between two, open pages need no update.
+    # Round down to a whole step, so that open pages need no update between steps.
     now -= now % STEP
-    # A page that has waited for the managers may find a point that is newer than itself.
+    # A render that waited for the managers may see points newer than `now`. Drop them.
     lines = {name: [point for point in line if point[0] <= now] for name, line in lines.items()}
     # Just after its start, the dashboard scales the time axis to the data it has.
     known = now - min((line[0][0] for line in (*lines.values(), beside) if line), default=now)
@@ -105,22 +105,22 @@ def _per_second(value: float) -> str:
 
 
 def percent(value: float) -> str:
-    """Percent of one processor."""
+    """Format CPU usage as a percentage of one core."""
     return f"{value:.1f} %" if value < 10 else f"{value:.0f} %"
 
 
 def size(value: float) -> str:
-    """Bytes."""
+    """Format a number of bytes."""
     return re.sub(r"(?<=\d)(?=[A-Za-z])", " ", decimal_size(int(value)))
 
 
 def rate(value: float) -> str:
-    """Bytes a second."""
+    """Format a rate in bytes per second."""
     return f"{size(value)}/s"
 
 
 def nice(value: float) -> float:
-    """The next round number for the top of a chart."""
+    """Round `value` up to a round number, for the top of a chart's axis."""
     scale = 1.0
     while scale * 10 <= value:
         scale *= 10
@@ -128,11 +128,11 @@ def nice(value: float) -> float:
 
 
 def draw(line: Sequence[tuple[float, float]], now: float, span: float, step: float, top: float) -> tuple[str, str]:
-    """The path of a line, and of the area below; where points are missing there is a gap."""
+    """Return the SVG paths of a line and of the area below it. Missing points leave a gap."""
     pieces: list[list[tuple[float, float]]] = []
     last = 0.0
     if _is_current(line, now, step):
-        # Values hold until the next point.
+        # Extend the last value to the present.
         line = [*line, (now, line[-1][1])]
     for at, value in line:
         x = WIDTH * (1 - (now - at) / span)

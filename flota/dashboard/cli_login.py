@@ -26,9 +26,9 @@ _STATE = re.compile(r"[\w-]{16,128}", re.ASCII)
 
 
 def _asked(request: web.Request) -> tuple[str, str, str]:
-    """The redirect's origin, the state and the challenge. The host is fixed, so a code never leaves the user's machine.
+    """Return the redirect origin, the state and the PKCE challenge of the request. Raises HTTPClientError.
 
-    Raises HTTPClientError.
+    The redirect host is always 127.0.0.1, so an authorization code never leaves the user's machine.
     """
     people_at_route(request)
     port, state, challenge = (request.query.get(name, "") for name in ("port", "state", "code_challenge"))
@@ -43,20 +43,20 @@ def _asked(request: web.Request) -> tuple[str, str, str]:
 
 @routes.get(CONSENT_PATH)
 async def ask_for_consent(request: web.Request) -> web.StreamResponse:
-    """Always asks, also if the user has agreed before: any program can open this page."""
+    """Show the consent page. It is shown even if the user has consented before, because any program can open it."""
     origin, _, challenge = _asked(request)
 
     async def make() -> Mapping[str, Any]:
         return {"action": request.raw_path, "check_code": check_code_of(challenge)}
 
-    # Browsers apply form-action to the redirect that answers the form, too.
+    # Browsers also apply the CSP directive form-action to the redirect that follows the form.
     request[FORM_TARGET] = origin
     return await show(request, "consent.html", make, live=False)
 
 
 @routes.post(CONSENT_PATH)
 async def answer(request: web.Request) -> web.StreamResponse:
-    """Send the browser to the command line, with a code or a denial."""
+    """Redirect the browser to the CLI's local listener, with an authorization code or a denial."""
     origin, state, challenge = _asked(request)
     result = {"error": "access_denied"}
     if await field_of(request, "allow"):
@@ -67,7 +67,7 @@ async def answer(request: web.Request) -> web.StreamResponse:
 
 @routes.get(CERTIFICATE_PATH, name="open.certificate")
 async def check_offer(request: web.Request) -> web.StreamResponse:
-    """Whether this swarm issues such certificates. Refusals are one line of text, for the terminal."""
+    """Report whether this swarm issues certificates through single sign-on. An error is one line of plain text."""
     people_at_route(request)
     cluster = request.app[CLUSTER].cluster
     if not cluster.spec.dashboard.sign_on.issuer:

@@ -1,7 +1,7 @@
-"""The dashboard's copy of the cluster: its objects, from one Watch stream, and their age.
+"""The dashboard's cache of the cluster's objects, fed by one Watch stream.
 
-A broken stream is reopened. Until then the last known state is shown, with its time; a dashboard that starts without a
-quorum reads the (possibly old) state of the manager that it is connected to. Nothing here changes the cluster.
+A broken stream is reopened. Meanwhile, pages show the last known state with its time. A dashboard that starts without a
+quorum reads the possibly stale state of the manager that it is connected to. This module never changes the cluster.
 """
 
 from __future__ import annotations
@@ -42,10 +42,9 @@ if TYPE_CHECKING:
     from flota.client.session import Session
 
 KINDS = ("node", "service", "task", "network", "secret", "config", "cluster")
-# Seconds between requests for data that the stream does not have: the leader, reachable managers, resource usage of
-# nodes.
+# Seconds between polls for data that the Watch stream lacks: the leader, manager reachability and node usage.
 _POLL_INTERVAL = 1.0
-# From this many nodes or problems on, the requests are less frequent.
+# The poll interval grows by `_POLL_INTERVAL` for each multiple of these numbers of nodes or problems.
 _MANY_NODES, _MANY_PROBLEMS = 100, 500
 _RETRY_SECONDS = 0.3
 _CALL_SECONDS = 10.0
@@ -53,7 +52,7 @@ _MAX_EVENTS = 200
 
 
 class Tables:
-    """The cluster's objects by id, and tasks by what they belong to."""
+    """The cluster's objects by id, with tasks also indexed by service and by node."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {}
@@ -65,8 +64,8 @@ class Tables:
         self.clusters: dict[str, Cluster] = {}
         self.of_service: defaultdict[str, dict[str, Task]] = defaultdict(dict)
         self.on_node: defaultdict[str, dict[str, Task]] = defaultdict(dict)
-        # Version numbers of services and nodes, which rise with every change of them or their tasks: for caching
-        # results.
+        # A change counter per service and node, incremented when the object or one of its tasks changes. Used to
+        # invalidate cached views.
         self.moved: defaultdict[str, int] = defaultdict(int)
 
     def put(self, kind: str, thing: Any) -> None:
@@ -108,7 +107,7 @@ class Tables:
 
 
 class Watched:
-    """Follows the cluster (`run`); pages read `tables` and wait for `changes`."""
+    """The cached cluster state. `run` keeps it current; pages read `tables` and wait on `changes`."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -116,7 +115,7 @@ class Watched:
         self.storage = Storage()
         self.problems: list[Problem] = []
         self.events: list[SwarmEvent] = []
-        # Why the shown state may be old; empty while it is current.
+        # Why the cached state may be stale; empty while it is current.
         self.trouble = "not heard of the cluster yet"
         # Time of the last message from the cluster (seconds since 1970).
         self.heard = 0.0
@@ -137,7 +136,7 @@ class Watched:
         return next(iter(self.tables.clusters.values()), Cluster())
 
     async def until_known(self, seconds: float) -> bool:
-        """Wait so long for the first state; False if there is none."""
+        """Wait up to `seconds` for the initial state. Return whether it has arrived."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds), aclosing(self.changes(seconds)) as changes:
                 while not self.known:
@@ -154,9 +153,9 @@ class Watched:
         )
 
     async def changes(self, quiet: float) -> AsyncGenerator[None, None]:
-        """Yield at once, then whenever something has changed since; also after `quiet` seconds without any change.
+        """Yield at once, then after each change, or after `quiet` seconds without a change.
 
-        Slow readers skip intermediate states, but always get the newest.
+        A slow reader skips intermediate states, but always sees the newest.
         """
         changed = asyncio.Event()
         self._waiting.add(changed)
@@ -170,15 +169,15 @@ class Watched:
             self._waiting.discard(changed)
 
     def touch(self) -> None:
-        """Wake up the pages: shown data has changed."""
+        """Notify the open pages that the data has changed."""
         self.version += 1
         for event in self._waiting:
             event.set()
 
-    # --- following ------------------------------------------------------------------------------------------------
+    # --- synchronization ------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Follow until cancelled."""
+        """Keep the cache current until cancelled."""
         async with TaskGroup() as group:
             for each in (self._watch, self._poll, self._check_storage, self._poll_problems, self._listen):
                 group.create_task(lasting(functools.partial(self._again, each), f"dashboard: {each.__name__}"))
@@ -194,7 +193,7 @@ class Watched:
 
     async def _watch(self) -> None:
         """Read one stream: first all objects, then changes."""
-        # No page may say that all is well before the problems are known.
+        # Read the problems first, so that no page reports a healthy cluster before they are known.
         await self._read_problems()
         selectors = [WatchRequest.Selector(kind=kind) for kind in KINDS]
         request = WatchRequest(selectors=selectors, include_existing=True, in_batches=True)
@@ -297,7 +296,7 @@ class Watched:
                     self.touch()
 
     async def _listen(self) -> None:
-        """Keep the recent events."""
+        """Follow the cluster's events and keep the most recent ones."""
         request = EventsRequest(follow=True)
         request.since.FromSeconds(int(wall_time()) - 3600)
         told = {(event.version.index, event.id, event.action) for event in self.events}
@@ -308,7 +307,7 @@ class Watched:
 
 
 def _merge_response_data(told: Node, known: Node) -> bool:
-    """Keep data that only responses have, not the store; True when it has changed."""
+    """Copy the fields that only API responses carry (the store lacks them) to `known`. Return whether any changed."""
     moved = False
     for name in ("manager_status", "usage"):
         if told.HasField(name) != known.HasField(name) or getattr(told, name) != getattr(known, name):

@@ -66,9 +66,9 @@ class Draft:
     line: int = 0
     warnings: list[str] = field(default_factory=list)
     plan: Plan | None = None
-    # Where the text comes from, when the editor opens.
+    # A notice that says where the initial text comes from.
     origin: str = ""
-    # The stored source, which is empty if there is none.
+    # The stack's stored Compose file; empty if there is none.
     stored: str = ""
     followed: FollowedStack | None = None
     # The `_version` of the stack when the editor was opened, and now.
@@ -79,20 +79,23 @@ class Draft:
 
     @property
     def digest(self) -> str:
-        """Identifies the plan, and the file that it replaces: no plan shows somebody else's comments."""
+        """A digest of the plan and of the stored file it replaces.
+
+        The plan alone misses another user's comment edits.
+        """
         assert self.plan is not None
         return hashlib.sha256(f"{self.plan.digest} {self.current}".encode()).hexdigest()
 
     @property
     def summary(self) -> str:
-        """2 to create, 1 to change"""
+        """The plan's totals, such as "2 to create, 1 to change"."""
         counts = Counter(step.action for step in self.plan.changes) if self.plan is not None else Counter[Any]()
         words = (("create", "to create"), ("change", "to change"), ("remove", "to remove"), ("refuse", "refused"))
         return ", ".join(f"{counts[action]} {word}" for action, word in words if counts[action])
 
     @property
     def removed(self) -> str:
-        """service shop_db, network shop_back"""
+        """The objects that the plan removes, such as "service shop_db, network shop_back"."""
         steps = self.plan.changes if self.plan is not None else ()
         return ", ".join(f"{step.kind} {step.name}" for step in steps if step.action == "remove")
 
@@ -105,7 +108,7 @@ async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
 
 
 async def _deployed(request: web.Request, name: str) -> tuple[Deployed, str]:
-    """Also the outcome of its newest revision."""
+    """Return the deployed state of a stack, and the outcome of its newest revision."""
     session = session_of(request)
     there = await inventory(session, name)
     if not there.services:
@@ -120,20 +123,20 @@ async def _deployed(request: web.Request, name: str) -> tuple[Deployed, str]:
 
 
 def _version(deployed: Deployed) -> str:
-    """A change of comments alone keeps the revision's number."""
+    """Hash the revision number and the file's text. The number alone stays the same if only comments change."""
     return hashlib.sha256(f"{deployed.revision.revision} {deployed.source.text}".encode()).hexdigest()
 
 
 @routes.get("/new-stack")
 async def new(request: web.Request) -> web.StreamResponse:
-    """Create a stack."""
+    """Open the editor for a new stack."""
     require(request, visitor_of(request).rights.operate, "deploy a stack")
     return await _page(request, Draft(request.query.get("name", ""), EXAMPLE, new=True))
 
 
 @routes.get("/stacks/{name}/edit")
 async def edit(request: web.Request) -> web.StreamResponse:
-    """Edit the source of a stack's newest revision; or, without one or with `export`, an export of its services."""
+    """Open the editor on the stack's stored file. If there is none, or with `export`, export the running services."""
     draft = Draft(request.match_info["name"], "")
     require_stack(request, draft.name)
     draft.followed = (await followed(session_of(request))).get(draft.name)
@@ -169,7 +172,7 @@ def _export(name: str, there: StackState) -> tuple[str, list[str]]:
 
 
 def _changed_since(deployed: Deployed) -> list[str]:
-    """The services of the revision that were changed or removed afterwards."""
+    """Return the names of the revision's services that were changed or removed after the deploy."""
     names = {id: network.spec.annotations.name for id, network in deployed.there.all_networks.items()}
     running = {name: by_names(service.spec, names) for name, service in deployed.there.services.items()}
     return [
@@ -180,7 +183,7 @@ def _changed_since(deployed: Deployed) -> list[str]:
 
 
 async def _read(draft: Draft, deployed: Deployed) -> Stack | None:
-    """The draft's stack; or None, and the draft has the error."""
+    """Parse the draft into a stack. On an error, record it in the draft and return None."""
     try:
         return await asyncio.to_thread(read_edited, draft.name, draft.text, deployed)
     except ComposeError as error:
@@ -191,7 +194,7 @@ async def _read(draft: Draft, deployed: Deployed) -> Stack | None:
 
 
 async def _planned(request: web.Request) -> tuple[Draft, Stack | None]:
-    """The draft in the form, with its plan and stack, or with its error: a redirect would lose the file."""
+    """Plan the submitted draft. Errors are recorded in the draft, not raised, since a redirect would lose the text."""
     name, text = await field_of(request, "name"), str((await request.post()).get("text", "")).replace("\r\n", "\n")
     draft = Draft(name, text, bool(await field_of(request, "prune")), bool(await field_of(request, "new")))
     draft.opened = await field_of(request, "opened")
@@ -230,7 +233,7 @@ async def plan(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/deploy")
 async def deploy(request: web.Request) -> web.StreamResponse:
-    """Deploy the plan that the page has shown, or one that only creates; show any other plan instead."""
+    """Deploy if the user has seen this plan, or if the plan only creates objects. Otherwise show the plan."""
     draft, stack = await _planned(request)
     if stack is None or draft.plan is None:
         return await _page(request, draft)

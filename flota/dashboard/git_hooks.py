@@ -1,4 +1,4 @@
-"""The address that a git server calls after a push. The leader checks the signature, and only looks at the branch."""
+"""The webhook that a git server calls after a push. The leader verifies the signature and then polls the branch."""
 
 import grpc
 from aiohttp import web
@@ -8,13 +8,13 @@ from flota.v1.following_pb2 import StackWebhookRequest
 
 routes = web.RouteTableDef()
 
-# GitHub's, which Gitea and Forgejo send too; Bitbucket's.
+# GitHub's signature header (also sent by Gitea and Forgejo), and Bitbucket's.
 _SIGNATURES = ("X-Hub-Signature-256", "X-Hub-Signature")
 
 
 @routes.post("/hooks/stacks/{name}", name="git-hook")
 async def pushed(request: web.Request) -> web.StreamResponse:
-    """Authorized by its signature, without a session."""
+    """Forward a push webhook to the leader. Its signature authorizes it, so it needs no session."""
     signature = next((request.headers[name] for name in _SIGNATURES if name in request.headers), "")
     token = request.headers.get("X-Gitlab-Token", "")
     if not (signature + token + request.match_info["name"]).isprintable():

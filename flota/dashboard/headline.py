@@ -22,11 +22,11 @@ class Alert(NamedTuple):
     name: str
     text: str
     fix: str
-    # For a problem that raises no alarm: why not.
+    # Why the problem raises no alarm (who acknowledged it); empty otherwise.
     note: str
     # advice, warning or critical
     severity: str
-    # 0 if it is unknown.
+    # The Unix time at which the problem began; 0 if unknown.
     since: float
 
 
@@ -42,7 +42,7 @@ class Summary:
 
 
 def summarize(services: list[ServiceView], nodes: list[NodeView], listed: Sequence[Problem]) -> Summary:
-    """`listed` has the problems that the visitor may see, the most urgent first."""
+    """Summarize the cluster's health. `listed` holds the problems that the user may see, most urgent first."""
     running = sum(cell.style in ("ok", "new", "old", "unready") for each in services for cell in each.cells)
     text = f"{_count(running, 'task')} of {_count(len(services), 'service')} on {_count(len(nodes), 'node')}"
     problems = [one for one in listed if not is_advice(one)]
@@ -51,10 +51,10 @@ def summarize(services: list[ServiceView], nodes: list[NodeView], listed: Sequen
 
 
 def _headline(services: list[ServiceView], problems: Sequence[Problem]) -> tuple[str, str]:
-    """The tone and the title."""
+    """Return the headline's status colour and text."""
     busy = [each for each in services if each.tone == "busy"]
     starting = {each.name for each in busy}
-    # A service that is starting lacks tasks as a matter of course.
+    # A starting service is expected to lack tasks, so its pending problem is not urgent.
     unexpected = (one for one in problems if one.pending and not (one.kind == "service" and one.name in starting))
     urgent = [*filter(is_alarm, problems), *(one for one in unexpected if not one.HasField("acknowledgement"))]
     if kinds := Counter(kind for kind, _ in dict.fromkeys((_kind(one), one.name or one.id) for one in urgent)):
@@ -71,7 +71,7 @@ def _headline(services: list[ServiceView], problems: Sequence[Problem]) -> tuple
 
 
 def _kind(problem: Problem) -> str:
-    """Managers of release 0.2.0 name no kind."""
+    """Return the kind of object that a problem concerns. Managers of release 0.2.0 do not set `kind`."""
     return "backup" if problem.topic == "backup" else problem.kind or "problem"
 
 

@@ -52,7 +52,7 @@ async def take_newest(session: Session, wanted: str) -> tuple[bool, list[str]]:
         warnings[:] = await pin(session, service.spec, stored)
         after = service.spec.task.container.image
         if (warnings and "@" not in after) or after == before:
-            # Without an answer from the registry the service is not changed.
+            # Leave the service unchanged if the registry did not answer, or if the image is already the newest.
             return False
         await session.control.UpdateService(
             UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
@@ -64,7 +64,7 @@ async def take_newest(session: Session, wanted: str) -> tuple[bool, list[str]]:
 
 @routes.post("/services/{name}/newest")
 async def newest(request: web.Request) -> web.StreamResponse:
-    """By a click."""
+    """Update the service to its newest image when the user clicks the button."""
     name = request.match_info["name"]
     changed, warnings = await take_newest(session_of(request), name)
     if warnings and not changed:

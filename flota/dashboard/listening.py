@@ -1,4 +1,4 @@
-"""Where the dashboard listens: on loopback for its own user, or with TLS on a manager for users and front doors."""
+"""The dashboard's listeners: loopback for the local user, or TLS on a manager for users and reverse proxies."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def names_of(certificate: Path) -> list[str]:
 async def serve_people(
     session: Session, listen: str, tls: Path, identity: Identity, ready: Callable[[], Awaitable[None]]
 ) -> None:
-    """Serve users and front doors at HOST:PORT until `ready` returns, from the manager with this identity.
+    """Serve users and reverse proxies at HOST:PORT until `ready` returns. `identity` is the local manager's.
 
-    `tls` has the server's own cert.pem and key.pem. Raises ClientError.
+    `tls` is the directory of the server's cert.pem and key.pem. Raises ClientError.
     """
     host, _, port = listen.rpartition(":")
     peers = (await session.local.Info(InfoRequest())).managers
@@ -67,14 +67,17 @@ async def serve_people(
 
 
 def server_context(tls: Path, identity: Identity, cluster: Watched) -> ssl.SSLContext:
-    """Browsers get the certificate in `tls`. Front doors get the manager's, and learn how fit it is to serve."""
+    """Return the server's TLS context. Browsers get the certificate in `tls`.
+
+    Reverse proxies get the manager's certificate, and learn through ALPN whether this dashboard's state is current.
+    """
     context, current, outdated = (_tls(one, identity) for one in (tls, identity.directory, identity.directory))
     current.set_alpn_protocols([IS_CURRENT])
 
     def choose(connection: Any, name: str | None, _: object) -> int | None:
         if name == MANAGER_NAME:
             if not cluster.known:
-                # It knows neither the route nor the nodes yet: the front door tries the next manager.
+                # The route and the nodes are not known yet. Fail, so that the proxy tries the next manager.
                 return ssl.ALERT_DESCRIPTION_HANDSHAKE_FAILURE
             connection.context = outdated if cluster.trouble else current
         return None
@@ -85,7 +88,7 @@ def server_context(tls: Path, identity: Identity, cluster: Watched) -> ssl.SSLCo
 
 def _tls(directory: Path, identity: Identity) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    # Webhooks are authorized by their token instead.
+    # A client certificate is optional, because webhooks are authorized by their token instead.
     context.verify_mode = ssl.CERT_OPTIONAL
     context.load_verify_locations(cadata=identity.root_pem.decode())
     context.load_cert_chain(directory / "cert.pem", directory / "key.pem")
@@ -107,7 +110,7 @@ async def _runner(app: web.Application) -> web.AppRunner:
 
 
 async def serve(session: Session, port: int, ready: Callable[[str, Visitors], Awaitable[None]]) -> None:
-    """Serve this machine until cancelled. `ready` is called with the address and the source of login links."""
+    """Serve on loopback until cancelled. `ready` is called with the URL and the issuer of login links."""
     listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:

@@ -1,6 +1,6 @@
-"""Logs of a service, a stack or a task as they are written; the nodes search them, with those of removed tasks.
+"""Streams the logs of a service, a stack or a task. Searches run on the nodes and include removed tasks' logs.
 
-Lines are sent as text, without terminal escape codes. Slow pages cause backpressure up to the nodes.
+Lines are sent as text, without terminal escape codes. A slow page applies backpressure all the way to the nodes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from flota.v1.task_states import slot_name
 
 routes = web.RouteTableDef()
 
-# Limit of buffered lines, before backpressure.
+# The number of buffered lines at which backpressure begins.
 _MAX_WAITING = 500
 _LONGEST = 4000
 _TAIL = 100
@@ -39,7 +39,7 @@ def plain(data: bytes) -> str:
 
 
 class Reader(LineSink):
-    """Collects whole lines that match, for one page."""
+    """Buffers the matching log lines for one page."""
 
     def __init__(self, names: Names, words: str) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ class Reader(LineSink):
 
     async def show_line(self, message: LogMessage, data: bytes) -> None:
         """Buffer a line for the page."""
-        # A leader of an earlier release sends all lines.
+        # Filter here too, because a leader of an earlier release sends all lines.
         if self._words and self._words not in data.lower():
             return
         await self._room.wait()
@@ -76,7 +76,7 @@ class Reader(LineSink):
             self.news.set()
 
     def take(self) -> tuple[list[tuple[float, str, str, str, str]], list[str]]:
-        """Take the buffered lines, which makes room for more."""
+        """Return and clear the buffered lines and warnings, which releases the backpressure."""
         lines, notes = self.lines, self.notes
         self.lines, self.notes = [], []
         self.news.clear()
@@ -91,7 +91,7 @@ class Names:
         self._cluster = request.app[CLUSTER]
 
     def of_task(self, task_id: str) -> str:
-        """Empty if the managers do not have the task."""
+        """Return the task's display name, or "" if the task is no longer in the store."""
         task = self._cluster.tables.tasks.get(task_id)
         return "" if task is None else display_name(task) if task.slot else task.service_annotations.name
 
@@ -113,7 +113,7 @@ async def service_logs(request: web.Request) -> web.StreamResponse:
         name = names.of_task(task)
         return {"service": services.find(request), "q": request.query.get("q", ""), "task": name and task, "name": name}
 
-    # No updates of the page: browsers open only six connections to a host, and the log lines use one.
+    # No live updates: browsers open only six connections per host, and the log stream already uses one.
     return await show(request, "logs.html", make, live=False)
 
 
@@ -145,16 +145,17 @@ def _subscription(request: web.Request) -> tuple[LogSelector, LogOptions]:
         selector = LogSelector(service_ids=[query["service"]])
     else:
         selector = select_by_name(query.get("name", ""), services.values())
-    # The newest lines of something that exists are those of its present tasks.
+    # To tail an existing service, its current tasks suffice. Other queries also need the logs of removed tasks.
     options.archived = bool(since or options.text or not selector.service_ids)
     return selector if options.archived else LogSelector(service_ids=selector.service_ids), options
 
 
 @routes.get("/lines")
 async def lines(request: web.Request) -> web.StreamResponse:
-    """`service` or `task` is an id, `name` a stack's or service's; `q` is a text to search; `since` is a key of _SINCE.
+    """Stream log lines as server-sent events.
 
-    A page that reconnects gives `after`, in seconds since 1970.
+    Query parameters: `service` or `task` is an id, `name` is a stack or service name, `q` is a search text, and `since`
+    is a key of _SINCE. A page that reconnects sends `after`, in Unix seconds.
     """
     selector, options = _subscription(request)
     reader = Reader(Names(request), options.text)
@@ -182,7 +183,7 @@ async def lines(request: web.Request) -> web.StreamResponse:
 
 
 def _ending(following: asyncio.Task[None]) -> tuple[str, str]:
-    """The last event and its text. After `lost` the page tries again."""
+    """Return the name and text of the stream's final event. The event `lost` makes the page reconnect."""
     error = following.exception()
     if isinstance(error, grpc.aio.AioRpcError):
         return "lost" if error.code() == grpc.StatusCode.UNAVAILABLE else "end", error.details() or error.code().name

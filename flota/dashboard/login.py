@@ -1,4 +1,4 @@
-"""The ways into the dashboard at its route: an invitation's link, and single sign-on. Both set a session's cookie."""
+"""Login at the dashboard's public route, by invitation link or single sign-on. Both set a session cookie."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ routes = web.RouteTableDef()
 
 _SEED_SECONDS = 900
 _MAX_NEXT = 300
-# Lax, so that a link from a chat or the provider's redirect finds the session; changes need the CSRF token.
+# SameSite=Lax, so that the cookie is sent with a link from a chat or the provider's redirect. Changes still require the
+# CSRF token.
 COOKIE_FLAGS: dict[str, Any] = {"secure": True, "httponly": True, "samesite": "Lax", "path": "/"}
-# Threads of their own for the calls to the provider: anybody can begin a sign-in.
+# A dedicated thread pool for calls to the provider, because anyone can start a sign-in.
 _THREADS = web.AppKey("sign-ins", ThreadPoolExecutor)
 _MAX_THREADS = 4
 _USED = "This link was used already, or has expired."
@@ -49,7 +50,7 @@ async def _threads(app: web.Application) -> AsyncIterator[None]:
 
 
 def closed(request: web.Request, why: str = "", status: int = 401, **more: object) -> web.Response:
-    """The page for a browser without a session, which says how to get one."""
+    """Return the login page, shown to a browser without a session."""
     people, cluster = request.app[PEOPLE], request.app[CLUSTER].cluster
     shown = {
         "people": people is not None,
@@ -66,7 +67,7 @@ def closed(request: web.Request, why: str = "", status: int = 401, **more: objec
 
 
 async def _used(request: web.Request) -> web.Response:
-    """People come back by the link in their chat, and by the back button."""
+    """Handle an already used invitation link. Users often reopen it from their chat or with the back button."""
     visitor = await people_at_route(request).of(request)
     if visitor is None:
         return closed(request, _USED)
@@ -84,7 +85,7 @@ def people_at_route(request: web.Request) -> People:
 
 @routes.get("/invite/{token}", name="open.invitation")
 async def invitation(request: web.Request) -> web.StreamResponse:
-    """Only a click uses the link up: chat and mail programs fetch links for their previews."""
+    """Show the invitation page. Only its button consumes the link, because chat and mail clients prefetch links."""
     link = await people_at_route(request).look_up(request.match_info["token"])
     if link is None or not link.is_link:
         return await _used(request)
@@ -93,7 +94,7 @@ async def invitation(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/invite/{token}", name="open.invitation")
 async def accept(request: web.Request) -> web.StreamResponse:
-    """Use the link up, and open a session."""
+    """Consume the invitation link and open a session."""
     token = request.match_info["token"]
     if await people_at_route(request).look_up(token) is None:
         return await _used(request)
@@ -102,7 +103,7 @@ async def accept(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/sign-on", name="open.sign-on")
 async def begin_sign_on(request: web.Request) -> web.StreamResponse:
-    """Send the browser to the provider."""
+    """Redirect the browser to the OpenID provider."""
     from flota.dashboard import sign_on
 
     seed = secrets.token_urlsafe(32)
@@ -119,14 +120,14 @@ async def begin_sign_on(request: web.Request) -> web.StreamResponse:
 
 @routes.get(CALLBACK, name="open.callback")
 async def finish_sign_on(request: web.Request) -> web.StreamResponse:
-    """The provider sends the browser back with a code."""
+    """Handle the provider's redirect, which carries the authorization code."""
     from flota.dashboard import sign_on
 
     state = request.query.get("state", "")
     seed, _, wanted = request.cookies.get(_seed_cookie(state), "").partition(".")
     if not (seed + state).isascii() or not seed or not hmac.compare_digest(sign_on.derived(seed, "state"), state):
         if await people_at_route(request).of(request) is not None:
-            # The back button leads here after a sign-in.
+            # The user is already signed in, and got here with the back button.
             return web.Response(status=303, headers={"Location": "/"})
         return closed(request, "This sign-in was begun in another browser, or too long ago.")
     response = await _redeem(request, seed, own_path(unquote(wanted)))
@@ -135,7 +136,7 @@ async def finish_sign_on(request: web.Request) -> web.StreamResponse:
 
 
 def _seed_cookie(state: str) -> str:
-    """One for each sign-in: several tabs may be at the provider at a time."""
+    """Return the cookie name for one sign-in. Each has its own, because several tabs may be signing in at once."""
     return f"{SESSION_COOKIE}-sign-on-{state[:8]}"
 
 
@@ -146,7 +147,7 @@ async def _redeem(request: web.Request, seed: str, then: str) -> web.Response:
         said = request.query.get("error_description") or request.query.get("error", "no reason")
         return closed(request, f"The provider has refused: {said[:300]}")
     config, callback = await _provider(request)
-    # RFC 9207: the code of one provider must not go to another.
+    # RFC 9207: never send one provider's code to another provider.
     if request.query.get("iss", config.issuer) != config.issuer:
         return closed(request, "The answer is not from this swarm's provider.")
     try:
@@ -158,7 +159,7 @@ async def _redeem(request: web.Request, seed: str, then: str) -> web.Response:
 
 
 async def _provider(request: web.Request) -> tuple[SignOnConfig, str]:
-    """Its settings, and the URL to which it sends browsers back. Raises HTTPNotFound."""
+    """Return the OpenID provider's settings and the callback URL. Raises HTTPNotFound."""
     people_at_route(request)
     watched = request.app[CLUSTER]
     config = (await watched.session.sessions.GetSignOn(GetSignOnRequest(), timeout=10)).config

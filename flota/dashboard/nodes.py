@@ -122,7 +122,7 @@ async def label(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/nodes/{name}/remove")
 async def remove(request: web.Request) -> web.StreamResponse:
-    """Remove a node from the cluster; only one that is down."""
+    """Remove a node from the cluster. The node must be down."""
     found = find(request)
     await lookup.node(session_of(request), found.id)
     await session_of(request).control.RemoveNode(RemoveNodeRequest(node_id=found.id))
@@ -131,7 +131,7 @@ async def remove(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/nodes")
 async def join(request: web.Request) -> web.StreamResponse:
-    """The command that adds a node. Its token admits machines, so it is sent only on request."""
+    """Show the join command. It contains the join token, so it is sent only on an explicit request."""
     wanted = "manager" if await field_of(request, "role") == "manager" else "worker"
     answer = await session_of(request).control.GetJoinTokens(GetJoinTokensRequest())
     if not answer.addresses:

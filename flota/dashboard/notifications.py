@@ -1,4 +1,4 @@
-"""The notifiers, and what has been reported to them. Only admins get the list from the managers."""
+"""The page of notifiers and their open alerts. The managers return this list only to admins."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The first page: the cluster's health, a map of it, recent events; and the search."""
+"""The overview page (the cluster's health, a map of its nodes, recent events), and the search."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from flota.v1.task_states import is_wanted
 
 routes = web.RouteTableDef()
 
-# Above this many tasks or nodes, a node is a bar instead of its tasks.
+# Above this many tasks or nodes, each node is drawn as a bar instead of one cell per task.
 _MAX_CELLS = 1500
 _MAX_TILES = 120
 _MAX_EVENTS = 8
 _MAX_PROBLEMS = 30
 _MAX_FOUND = 30
-# In the order of a bar, from the left.
+# The task styles, in the left-to-right order of a bar's segments.
 STYLES = ("ok", "new", "old", "unready", "starting", "waiting", "bad", "silent", "leaving", "done")
 
 
@@ -167,7 +167,7 @@ class Found(NamedTuple):
 @routes.get("/search")
 async def search(request: web.Request) -> web.StreamResponse:
     """The search results, as a list for the search box."""
-    # A URL is pasted with its scheme.
+    # Strip the scheme from a pasted URL.
     words = [word.rpartition("://")[2].rstrip("/") or word for word in request.query.get("q", "").lower().split()]
     app = request.app
     services = app[VIEWS].services(app[CLUSTER].tables)
@@ -178,7 +178,7 @@ async def search(request: web.Request) -> web.StreamResponse:
 
 
 def find(words: list[str], tables: Tables, services: list[ServiceView], nodes: list[NodeView]) -> list[Found]:
-    """Objects with all words in their names; those that begin with the first word come first."""
+    """Return the objects that match all words. Names that begin with the first word are sorted first."""
     stacks = sorted({service.stack for service in services if service.stack}, key=natural)
     all_of_them = [
         *(Found("Service", each.name, each.words, f"/services/{each.name}") for each in services),

@@ -1,9 +1,10 @@
-"""How a page is rendered and updated.
+"""Renders pages and keeps them updated.
 
-A page is a template and a function that returns its data. It is rendered whole once. Then the browser keeps a stream
-open: when the cluster changes, the server renders the page again and sends the parts that differ, which are elements
-with an id that a template marks with `part`. Nothing is queued: slow readers get fewer updates, never outdated ones.
-The stream begins with what has changed since the page itself was rendered: its id is in the request.
+A page is a template plus a function that returns its data. After the first full render, the browser keeps an event
+stream open. When the cluster changes, the server renders the page again and sends the parts that differ. A part is an
+element with an id that the template marks with `part`. Nothing is queued: a slow reader gets fewer updates, never
+outdated ones. The stream request carries the page's id, so the first update contains only the changes since that page
+was rendered.
 """
 
 from __future__ import annotations
@@ -45,23 +46,23 @@ CLUSTER = web.AppKey("cluster", Watched)
 FIGURES = web.AppKey("figures", Figures)
 VIEWS = web.AppKey("views", Views)
 VISITOR = web.RequestKey("visitor", Visitor)
-# An origin beside this server to which the page's form may lead.
+# An additional origin that the page's form may redirect to (the CSP directive form-action).
 FORM_TARGET = web.RequestKey("form target", str)
 THEMES = ("light", "dark")
-# Minimum seconds between two updates of a page: faster ones could not be seen, and an update of a hundred tasks does
-# not render a hundred times.
+# Minimum seconds between two updates of a page. Faster updates would not be visible, and this interval coalesces a
+# burst of task changes into one render.
 _STEP_SECONDS = 0.2
-# Limit for the share of time spent on rendering, for any size of cluster.
+# The maximum fraction of time that a stream spends rendering, regardless of the cluster's size.
 _SHARE = 0.25
 # Seconds between keepalive messages, which keep proxies and browsers from closing the stream.
 _QUIET_SECONDS = 15.0
-# Seconds between checks of a user's rights: the limit for access after the user was removed.
+# Seconds between checks of a user's rights. A removed user keeps an open stream for about this long at most.
 _GUEST_SECONDS = 30.0
-# Seconds after a call for a page has failed.
+# Seconds before retrying after a page's gRPC call has failed.
 _AGAIN_SECONDS = 1.0
 _PART = re.compile(r"<!--part ([\w.:-]+)-->(.*?)<!--end \1-->", re.DOTALL)
 _MARK = re.compile(r"<!--(?:part [\w.:-]+|end [\w.:-]+|live)-->")
-# Before and after the content that is updated.
+# The marker before and after the live-updated content.
 _LIVE = "<!--live-->"
 _FONT = "font/woff2"
 
@@ -70,7 +71,7 @@ Make = Callable[[], Awaitable[Mapping[str, Any]]]
 
 @dataclass(frozen=True)
 class Asset:
-    """A file that pages use."""
+    """A static file: a style sheet, script, font or image."""
 
     data: bytes
     type: str
@@ -82,7 +83,7 @@ class Asset:
 
     @functools.cached_property
     def packed(self) -> bytes:
-        """The content, compressed; fonts are already."""
+        """The gzipped content. Fonts are already compressed and are returned unchanged."""
         return self.data if self.type == _FONT else gzip.compress(self.data, mtime=0)
 
 
@@ -91,7 +92,7 @@ _TYPES = {"css": "text/css", "js": "text/javascript", "woff2": _FONT, "svg": "im
 
 @functools.cache
 def read_assets() -> Mapping[str, Asset]:
-    """All of them, by name."""
+    """Return all static files by name."""
     found = {}
     for file in (files(__package__) / "assets").iterdir():
         kind = _TYPES.get(file.name.rpartition(".")[2])
@@ -129,19 +130,19 @@ def environment() -> jinja2.Environment:
 
 
 def segment(name: str) -> str:
-    """A name as one part of a URL's path. Stacks are named by a label, and nodes by themselves: with any signs."""
+    """Escape a name as one URL path segment. Stack names (from labels) and hostnames may contain any character."""
     return quote(name, safe="@")
 
 
 TEMPLATES = web.AppKey("templates", jinja2.Environment)
-# The first page is made of these.
+# The templates of the overview page.
 _FIRST = ("page.html", "parts.html", "overview.html")
 
 
 async def prepare() -> None:
-    """Do ahead what the first visitor of each page would wait for: compile the templates, compress the assets.
+    """Compile the templates and compress the assets in advance, so that the first request need not wait for that.
 
-    In a thread, so that a visitor who comes meanwhile does not wait for the rest.
+    The work runs in a thread, so requests that arrive meanwhile are not blocked.
     """
     templates = environment()
     others = {file.name for file in (files(__package__) / "templates").iterdir()} - {*_FIRST}
@@ -163,7 +164,7 @@ def visitor_of(request: web.Request) -> Visitor:
 
 
 def require(request: web.Request, is_allowed: bool, what: str) -> None:
-    """For pages and jobs that no manager is asked about before they begin. Raises HTTPForbidden."""
+    """Raise HTTPForbidden unless `is_allowed`. For pages and jobs that start without a call that a manager checks."""
     if not is_allowed:
         raise web.HTTPForbidden(text=f"You are {visitor_of(request).rights}, and may not {what}.")
 
@@ -186,9 +187,9 @@ def _frame(request: web.Request) -> dict[str, Any]:
 
 
 async def show(request: web.Request, template: str, make: Make, *, live: bool = True) -> web.StreamResponse:
-    """Answer with a page, or with its stream when the page itself requests that.
+    """Respond with the rendered page, or with its update stream if the request accepts text/event-stream.
 
-    Without `live` there are no updates.
+    With `live=False`, the page opens no update stream.
     """
     if request.headers.get("Accept", "").startswith("text/event-stream"):
         return await _stream(request, template, make)
@@ -207,7 +208,7 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
     found = request.app[TEMPLATES].get_template(template)
     with open_stream(request) as response:
         await response.prepare(request)
-        # End streams of users regularly: the page reconnects, and their rights are read again.
+        # Close a user's stream periodically. The page then reconnects, which checks the user's rights again.
         end = time.monotonic() + _GUEST_SECONDS if visitor_of(request).name else math.inf
         await response.write(b"retry: 300\n\n")
         sent = visitor_of(request).pages.pop(request.query.get("page", ""), {})
@@ -217,12 +218,12 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
             try:
                 shown = {**_frame(request), **await make(), "whole": False}
             except web.HTTPException:
-                # The page's object was removed: reload the page, which says so.
+                # The page's object was removed. Make the browser reload, so that it shows the error page.
                 await tell(response, "gone", {})
                 return response
             except grpc.aio.AioRpcError as error:
                 await tell(response, "unanswered", capital(error.details() or error.code().name))
-                # The next answer is sent whole, which takes the message away.
+                # Send the whole page with the next update, which clears the error message.
                 sent = {}
                 await asyncio.sleep(_AGAIN_SECONDS)
                 continue
@@ -231,7 +232,7 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
             digests = _digests(parts)
             changed = {name: text for name, text in parts.items() if sent.get(name) != digests[name]}
             if "" in changed:
-                # The whole, its parts in it.
+                # The markup outside the parts has changed, so send the whole page.
                 await tell(response, "live", {"": _without_marks(text)})
             elif changed:
                 await tell(response, "live", changed)
@@ -244,7 +245,7 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
 
 
 def parts_of(text: str) -> dict[str, str]:
-    """A page's parts by the ids of their elements; under "" the rest of the page."""
+    """Split a page into its parts, keyed by element id. The key "" holds the rest of the page."""
     parts: dict[str, str] = {}
 
     def take(found: re.Match[str]) -> str:
@@ -263,7 +264,7 @@ def _without_marks(text: str) -> str:
     return _MARK.sub("", text)
 
 
-# Limits of open streams, of all sessions and of one user's: each costs some work for every change.
+# The limits on open streams, in total and per user. Each stream renders its page again on every change.
 _MAX_STREAMS, _MAX_OF_USER = 64, 16
 _open: Counter[str] = Counter()
 
@@ -289,5 +290,5 @@ def open_stream(request: web.Request) -> Iterator[web.StreamResponse]:
 
 
 async def tell(response: web.StreamResponse, event: str, data: object) -> None:
-    """Send one event; waits while the reader is slow."""
+    """Send one server-sent event, with backpressure."""
     await response.write(f"event: {event}\ndata: {json.dumps(data, ensure_ascii=False)}\n\n".encode())

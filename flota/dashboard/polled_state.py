@@ -1,4 +1,4 @@
-"""The cluster's homes of volumes, backups and followed stacks. The Watch stream lacks them, so they are polled."""
+"""Polls the state that the Watch stream lacks: volume home nodes, backups and followed stacks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _SSH = re.compile(r"ssh://(?:[^/]*@)?([\w.-]+)(?::\d+)?/(.+)|(?:[^/:]*@)?([\w.-]
 
 @dataclass(frozen=True)
 class Storage:
-    """One answer of the leader."""
+    """The result of one poll."""
 
     homes: list[VolumeHome] = field(default_factory=list)
     backups: list[BackupStatus] = field(default_factory=list)
@@ -38,7 +38,7 @@ class Storage:
 
 
 class Following(NamedTuple):
-    """How a followed stack stands. `commit` is the one that runs, `note` what is wrong."""
+    """The status of a stack that follows a git repository. `commit` is the deployed commit; `note` is any error."""
 
     commit: str
     tone: str
@@ -48,13 +48,13 @@ class Following(NamedTuple):
 
 
 def following(stack: FollowedStack) -> Following:
-    """The view of it."""
+    """Return the display status of a followed stack."""
     status, (state, note) = stack.status, state_of(stack.status)
     return Following(short(status.commit), _TONES.get(state, "busy"), state, note, seconds_of(status.looked_at))
 
 
 def web_page_of(url: str) -> str:
-    """A repository's page; empty if it has none. Git hosts serve it over HTTPS under the path that SSH has."""
+    """Return a repository's web URL, or "" if it has none. Git hosts use the same path for HTTPS as for SSH."""
     if found := _HTTP.match(url):
         return (found[1] + found[2]).removesuffix(".git")
     if found := _SSH.fullmatch(url):
@@ -63,7 +63,7 @@ def web_page_of(url: str) -> str:
 
 
 async def read_storage(session: Session) -> Storage:
-    """Empty under a leader of an older release. Raises gRPC's error."""
+    """Poll the state. The lists are empty if the leader runs an older release. Raises AioRpcError."""
     return Storage(
         await _listed(session.volume_copies.ListHomes(ListHomesRequest(), timeout=_CALL_SECONDS), "homes"),
         await _listed(session.backups.ListBackupStatuses(Empty(), timeout=_CALL_SECONDS), "statuses"),

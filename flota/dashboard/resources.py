@@ -26,7 +26,7 @@ KINDS = ("networks", "secrets", "configs")
 
 
 class Resource(NamedTuple):
-    """One of them."""
+    """One table row: a network, secret or config."""
 
     name: str
     stack: str
@@ -34,22 +34,22 @@ class Resource(NamedTuple):
     since: float
     users: list[str]
     id: str
-    # Of secrets and configs: why a new version would not take its place, if so.
+    # For a secret or config: why it cannot be rotated here; empty if it can.
     fixed_by: str = ""
     can_remove: bool = False
-    # Whether only admins may change it.
+    # Whether only admins may change the object.
     is_reserved: bool = False
 
 
 @routes.get("/resources")
 async def first(request: web.Request) -> web.StreamResponse:
-    """The first kind."""
+    """Redirect to the first tab."""
     raise web.HTTPSeeOther(f"/resources/{KINDS[0]}")
 
 
 @routes.get("/resources/{kind:networks|secrets|configs}")
 async def resources(request: web.Request) -> web.StreamResponse:
-    """All of one kind, and the services that use each."""
+    """List the networks, secrets or configs, with the services that use each."""
     kind = request.match_info["kind"]
 
     async def make() -> Mapping[str, Any]:
@@ -61,7 +61,7 @@ async def resources(request: web.Request) -> web.StreamResponse:
 
 
 def tabs(cluster: Watched) -> list[tuple[str, int]]:
-    """Each kind, and how many there are. Copies of volumes do not count."""
+    """Return each tab's name and object count. Volume copies are not counted."""
     names = (volume.name for node in cluster.tables.nodes.values() for volume in node.description.volumes)
     lost = sum(home.node_id not in cluster.tables.nodes for home in cluster.storage.homes)
     return [
@@ -72,7 +72,10 @@ def tabs(cluster: Watched) -> list[tuple[str, int]]:
 
 
 def used_by(services: Iterable[Service], kind: str) -> defaultdict[str, list[str]]:
-    """Names of services by the ids (for volumes, and for what routes use: names) of the objects they use."""
+    """Map each object of `kind` to the names of the services that use it.
+
+    Objects are keyed by id, except for volumes and the files that routes use, which are keyed by name.
+    """
     users: defaultdict[str, list[str]] = defaultdict(list)
     for service in services:
         container, routes = service.spec.task.container, service.spec.routes
@@ -88,7 +91,7 @@ def used_by(services: Iterable[Service], kind: str) -> defaultdict[str, list[str
 
 
 def things(kind: str, cluster: Watched) -> list[Resource]:
-    """All of one kind, by name."""
+    """Return the rows of one kind, sorted by name."""
     tables = cluster.tables
     users = used_by(tables.services.values(), kind)
     found: list[Resource] = []
@@ -111,7 +114,7 @@ def things(kind: str, cluster: Watched) -> list[Resource]:
 
 
 def _with_old_versions(rows: list[Resource], kind: str, services: Iterable[Service]) -> list[Resource]:
-    """Until a canary or release command has passed, the replicas run with the files of the previous spec."""
+    """Mark files of a previous spec as in use: replicas run that spec until a canary or release command has passed."""
     users = used_by((Service(spec=one.previous_spec) for one in services if one.gate.stage), kind)
     notes = {key: f"used by the old version of {', '.join(sorted(names))}" for key, names in users.items()}
     return [
@@ -134,9 +137,12 @@ def _thing(thing: Any, note: str, users: Mapping[str, list[str]]) -> Resource:
 
 
 def _files(files: list[Any], users: Mapping[str, list[str]], named: Mapping[str, str]) -> list[Resource]:
-    """Secrets or configs. `named` says what refers to one by its name, and would not follow a rotation."""
+    """Return the rows for secrets or configs.
+
+    `named` describes references by name, which a rotation would not update.
+    """
     rows = {one.id: _thing(one, "", users) for one in files}
-    # The version of each name that is to be rotated: the newest in use, or else the newest.
+    # Find the current version of each name, the one to rotate: the newest in use, or else the newest.
     ranked = sorted(files, key=lambda one: (bool(rows[one.id].users), versions.number_of(one)))
     current = {(rows[one.id].stack, versions.name_of(one)): rows[one.id] for one in ranked}
     found = []
@@ -158,7 +164,7 @@ def _files(files: list[Any], users: Mapping[str, list[str]], named: Mapping[str,
 
 
 def _named_in_settings(cluster: Watched) -> dict[str, str]:
-    """Names of secrets that followed stacks and Traefik's labels refer to, and by which."""
+    """Map each secret name that a followed stack or a Traefik label refers to, to a description of the reference."""
     named = {}
     for stack, followed in cluster.storage.followed.items():
         spec = followed.spec

@@ -1,4 +1,4 @@
-"""What pages offer to a user. It authorizes nothing: the managers check each call (manager/access/)."""
+"""Decides which controls the pages show to a user. Authorization is up to the managers (manager/access/)."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Rights:
-    """A role, and an operator's stacks (none = all). The default is root's."""
+    """A role, and the stacks that an operator is limited to (empty means all). The default has root's rights."""
 
     role: UserRole.ValueType = UserRole.USER_ROLE_ADMIN
     stacks: tuple[str, ...] = ()
 
     @property
     def admin(self) -> bool:
-        """Nodes, users, the audit log."""
+        """Whether the user is an admin, who manages nodes and users and may read the audit log."""
         return self.role >= UserRole.USER_ROLE_ADMIN
 
     @property
@@ -30,11 +30,11 @@ class Rights:
         return self.role >= UserRole.USER_ROLE_OPERATOR
 
     def change(self, stack: str) -> bool:
-        """Objects of this stack; empty stands for those of no stack."""
+        """Whether the user may change the objects of `stack`. An empty name means objects outside any stack."""
         return self.operate and (not self.stacks or stack in self.stacks)
 
     def own_first(self, things: Iterable[T], stack_of: Callable[[T], str]) -> list[T]:
-        """Those of the user's stacks first; otherwise in their order."""
+        """Sort the objects of the user's stacks first, keeping the order otherwise."""
         return sorted(things, key=lambda thing: stack_of(thing) not in self.stacks)
 
     def __str__(self) -> str:

@@ -31,7 +31,7 @@ _KIND = "/resources/{kind:secrets|configs}"
 
 
 async def _content(request: web.Request) -> bytes:
-    """The uploaded file as it is, or else the text with plain line ends. Raises ClientError."""
+    """Return the uploaded file unchanged, or else the entered text with LF line endings. Raises ClientError."""
     form = await request.post()
     file = form.get("file")
     data = file.file.read() if isinstance(file, web.FileField) else b""
@@ -45,7 +45,7 @@ async def _content(request: web.Request) -> bytes:
 
 
 async def _create(request: web.Request, spec: SecretSpec | ConfigSpec) -> str:
-    """Returns the id."""
+    """Create the secret or config and return its id."""
     control = session_of(request).control
     if isinstance(spec, SecretSpec):
         return (await control.CreateSecret(CreateSecretRequest(spec=spec))).secret.id
@@ -61,7 +61,7 @@ def _find(request: web.Request) -> Any:
 
 @routes.post(_KIND)
 async def create(request: web.Request) -> web.StreamResponse:
-    """A new one, of a stack or of none."""
+    """Create a secret or config, optionally as part of a stack."""
     kind = request.match_info["kind"]
     spec = SecretSpec() if kind == "secrets" else ConfigSpec()
     spec.annotations.name, spec.data = await field_of(request, "name"), await _content(request)
@@ -73,7 +73,10 @@ async def create(request: web.Request) -> web.StreamResponse:
 
 @routes.post(_KIND + "/{id}/rotate")
 async def rotate(request: web.Request) -> web.StreamResponse:
-    """Store the next version, as a deploy does, and update the services to it. The old one stays for rollbacks."""
+    """Store a new version, as a deploy does, and update the services to use it.
+
+    The old version is kept for rollbacks.
+    """
     kind, old, session = request.match_info["kind"], _find(request), session_of(request)
     tables, former = request.app[CLUSTER].tables, old.spec.annotations.name
     row = next((one for one in things(kind, request.app[CLUSTER]) if one.id == old.id), None)
@@ -102,7 +105,7 @@ async def rotate(request: web.Request) -> web.StreamResponse:
 
 
 def _trial(spec: SecretSpec | ConfigSpec, former: str, users: list[Service]) -> CheckChangesRequest:
-    """The whole rotation as a dry run, so that a refusal for one service changes none."""
+    """Build a dry run of the whole rotation, so that no service changes if the update of any would be rejected."""
     trial, kind = CheckChangesRequest(), "secrets" if isinstance(spec, SecretSpec) else "configs"
     if isinstance(spec, SecretSpec):
         trial.changes.add(create_secret=CreateSecretRequest(spec=spec))
@@ -116,7 +119,7 @@ def _trial(spec: SecretSpec | ConfigSpec, former: str, users: list[Service]) -> 
 
 
 def _replace(kind: str, former: str, name: str, new_id: str, spec: ServiceSpec) -> None:
-    """The file in the container keeps its name."""
+    """Point the spec's references from `former` to the new version. The file name in the container stays the same."""
     word = kind.removesuffix("s")
     for reference in getattr(spec.task.container, kind):
         if getattr(reference, f"{word}_name") == former:
@@ -131,7 +134,7 @@ def _replace(kind: str, former: str, name: str, new_id: str, spec: ServiceSpec) 
 
 @routes.post(_KIND + "/{id}/remove")
 async def remove(request: web.Request) -> web.StreamResponse:
-    """The managers refuse while a service uses it."""
+    """Remove a secret or config. The managers refuse while a service uses it."""
     kind, thing, control = request.match_info["kind"], _find(request), session_of(request).control
     if kind == "secrets":
         await control.RemoveSecret(RemoveSecretRequest(secret_id=thing.id))

@@ -1,4 +1,4 @@
-"""What a service's page says of its spec, its last crash and its canary. Pure."""
+"""View models for a service's page: its spec, its last crash and its canary. Pure."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_one_off, is_release
 from flota.v1.types_pb2 import Mount, Resources, TaskState
 
-# Values that a glance at the screen should not reveal: by the variable's name, or a URL with a password.
+# Variables that are hidden until clicked: those with a sensitive name, or with a URL that contains a password.
 _CONFIDENTIAL = re.compile(r"^[^=]*(pass|secret|token|key|credential)|://[^/@\s]*:[^/@\s]*@", re.IGNORECASE)
 
 
 class Variable(NamedTuple):
-    """Of the environment; a `folded` value is shown after a click."""
+    """An environment variable. A `folded` value is hidden until clicked."""
 
     name: str
     value: str
@@ -32,7 +32,7 @@ class Variable(NamedTuple):
 
 
 def environment(spec: ServiceSpec) -> list[Variable]:
-    """In the spec's order."""
+    """Return the environment variables in the spec's order."""
     return [
         Variable(line.partition("=")[0], line.partition("=")[2], bool(_CONFIDENTIAL.search(line)))
         for line in spec.task.container.env
@@ -40,12 +40,12 @@ def environment(spec: ServiceSpec) -> list[Variable]:
 
 
 def command(spec: ServiceSpec) -> str:
-    """Entrypoint and arguments, as a shell would take them; empty for the image's own."""
+    """Return the entrypoint and arguments in shell syntax; empty if the spec uses the image's defaults."""
     return shlex.join([*spec.task.container.command, *spec.task.container.args])
 
 
 def limits(spec: ServiceSpec) -> list[tuple[str, str]]:
-    """Limits, also when there are none, and reservations."""
+    """Return table rows for the resource limits (always) and the reservations (if any)."""
     resources = spec.task.resources
     most = _resources(resources.limits) + [f"{resources.pids_limit} processes"] * (resources.pids_limit > 0)
     reserved = _resources(resources.reservations)
@@ -67,7 +67,7 @@ class MountLine(NamedTuple):
 
 
 def mounts(spec: ServiceSpec) -> list[MountLine]:
-    """In the spec's order."""
+    """Return the mounts in the spec's order."""
     return [
         MountLine(word(Mount.Type.Name(one.type), "TYPE_"), one.source, one.target, one.read_only)
         for one in spec.task.container.mounts
@@ -81,21 +81,21 @@ class Crash(NamedTuple):
     name: str
     node_id: str
     at: float
-    # Empty when no program ran.
+    # The exit status as text; empty if the process never started.
     status: str
     error: str
-    # Such tasks that are kept, this one too.
+    # The number of failed tasks in the task history, including this one.
     count_of_failed: int
 
 
 def last_crash(tasks: Iterable[Task], since: float, should_run: bool = False) -> Crash | None:
-    """Of those that failed after `since`. If replicas `should_run` on, their exit with status 0 counts too."""
+    """Return the newest task that failed after `since`. With `should_run`, exit status 0 also counts as a failure."""
     states = {TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED}
 
     def has_failed(task: Task) -> bool:
         is_complete = task.status.state == TaskState.TASK_STATE_COMPLETE
         has_ended = task.status.state in states or (is_complete and should_run and not is_release(task))
-        # The status of `flota run` is its user's business.
+        # A one-off task (`flota run`) is not a crash of the service. Its caller gets the exit status.
         return has_ended and not is_one_off(task)
 
     failed = [task for task in tasks if has_failed(task) and seconds_of(task.status.timestamp) > since]
@@ -115,7 +115,7 @@ def _exit_status(code: int) -> str:
 
 
 class Canary(NamedTuple):
-    """A canary's step, and rows of a name with the new and the old version's figure."""
+    """A canary's progress. Each row holds a metric's name and its values for the new and the old version."""
 
     percent: int
     step: int
@@ -125,7 +125,7 @@ class Canary(NamedTuple):
 
 
 def canary(service: Service) -> Canary | None:
-    """None unless one is under way."""
+    """Return the service's canary, or None if none is in progress."""
     gate = service.gate
     if gate.stage != Gate.STAGE_CANARY:
         return None

@@ -32,7 +32,7 @@ _PATH = "/services/{name}/change"
 
 @dataclass(frozen=True)
 class Form:
-    """The texts of the fields. An empty limit is none."""
+    """The form's field values. An empty limit means unlimited."""
 
     image: str
     environment: str
@@ -42,7 +42,7 @@ class Form:
 
 
 def form_of(spec: ServiceSpec) -> Form:
-    """Without the variables that do not fit on a line."""
+    """Fill the form from a spec. Variables with multi-line values are omitted."""
     limits, processes = spec.task.resources.limits, spec.task.resources.pids_limit
     return Form(
         written_image(spec),
@@ -123,7 +123,7 @@ async def _page(request: web.Request, stored: ServiceSpec, form: Form, **more: o
 
 
 def _require_change(request: web.Request) -> str:
-    """Returns the service's id."""
+    """Return the service's id. Raises HTTPForbidden if the user may not change the service."""
     service = find(request)
     require(request, visitor_of(request).rights.change(service.stack), f"change the service {service.name}")
     return service.id
@@ -138,12 +138,12 @@ async def begin(request: web.Request) -> web.StreamResponse:
 
 @routes.post(_PATH)
 async def change(request: web.Request) -> web.StreamResponse:
-    """Show the differences; apply them if they are the ones that the page has shown."""
+    """Show the differences that the form makes. Apply them only if the user has already seen exactly these."""
     session = session_of(request)
     service = await lookup.service(session, _require_change(request))
     stored, name = service.spec, service.spec.annotations.name
     texts = {one.name: await field_of(request, one.name) for one in fields(Form)}
-    # Spaces at the end belong to the last value.
+    # Do not strip this field: trailing spaces belong to the last variable's value.
     texts["environment"] = str((await request.post()).get("environment", "")).replace("\r\n", "\n")
     form, before, warnings = Form(**texts), await field_of(request, "before"), []
     if before != _digest(astuple(form_of(stored))):

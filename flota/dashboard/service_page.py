@@ -1,4 +1,4 @@
-"""A service's page: why it crashes, where it answers and how well, its tasks, and what it is."""
+"""A service's page: its last crash, its addresses and request metrics, its tasks and its spec."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from flota.specs.services.service_tasks import may_end
 routes = web.RouteTableDef()
 
 _LAST_LINES = 15
-# Seconds that the page waits for what only adds to it.
+# Seconds that the page waits for optional data.
 _TIMEOUT = 1.5
 _SHOWN_SCALINGS = 8
 
@@ -36,7 +36,7 @@ _SHOWN_SCALINGS = 8
 async def service(request: web.Request) -> web.StreamResponse:
     """One service."""
     app, far = request.app, request.query.get("range") == "6h"
-    # Asked once for a page and its updates: the crashed task's lines.
+    # The crashed task's last log lines, fetched once and reused for the page's updates.
     lines: dict[str, list[str]] = {}
     editable = Editable(request)
 
@@ -49,7 +49,7 @@ async def service(request: web.Request) -> web.StreamResponse:
         since = 0.0 if found.tone == "bad" and found.has_crashed else date_before(FRESH_SECONDS)
         crash = service_details.last_crash(tasks, since, should_run=not may_end(stored))
         if found.is_scheduled and found.tone == "ok" and not stored.schedule_status.HasField("active"):
-            # Its last run has not failed; the table of runs has the earlier ones.
+            # The job's last run succeeded. Earlier failures appear in the table of runs.
             crash = None
         if crash is not None and crash.task_id not in lines:
             with suppress(TimeoutError):

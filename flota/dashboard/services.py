@@ -99,7 +99,7 @@ async def unreachable_waits(request: web.Request, cells: Iterable[Cell]) -> dict
 
 
 class Editable:
-    """Whether a page's user may change what a service runs, and enter its tasks. It asks once for each version."""
+    """Whether the user may change a service's spec and open shells in its tasks. Cached per spec version."""
 
     def __init__(self, request: web.Request) -> None:
         self._request = request
@@ -115,7 +115,7 @@ class Editable:
 
 
 async def _may_update(request: web.Request, service: Service) -> bool:
-    """Only the managers know if the service has a hold on a node."""
+    """Ask the managers with a dry run. Only they know whether the service has privileged settings."""
     trial = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
     trial.spec.task.container.labels["dry-run"] = service.id
     try:
@@ -133,13 +133,13 @@ class Run(NamedTuple):
     why: str
     tone: str
     task_id: str
-    # 0 for one that never started; empty also while it lasts.
+    # `started_at` is 0 and `took` is empty for a run that never started. `took` is also empty during the run.
     started_at: float
     took: str
 
 
 def runs(service: Service, tasks: Any) -> list[Run]:
-    """The newest, newest first."""
+    """Return the job's most recent runs, newest first."""
     by_age = sorted(tasks, key=lambda task: creation_order(task.meta))
     newest = {task.job_iteration.index: task.id for task in by_age if task.job_iteration.index}
     return [
@@ -165,7 +165,7 @@ async def run_now(request: web.Request) -> web.StreamResponse:
 
 
 def replicas_of(spec: ServiceSpec) -> int | None:
-    """The number of replicas; None when its mode has none."""
+    """Return the number of replicas, or None for a global service or job."""
     if spec.HasField("replicated_job"):
         return spec.replicated_job.total_completions
     if spec.WhichOneof("mode") in ("global", "global_job"):
@@ -207,11 +207,11 @@ def is_hook(config: Config, service_id: str) -> bool:
     return labels.get(RECORD) == HOOK and labels.get(HOOK_SERVICE) == service_id
 
 
-# --- why tasks are where they are -------------------------------------------------------------------------------------
+# --- placement --------------------------------------------------------------------------------------------------------
 
 
 class Row(NamedTuple):
-    """One node's verdict on a task: for each filter the reason against it, or nothing."""
+    """The scheduler's verdict on one node for a task. `refusals` maps each rejecting filter to its reason."""
 
     node_id: str
     name: str
@@ -230,7 +230,7 @@ class Question(NamedTuple):
 
     @property
     def steps(self) -> list[tuple[str, int]]:
-        """The filters that rejected nodes, after the total."""
+        """The total number of nodes, then the number left after each filter that rejected any."""
         steps = [("all nodes", len(self.rows))]
         for name, left in self.left:
             if left < steps[-1][1]:
@@ -244,7 +244,7 @@ class Question(NamedTuple):
 
 
 def question(title: str, text: str, verdicts: list[NodeVerdict], more: int) -> Question:
-    """The verdicts as a funnel of filters, and a table of nodes by filters."""
+    """Arrange the verdicts as a funnel of filters, and as a table of nodes against filters."""
     rows = [
         Row(
             each.node_id,
@@ -298,7 +298,7 @@ async def placement(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/services/{name}/revisions")
 async def revisions(request: web.Request) -> web.StreamResponse:
-    """The revisions of its spec, with the changes between them."""
+    """Show the revisions of a service's spec, with the changes between them."""
     session = session_of(request)
 
     async def make() -> Mapping[str, Any]:
@@ -322,7 +322,7 @@ async def revisions(request: web.Request) -> web.StreamResponse:
     return await show(request, "revisions.html", make)
 
 
-# --- what is done -----------------------------------------------------------------------------------------------------
+# --- actions ----------------------------------------------------------------------------------------------------------
 
 
 @routes.post("/services/{name}/scale")
@@ -342,7 +342,7 @@ async def scale(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/services/{name}/{verb:restart|stop|start}")
 async def run(request: web.Request) -> web.StreamResponse:
-    """Restart, stop or start its tasks."""
+    """Restart, stop or start the service's tasks."""
     name = request.match_info["name"]
     verbs = {
         "restart": (restart_tasks, f"The tasks of {name} are replaced one after the other"),
@@ -356,7 +356,7 @@ async def run(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/services/{name}/{verb:promote|abort}")
 async def end_canary(request: web.Request) -> web.StreamResponse:
-    """Accept the canary that the page has shown, or go back."""
+    """Promote or abort the canary that the page showed."""
     name, session = request.match_info["name"], session_of(request)
     service = await lookup.service(session, name)
     if not service.gate.stage:

@@ -1,9 +1,8 @@
 """The web server: access control, security headers, and background tasks for the pages.
 
-It listens on loopback only, or on a manager for users and front doors (authentication.py). A request needs a Host
-header of
-this server (against DNS rebinding), a session cookie or a certificate, and, if it changes something, the session's CSRF
-token. Routes named `open.…` need no session.
+It listens on loopback only, or on a manager for users and reverse proxies (authentication.py). A request needs a Host
+header that names this server (against DNS rebinding), and a session cookie or a certificate. A modifying request also
+needs the session's CSRF token. Routes named `open.…` need no session.
 """
 
 from __future__ import annotations
@@ -97,8 +96,9 @@ HEADERS = {
     "Permissions-Policy": "camera=(), microphone=(), geolocation=()",
 }
 
-# For users with a certificate, which browsers send along whoever opens the page. On this machine the session cookie
-# (SameSite=Strict) already keeps other sites out, and browsers need 70 ms or more for the new process this asks for.
+# Sent only over TLS, where browsers present the user's certificate even if another site opens the page. On loopback,
+# the SameSite=Strict cookie already keeps other sites out, and this header would cost browsers 70 ms or more for a new
+# process.
 _SECURE_HEADERS = {"Cross-Origin-Opener-Policy": "same-origin"}
 
 
@@ -109,9 +109,10 @@ def make_app(
     connect: Callable[[str, str], Session] | None = None,
     usage: Path | None = None,
 ) -> web.Application:
-    """The application, for a server with these host names.
+    """Build the application for a server with the host names `names`.
 
-    On a manager, `connect` makes the client of a user's name and serial number. `usage` is the charts' file.
+    On a manager, `connect` creates a client for a user name and certificate serial number. `usage` is the file that
+    stores the charts' data.
     """
     app = web.Application(middlewares=[_explain, _guard], client_max_size=_MAX_BYTES)
     app[VISITORS] = Visitors()
@@ -183,7 +184,7 @@ async def _work(app: web.Application) -> AsyncIterator[None]:
                     figures.take_replicas(service.id, service.running, bool(service.routes), wall_time())
 
     async def view() -> None:
-        """Create the views before the first visitor asks for them: those of 20,000 tasks take a while."""
+        """Build the views before the first request needs them. With 20,000 tasks, that takes a while."""
         async for _ in cluster.changes(_FORGET_SECONDS):
             if cluster.known:
                 app[VIEWS].services(cluster.tables)
@@ -261,7 +262,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
 
 @web.middleware
 async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Show an error on the page of the request, or else on an error page."""
+    """Handle errors: show a form's error on the form's page, and any other error on an error page."""
     try:
         return await handler(request)
     except (ClientError, grpc.aio.AioRpcError) as error:
@@ -285,7 +286,7 @@ def _failed(request: web.Request, status: int, title: str, text: str, form: Mapp
 
 
 def _nothing_known(request: web.Request) -> web.Response:
-    """Without a state pages would say that there are no services, and that all is well."""
+    """Return an error page. Without the cluster's state, other pages would show a healthy cluster with no services."""
     response = _failed(request, 503, "The cluster does not answer", capital(request.app[CLUSTER].trouble))
     if request.method == "GET":
         response.headers["Refresh"] = f"2; url={own_path(request.rel_url.raw_path_qs)}"
@@ -302,9 +303,9 @@ async def _add_headers(request: web.Request, response: web.StreamResponse) -> No
 
 
 async def _enter(request: web.Request) -> web.StreamResponse:
-    """Open a login link: set the session cookie and show the first page.
+    """Open a login link: set the session cookie and render the overview page.
 
-    Not by a redirect: browsers would send it without the cookie when the link was opened from another site.
+    A redirect would not work: if the link was opened from another site, browsers follow it without the cookie.
     """
     visitors, name = request.app[VISITORS], request.app[COOKIE]
     cookie = visitors.enter(request.match_info["word"])
@@ -324,7 +325,7 @@ async def _enter(request: web.Request) -> web.StreamResponse:
 
 
 async def _own_rights(session: Session) -> Rights:
-    """Those of the user who runs this process. All if the managers do not say: they still check each call."""
+    """Return the rights of the user who runs this process. If unknown, assume all: the managers check each call."""
     if session.remote:
         with suppress(grpc.aio.AioRpcError):
             user = (await session.users.GetCaller(GetCallerRequest(), timeout=5)).user

@@ -23,7 +23,7 @@ from flota.v1.types_pb2 import TaskState
 
 routes = web.RouteTableDef()
 
-# Starts the best shell in the image.
+# Starts bash, ash or sh, whichever the image has first.
 _SHELL = ("sh", "-c", "for shell in bash ash sh; do command -v $shell >/dev/null && exec $shell; done; exec sh")
 _MAX_TYPED = 1 << 20
 _MAX_ROWS, _MAX_COLUMNS = 1000, 2000
@@ -80,7 +80,10 @@ async def shell(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/tasks/{id}/terminal")
 async def terminal(request: web.Request) -> web.StreamResponse:
-    """The terminal's web socket: binary messages are input and output, text messages a new size or the exit."""
+    """Serve the terminal's WebSocket.
+
+    Binary messages carry input and output; text messages carry resizes and the exit.
+    """
     found = find(request)
     socket = web.WebSocketResponse(heartbeat=20, max_msg_size=_MAX_TYPED)
     await socket.prepare(request)
@@ -95,7 +98,7 @@ async def terminal(request: web.Request) -> web.StreamResponse:
             elif message.type == WSMsgType.TEXT and (size := size_of(message.data)) is not None:
                 await call.write(ExecRequest(resize=size))
     except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-        # The shell has ended: `_show` reports how.
+        # The shell has exited. `_show` reports its status.
         await showing
     finally:
         # End the shell when its page is closed.
@@ -106,7 +109,7 @@ async def terminal(request: web.Request) -> web.StreamResponse:
 
 
 def size_of(text: str) -> TerminalSize | None:
-    """[rows, columns]; None when it is invalid."""
+    """Parse the JSON list [rows, columns]. Return None if it is invalid."""
     try:
         rows, columns = json.loads(text)
     except (ValueError, TypeError):

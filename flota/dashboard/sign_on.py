@@ -1,7 +1,7 @@
-"""OpenID Connect's authorization code flow with PKCE, by authlib. Its functions block: call them in a thread.
+"""OpenID Connect's authorization code flow with PKCE, using authlib. The functions block: call them in a thread.
 
-Nothing is kept between the two requests of a sign-in: state, nonce and verifier derive from a seed in the browser's
-cookie, so any manager can finish what another one began.
+No state is kept between the two requests of a sign-in. State, nonce and verifier are derived from a seed in the
+browser's cookie, so any manager can finish a sign-in that another manager began.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from flota.v1.specs_pb2 import SignOnConfig
 _TIMEOUT = 10.0
 # Seconds by which the provider's clock may differ.
 _LEEWAY = 120
-# Only those that the provider's public keys verify.
+# Only asymmetric algorithms, which the provider's public keys can verify.
 _ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)] + ["EdDSA", "Ed25519"]
 _MAX_HEADER = 16 << 10
 _ENDPOINTS = ("authorization_endpoint", "token_endpoint", "jwks_uri")
@@ -44,7 +44,7 @@ def derived(seed: str, purpose: str) -> str:
 
 
 def begin(config: SignOnConfig, callback: str, seed: str) -> str:
-    """The provider's URL to which the browser goes. Raises ClientError."""
+    """Return the provider's authorization URL to redirect the browser to. Raises ClientError."""
     with _client(config, callback) as (client, provider):
         usual = ["profile", "email", *({"groups"} & set(provider.get("scopes_supported") or ()))]
         url, _ = client.create_authorization_url(
@@ -65,7 +65,7 @@ def finish(config: SignOnConfig, callback: str, seed: str, code: str) -> OpenSes
         claims = verified(config, token, keys, derived(seed, "nonce"))
         groups, info = _find(claims, config.claim or "groups"), {}
         if (url := provider.get("userinfo_endpoint")) and (groups is None or "preferred_username" not in claims):
-            # Some providers refuse their own token there. A name is not worth failing for.
+            # Some providers reject their own token at the userinfo endpoint. Ignore that if only the name is missing.
             with suppress(requests.RequestException, ValueError) if groups is not None else nullcontext():
                 info = _user_info(client, url, claims["sub"])
         groups = _find(info, config.claim or "groups") if groups is None else groups
@@ -78,10 +78,10 @@ def finish(config: SignOnConfig, callback: str, seed: str, code: str) -> OpenSes
 
 
 def verified(config: SignOnConfig, token: Mapping[str, Any], keys: KeySet, nonce: str) -> dict[str, Any]:
-    """The claims of the ID token: signed by the provider, for this client and sign-in. Raises JoseError, ValueError."""
+    """Verify the ID token's signature, issuer, audience and nonce. Return its claims. Raises JoseError, ValueError."""
     if not isinstance(token.get("id_token"), str):
         raise ValueError("its answer has no ID token")
-    # Parameters of the header that are not understood are ignored (RFC 7515, 4), and it may have a certificate chain.
+    # Ignore unknown header parameters (RFC 7515, 4), and allow a header large enough for a certificate chain.
     registry = JWSRegistry(algorithms=_ALGORITHMS, strict_check_header=False)
     registry.max_header_length = _MAX_HEADER
     decoded = jwt.decode(token["id_token"], keys, registry=registry)
@@ -96,7 +96,7 @@ def verified(config: SignOnConfig, token: Mapping[str, Any], keys: KeySet, nonce
 
 
 def _usable_keys(listed: Mapping[str, Any]) -> KeySet:
-    """Keys that are not understood are ignored (RFC 7517, 5)."""
+    """Import the provider's keys, ignoring any that are not understood (RFC 7517, 5)."""
     keys = []
     for one in listed["keys"]:
         with suppress(JoseError, ValueError, KeyError, TypeError):
@@ -113,14 +113,14 @@ def _user_info(client: OAuth2Session, url: str, subject: str) -> dict[str, Any]:
 
 
 def user_name(claims: Mapping[str, Any]) -> str:
-    """The first of the user's names that flota allows, or else the first that leaves something when made to fit."""
+    """Return the first claimed name that is a valid user name, or else the first that is valid once sanitized."""
     names = [str(claims[key]) for key in ("preferred_username", "email") if claims.get(key)]
     names += [re.sub(r"[^a-zA-Z0-9_.@-]", "_", one).lstrip("_.@-")[:63] for one in (*names, str(claims["sub"]))]
     return next(filter(USER_NAME.fullmatch, names), "")
 
 
 def _find(claims: Mapping[str, Any], name: str) -> Any:
-    """A claim by its whole name, which may be a URL, or else by a path such as realm_access.roles."""
+    """Look up a claim by its full name (which may be a URL), or else by a dotted path such as realm_access.roles."""
     if name in claims:
         return claims[name]
     first, _, rest = name.partition(".")
@@ -128,7 +128,7 @@ def _find(claims: Mapping[str, Any], name: str) -> Any:
 
 
 class _Roots(HTTPAdapter):
-    """Also trusts the roots of this machine, and `root` if there is one."""
+    """An HTTP adapter that trusts the system's root CAs, and also `root` if it is given."""
 
     def __init__(self, root: str) -> None:
         self._context = ssl.create_default_context()
@@ -143,7 +143,7 @@ class _Roots(HTTPAdapter):
 
 @contextmanager
 def _client(config: SignOnConfig, callback: str) -> Iterator[tuple[OAuth2Session, dict[str, Any]]]:
-    """A client, and what the provider says of itself. Every failure inside becomes a ClientError."""
+    """Yield a client and the provider's discovery document. Any failure in the block becomes a ClientError."""
     try:
         with OAuth2Session(
             config.client_id,
@@ -153,7 +153,7 @@ def _client(config: SignOnConfig, callback: str) -> Iterator[tuple[OAuth2Session
             default_timeout=_TIMEOUT,
         ) as client:
             client.mount("https://", _Roots(config.root))
-            # Not even a redirect leads to plain HTTP: keys come, and the secret goes, that way.
+            # Disable plain HTTP, even for redirects: these connections carry the keys and the client secret.
             client.adapters.pop("http://").close()
             provider = _json(client, f"{config.issuer.rstrip('/')}/.well-known/openid-configuration")
             if provider.get("issuer") != config.issuer:

@@ -26,7 +26,7 @@ routes = web.RouteTableDef()
 
 
 def grouped(services: list[ServiceView], followed_names: Iterable[str]) -> list[tuple[str, list[ServiceView]]]:
-    """Services by their stacks. A followed stack has none until a commit has been deployed."""
+    """Group the services by stack. A followed stack has no services until its first commit is deployed."""
     names = sorted({*followed_names, *(service.stack for service in services if service.stack)}, key=natural)
     return [(name, [service for service in services if service.stack == name]) for name in names]
 
@@ -49,7 +49,7 @@ async def stacks(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/stacks/{name}")
 async def stack(request: web.Request) -> web.StreamResponse:
-    """One stack, how its last deploy from here goes, and its revisions."""
+    """Show a stack with its revisions and the progress of its last deploy from this dashboard."""
     app, name = request.app, request.match_info["name"]
 
     async def make() -> Mapping[str, Any]:

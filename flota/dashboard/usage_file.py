@@ -18,8 +18,8 @@ from flota.dashboard.usage_history import Figures
 
 _log = structlog.get_logger("dashboard")
 _VERSION = 1
-# Seconds between writes: the most that a crash loses. The file of a large swarm is written less often, as the disk
-# also carries Raft's log.
+# The minimum seconds between writes, which bounds the data lost in a crash, and the maximum write rate. A large file is
+# written less often, because the disk also holds the Raft log.
 _PAUSE, _BYTES_PER_SECOND = 30.0, 20_000
 
 
@@ -32,7 +32,7 @@ async def keep(figures: Figures, path: Path) -> None:
 
 
 async def save(figures: Figures, path: Path) -> int:
-    """Returns the size of the file."""
+    """Write the file. Return its size, or 0 on an error."""
     try:
         return await asyncio.to_thread(_write, figures.export(), path)
     except OSError as error:
@@ -41,7 +41,7 @@ async def save(figures: Figures, path: Path) -> int:
 
 
 def load(figures: Figures, path: Path) -> None:
-    """Before the first sample."""
+    """Load the stored series. Must be called before the first sample is added."""
     try:
         stored = json.loads(zlib.decompress(path.read_bytes()))
         if stored["version"] == _VERSION:
@@ -56,7 +56,7 @@ def _write(series: Mapping[str, Sequence[bytes]], path: Path) -> int:
     texts = {key: [base64.b64encode(line).decode() for line in lines] for key, lines in series.items()}
     data = zlib.compress(json.dumps({"version": _VERSION, "series": texts}).encode(), 1)
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    # A name of its own: two dashboards of one user may write at a time.
+    # Use a unique temporary name: two dashboards of one user may write at the same time.
     descriptor, unfinished = tempfile.mkstemp(dir=path.parent, prefix=f"{path.name}.")
     try:
         with open(descriptor, "wb") as file:

@@ -1,7 +1,7 @@
-"""Usage of services, nodes and tasks, requests and replicas over the last hours, in memory of a fixed size.
+"""Fixed-size, in-memory history of resource usage (of services, nodes and tasks), requests and replica counts.
 
-Two series for each: the last ten minutes in fine steps, the last six hours by the minute. With very many tasks, only
-services and nodes have series.
+Each metric has two series: the last ten minutes in fine steps, and the last six hours by the minute. With very many
+tasks, only services and nodes have series.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ NEAR, FAR = 120, 360
 FAR_STEP = 60.0
 # The series for the sum of all tasks.
 ALL = "all"
-# With more tasks than this, they have no series of their own: those of 2,000 take about 20 MB.
+# Above this many tasks, no per-task series are kept. The series of 2,000 tasks take about 20 MB.
 _MAX_TASKS = 2000
 _RETRY_SECONDS = 2.0
 
 
 class Used(NamedTuple):
-    """One sample: percent of a processor, bytes of memory, bytes a second in and out."""
+    """One sample: CPU in percent of one core, memory in bytes, and traffic in and out in bytes per second."""
 
     cpu: float = 0.0
     memory: float = 0.0
@@ -47,7 +47,7 @@ class Used(NamedTuple):
 
 
 class Requests(NamedTuple):
-    """Those of one step: all, those that failed, and the sum of their latencies in seconds."""
+    """The requests of one step: the total count, the failed count, and the sum of their latencies in seconds."""
 
     requests: float = 0.0
     errors: float = 0.0
@@ -59,13 +59,13 @@ def _mean(old: float, new: float) -> float:
 
 
 class Line:
-    """A time series in a ring buffer: new points overwrite the oldest.
+    """A time series in a ring buffer, where new points overwrite the oldest.
 
-    Each begins with its time, in steps since the epoch.
+    Each point is stored as its time, in steps since the epoch, followed by its values.
     """
 
     def __init__(self, size: int, step: float, values: int = 4, merge: Callable[[float, float], float] = _mean) -> None:
-        """`merge` makes one value of two in the same step."""
+        """`merge` combines two values that fall into the same step."""
         self._size, self._step, self._width, self._merge = size, step, 1 + values, merge
         self._ring = array("d", bytes(8 * size * self._width))
         self._many = 0
@@ -83,7 +83,7 @@ class Line:
         self._many += 1
 
     def points(self, now: float) -> list[tuple[float, tuple[float, ...]]]:
-        """Oldest first, with their times; without those older than the series' time span."""
+        """Return the points within the series' time span, with their times, oldest first."""
         first = max(0, self._many - self._size)
         found = []
         for number in range(first, self._many):
@@ -99,7 +99,7 @@ class Line:
         return (self._ring[:end] if self._many < self._size else self._ring[end:] + self._ring[:end]).tobytes()
 
     def restore(self, data: bytes) -> None:
-        """Take what `export` gave. Raises ValueError."""
+        """Load the output of `export`. Raises ValueError."""
         numbers = array("d", data)
         if len(numbers) % self._width or len(numbers) > len(self._ring):
             raise ValueError("a series has another shape")
@@ -107,14 +107,14 @@ class Line:
 
 
 def _new_lines(key: str) -> tuple[Line, Line]:
-    """Keys are an id for usage, `ID replicas`, `ID requests` and `ID requests ROUTE`."""
+    """Create the fine and the coarse series for a key: `ID` (usage), `ID replicas` or `ID requests [ROUTE]`."""
     kind = key.split(" ")[1:2]
     values, merge = (3, operator.add) if kind == ["requests"] else (1, max) if kind else (4, _mean)
     return Line(NEAR, STEP, values, merge), Line(FAR, FAR_STEP, values, merge)
 
 
 class Figures:
-    """Follows all tasks' usage (`run`) and stores it by the ids of tasks, services and nodes."""
+    """Collects the usage of all tasks (in `run`) and stores it by task, service and node id."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -122,7 +122,7 @@ class Figures:
         self._before: dict[str, TaskStats] = {}
         # The latest sample of each node: its tasks and their usage.
         self._newest: dict[str, dict[str, Used]] = {}
-        # The latest counters of each node's front door: its process, and its routes by service and place.
+        # The latest counters of each node's reverse proxy: the proxy's process id, and its stats by (service, route).
         self._doors: dict[str, tuple[int, dict[tuple[str, str], RouteStats]]] = {}
         self._summed = 0.0
         self.since = wall_time()
@@ -136,7 +136,7 @@ class Figures:
         return [(at, Requests(*values)) for at, values in self._points(f"{service_id} requests", far)]
 
     def lately(self, service_id: str, route: str) -> RequestCounts:
-        """A route's requests of the last ten minutes."""
+        """Return a route's request totals for the last ten minutes."""
         steps = [values for _, values in self._points(f"{service_id} requests {route}", far=False)]
         total = Requests(*map(sum, zip(*steps, strict=True)))
         return RequestCounts(requests=int(total.requests), errors=int(total.errors), seconds=total.seconds)
@@ -150,7 +150,7 @@ class Figures:
         return lines[far].points(wall_time()) if lines is not None else []
 
     def now(self, keys: Iterable[str]) -> Used:
-        """The current usage of some tasks."""
+        """Return the summed current usage of the tasks with these ids."""
         wanted, total = set(keys), Used()
         for tasks in self._newest.values():
             for task_id in tasks.keys() & wanted:
@@ -158,7 +158,7 @@ class Figures:
         return total
 
     async def run(self, service_of: Callable[[str], str]) -> None:
-        """Follow until cancelled. `service_of` returns the id of a task's service."""
+        """Collect samples until cancelled. `service_of` returns the id of a task's service."""
         while True:
             request = StatsRequest(stream=True, routes=True)
             request.interval.FromMilliseconds(int(STEP * 1000))
@@ -197,7 +197,9 @@ class Figures:
             self._add(ALL, now, _sum(services.values()))
 
     def take_requests(self, answer: StatsResponse, now: float) -> None:
-        """Store what a node's front door has answered since its last sample. The first sample only sets the base."""
+        """Store the requests that a node's reverse proxy served since its last sample. The first sample is the
+        baseline.
+        """
         if not answer.door_process:
             return
         counters = {(one.service_id, one.route): one for one in answer.routes}
@@ -211,7 +213,7 @@ class Figures:
                 self._add(f"{new.service_id} requests {new.route}", now, step)
 
     def take_replicas(self, service_id: str, running: int, has_routes: bool, now: float) -> None:
-        """Store the number of running tasks. A step without requests is a zero, not a gap."""
+        """Store the number of running tasks. Also record zero requests, so that an idle step is not drawn as a gap."""
         self._add(f"{service_id} replicas", now, [running])
         if has_routes:
             self._add(f"{service_id} requests", now, Requests())
@@ -226,7 +228,7 @@ class Figures:
         return {key: [line.export() for line in lines] for key, lines in self._lines.items()}
 
     def restore(self, series: Mapping[str, Sequence[bytes]]) -> None:
-        """Take what `export` gave, whole or not at all. Raises ValueError."""
+        """Load the output of `export`, either completely or not at all. Raises ValueError."""
         restored = {key: _new_lines(key) for key in series}
         for key, lines in restored.items():
             for line, data in zip(lines, series[key], strict=True):

@@ -27,7 +27,7 @@ _SHOWN_RECORDS = 200
 
 
 class UserRow(NamedTuple):
-    """One user; times are 0 where there is none."""
+    """One row of the user table. A time that does not apply is 0."""
 
     name: str
     role: str
@@ -74,7 +74,7 @@ async def _rights(request: web.Request) -> tuple[UserRole.ValueType, set[str]]:
 
 @routes.post("/users")
 async def invite(request: web.Request) -> web.StreamResponse:
-    """Invite a new user, or, without a role, one who exists. The secret is shown once."""
+    """Invite a new user, or an existing user if the form has no role. The invitation's secret is shown only once."""
     call = InviteUserRequest(name=await field_of(request, "name"))
     if await field_of(request, "role"):
         call.role, stacks = await _rights(request)
@@ -115,7 +115,7 @@ async def remove(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/audit")
 async def audit(request: web.Request) -> web.StreamResponse:
-    """The newest records of `user` that have all words of `q`; `refused` for only those."""
+    """Show the newest audit records, filtered by `user`, by the words in `q`, and with `refused` to failed calls."""
     user, words, refused = (request.query.get(name, "").strip() for name in ("user", "q", "refused"))
 
     def matches(record: AuditRecord) -> bool:

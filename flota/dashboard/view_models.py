@@ -1,6 +1,6 @@
-"""View models of the pages, computed from the cluster's objects: pure functions, texts for users, no markup.
+"""View models of the pages, computed from the cluster's objects. Pure; produces display texts, but no markup.
 
-The state of a service comes from `flota.specs.services.convergence`, as for the command line's waits.
+A service's state comes from `flota.specs.services.convergence`, which the CLI also uses when it waits.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ class Cell:
 
     id: str
     name: str
-    # ok, new (runs what an update brings), old (waits for its replacement), starting, unready, bad, leaving,
-    # silent (on a node that is down)
+    # One of: ok, new (has the updated spec), old (awaits replacement), waiting, starting, unready, bad, leaving, done,
+    # silent (on a node that is down).
     style: str
     state: str
     hue: int
     service: str
     node: str
     note: str
-    # Unix time of the task's last state change. If its node is unreachable, of the node's last heartbeat.
+    # Unix time of the task's last state change, or of the node's last heartbeat if the node is unreachable.
     since: float
     wanted: bool
 
@@ -74,7 +74,7 @@ class ServiceView:
     wanted: int
     # ok, busy, bad or off
     tone: str
-    # Its state in a few words.
+    # A short status text.
     words: str
     # The problem; empty when there is none.
     trouble: str
@@ -93,7 +93,7 @@ class ServiceView:
 
 @dataclass(frozen=True)
 class NodeView:
-    """One node with what runs there."""
+    """One node and its tasks."""
 
     id: str
     name: str
@@ -111,7 +111,7 @@ class NodeView:
     availability: str
     cells: tuple[Cell, ...]
     is_down: bool = False
-    # When it was last heard of, if it is down and has not left; else 0.
+    # Unix time of the last heartbeat if the node is down and has not left the swarm; otherwise 0.
     silent_since: float = 0.0
 
     @property
@@ -132,7 +132,7 @@ class Views:
     _hues: dict[str, int] = field(default_factory=dict)
 
     def services(self, tables: Tables) -> list[ServiceView]:
-        """By name."""
+        """Return the service views, sorted by name."""
         self._choose_hues(tables)
         places = hash(tuple((node.id, node.status.state, node.spec.availability) for node in tables.nodes.values()))
         down = frozenset(node.id for node in tables.nodes.values() if node.status.state == _DOWN)
@@ -149,7 +149,7 @@ class Views:
         return sorted((each for _, each in made.values()), key=lambda each: natural(each.name))
 
     def nodes(self, tables: Tables) -> list[NodeView]:
-        """Managers first, then by name. Needs the services' views, for their colours."""
+        """Return the node views: managers first, then by name. Call `services` first, which builds the task cells."""
         made = {}
         cells: dict[str, list[Cell]] = {}
         by_name = sorted((service for _, service in self._services.values()), key=lambda each: natural(each.name))
@@ -169,9 +169,9 @@ class Views:
         )
 
     def _choose_hues(self, tables: Tables) -> None:
-        """Give each service a lasting colour.
+        """Assign each service a stable colour.
 
-        A new one gets one of the least used, chosen by its name, so that dashboards agree where possible.
+        A new service gets one of the least used colours, chosen by its name so that dashboards agree where possible.
         """
         for gone in self._hues.keys() - tables.services.keys():
             del self._hues[gone]
@@ -188,7 +188,6 @@ class Views:
 
 
 def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node], hue: int) -> ServiceView:
-    """The view of a service."""
     tasks = list(tasks)
     # Requested and automatic rollbacks have the same state; the update's message distinguishes them.
     convergence = Convergence(service, rollback_wanted=True, nodes=nodes)

@@ -1,6 +1,6 @@
 """flota.specs: validation and syntax of the specs of services, networks, secrets and the cluster.
 
-`rules` has each rule once, `syntax` parses and formats short forms, `constraints` is the placement language, and
-`defaults` fills in omitted fields. All of it is pure and independent of gRPC: managers, stacks, gateway and command
-line use it.
+`rules` holds the validation rules, `syntax` parses and formats short forms, `constraints` is the placement language,
+and `defaults` fills in omitted fields. The package is pure and independent of gRPC. The managers, stacks, the Docker
+API server and the CLI all use it.
 """

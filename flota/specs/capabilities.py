@@ -12,7 +12,7 @@ def normal(text: str) -> str:
 
 
 def of_new_service(add: Iterable[str], drop: Iterable[str]) -> tuple[list[str], list[str]]:
-    """The added and the dropped ones; what is in both lists is added."""
+    """Return the normalized add and drop lists of a new service. A capability in both lists is added."""
     added, dropped = _listed(map(normal, add)), _listed(map(normal, drop))
     return added, [name for name in dropped if name not in added]
 
@@ -20,9 +20,9 @@ def of_new_service(add: Iterable[str], drop: Iterable[str]) -> tuple[list[str], 
 def updated(
     added: Iterable[str], dropped: Iterable[str], add: Iterable[str], drop: Iterable[str]
 ) -> tuple[list[str], list[str]]:
-    """The two lists of a service after an update with `add` and `drop`.
+    """Return a service's add and drop lists after an update with `add` and `drop`.
 
-    Adding a dropped capability, or dropping an added one, only takes that back. RESET empties its list first.
+    Adding a dropped capability, or dropping an added one, only removes it from its list. RESET empties its list first.
     """
     to_add, to_drop = set(map(normal, add)), set(map(normal, drop))
     has = set() if RESET in to_add else set(map(normal, added))

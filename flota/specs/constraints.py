@@ -1,11 +1,12 @@
 """The constraint language: `node.labels.zone==east`, `node.role != manager`, `node.ip==10.0.0.0/8`.
 
-Parses expressions (with one clear error for an invalid one) and decides whether a node fulfils them. The scheduler, the
-global orchestrators, the enforcer and the control API all use this module, so they always agree. Semantics: SwarmKit's
-manager/constraint. An unknown key, or a node that has not described itself, never matches; a missing label counts as
-empty; values are compared case-insensitively, and there are no wildcards.
+Parses expressions and decides whether a node satisfies them. The scheduler, the global orchestrators, the enforcer and
+the control API all use this module, so they always agree.
 
-A reserved node takes only global services and those that name its reservation: `node.reserved-for==db`.
+The semantics follow SwarmKit's manager/constraint. An unknown key, or a node that has not reported its description,
+never matches. A missing label counts as empty. Values are compared case-insensitively, without wildcards.
+
+A reserved node accepts only global services and services that name its reservation: `node.reserved-for==db`.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ KEYS = (
 
 
 class ConstraintError(SpecError):
-    """An invalid expression; the message names it and what is allowed, the path the invalid part."""
+    """An invalid expression. The message quotes it and says what is allowed. The path names the invalid part."""
 
     def __init__(self, part: str, expression: str, reason: str, value: str = "", allowed: str = "") -> None:
         """`part` is key, operator, value or place."""
@@ -139,14 +140,14 @@ def holds(constraint: Constraint, node: Node) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Affinity:
-    """Beside tasks of another service (`same`), or on nodes without any."""
+    """Requires a node that runs a task of `service` if `same` is true, or a node without any otherwise."""
 
     service: str
     same: bool
 
 
 def affinities_of(expressions: Iterable[str]) -> tuple[Affinity, ...]:
-    """The expressions that refer to services; invalid ones are skipped."""
+    """Return the affinities to other services among the expressions; none if any expression is invalid."""
     return tuple(
         Affinity(constraint.key[len(_SERVICE) :], (constraint.value.lower() == _SAME) != constraint.negated)
         for constraint in _cached(tuple(expressions)) or ()
@@ -155,7 +156,7 @@ def affinities_of(expressions: Iterable[str]) -> tuple[Affinity, ...]:
 
 
 def matches(constraints: Iterable[Constraint], node: Node) -> bool:
-    """Whether `node` fulfils all of them."""
+    """Whether `node` satisfies all constraints."""
     return all(holds(constraint, node) for constraint in constraints)
 
 
@@ -186,13 +187,13 @@ def is_admitted(expressions: Iterable[str], node: Node, *, is_global: bool = Fal
 
 
 def task_fits(task: Task, node: Node) -> bool:
-    """Whether the task's constraints and the node's reservation let the task run there."""
+    """Whether the task's constraints and the node's reservation allow the task to run on the node."""
     expressions = task.spec.placement.constraints
     return node_fits(expressions, node) and is_admitted(expressions, node, is_global=not task.slot)
 
 
 def service_fits(spec: ServiceSpec, node: Node) -> bool:
-    """Likewise for the tasks of a service's spec, and whether the node has one of its platforms."""
+    """Whether the service's platforms and constraints, and the node's reservation, allow it to run on the node."""
     placement = spec.task.placement
     if not platform_fits([(one.os, one.architecture) for one in placement.platforms], node):
         return False

@@ -1,7 +1,8 @@
-"""Cron expressions in a time zone, as instants in Unix seconds. `cronsim` reads the fields.
+"""Evaluates cron expressions in a time zone, as instants in Unix seconds. `cronsim` parses the fields.
 
-Daylight saving follows Debian's cron: a fixed time that the clock skips is planned right after the jump, one that it
-repeats is planned once, and an expression with `*` in its minute or hour follows real time. Nothing here reads a clock.
+Daylight saving follows Debian's cron. A fixed time that the clock skips is scheduled right after the jump. A fixed time
+that the clock repeats is scheduled once. An expression with `*` in its minute or hour follows real time. This module
+never reads a clock.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ _ANY_DAY = datetime(2024, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True)
 class Cron:
-    """The planned instants of an expression. Made by `parse_cron` or `check_cron`."""
+    """The schedule of a parsed expression. Created by `parse_cron` or `check_cron`."""
 
     zone: tzinfo
     # The five classic fields. Seconds are added here, since cronsim drops its daylight saving rules for six fields.
@@ -62,7 +63,8 @@ class Cron:
         whole = math.floor(time)
         if self.interval:
             return (whole // self.interval + 1) * self.interval
-        # The minute that has begun may have seconds left. In a repeated hour cronsim also yields minutes of the past.
+        # Start with the current minute, which may have scheduled seconds left. In a repeated hour, cronsim also yields
+        # past minutes.
         for minute in CronSim(self.fields, datetime.fromtimestamp(whole - whole % 60 - 1, self.zone)):
             start = int(minute.timestamp())
             for second in self.seconds:
@@ -87,7 +89,7 @@ class Cron:
 
 
 def check_cron(expression: str, zone: str, expression_path: str = "cron", zone_path: str = "time_zone") -> Cron:
-    """`parse_cron` for the rules of a spec: raises SpecError with the path of the field that is wrong."""
+    """Like `parse_cron`, but for spec validation: raises SpecError with the path of the invalid field."""
     try:
         parse_zone(zone)
     except BadValue as error:
@@ -100,7 +102,10 @@ def check_cron(expression: str, zone: str, expression_path: str = "cron", zone_p
 
 @lru_cache(maxsize=4096)
 def parse_cron(expression: str, zone: str = "") -> Cron:
-    """Raises BadValue. An empty zone is that of a prefix `CRON_TZ=ZONE` or `TZ=ZONE`, else UTC."""
+    """Parse a cron expression. Raises BadValue.
+
+    If `zone` is empty, the zone comes from a prefix `CRON_TZ=ZONE` or `TZ=ZONE`, and defaults to UTC.
+    """
     if len(expression) > MAX_LENGTH:
         raise BadValue(expression[:40] + "…", f"at most {MAX_LENGTH} characters")
     words = expression.split()
@@ -141,7 +146,7 @@ def parse_zone(name: str) -> tzinfo:
 
 @cache
 def _zone_names() -> frozenset[str]:
-    # The package's list, not the machine's: that also has `localtime`, which differs from manager to manager.
+    # Use the tzdata package's list. The system's list also has `localtime`, which can differ between managers.
     return frozenset(files("tzdata").joinpath("zones").read_text().split())
 
 

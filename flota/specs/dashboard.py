@@ -1,4 +1,4 @@
-"""The dashboard's part of the cluster's spec: its route in the front door, and the roles of a provider's groups."""
+"""The dashboard's part of the cluster spec: its reverse proxy route, and the roles of single sign-on groups."""
 
 import base64
 import hashlib
@@ -15,7 +15,7 @@ from flota.v1.users_pb2 import UserRole
 USUAL_PORT = 8443
 # The path to which an OpenID provider sends browsers back.
 CALLBACK = "/sign-on/callback"
-# For `flota context add --sso`: the page that asks the user, and where the command gets its certificate.
+# For `flota context add --sso`: the consent page, and the endpoint that issues the certificate.
 CONSENT_PATH, CERTIFICATE_PATH = "/command-line", "/command-line/certificate"
 CHALLENGE = re.compile(r"[A-Za-z0-9_-]{43}")
 USER_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,62}")
@@ -29,7 +29,7 @@ _LONGEST, _LARGEST_ROOT = 1000, 64 << 10
 
 
 def host_of(cluster: Cluster) -> str:
-    """The host at which the front door serves the dashboard; empty when it does not."""
+    """Return the host at which the reverse proxy serves the dashboard; empty if it is not served."""
     return cluster.spec.dashboard.route if cluster.spec.dashboard.port else ""
 
 
@@ -44,13 +44,15 @@ def challenge_of(verifier: str) -> str:
 
 
 def check_code_of(challenge: str) -> str:
-    """Terminal and browser both show it, so that the user knows which request the page is about."""
+    """Return a short code that both terminal and browser show, so the user can match the consent page to
+    the request.
+    """
     digits = hashlib.sha256(challenge.encode()).hexdigest().upper()
     return f"{digits[:4]}-{digits[4:8]}"
 
 
 def as_service(cluster: Cluster | None) -> Service:
-    """The dashboard for all that deals with routes. It is never stored, and has no route while it is off."""
+    """Return the dashboard as a pseudo-service for the routing code. It is never stored, and has no route while off."""
     service = Service(id=DASHBOARD)
     service.spec.annotations.name = DASHBOARD
     if cluster is not None and host_of(cluster):
@@ -63,7 +65,7 @@ def as_service(cluster: Cluster | None) -> Service:
 
 
 def rights_of(config: SignOnConfig, groups: Iterable[str]) -> "tuple[UserRole.ValueType, list[str]]":
-    """The highest role of these groups, and an operator's stacks of all of them. No role if none has one."""
+    """Return the highest role among the groups (unspecified if none), and the union of that role's stacks."""
     names = set(groups)
     own = [one for one in config.groups if one.name in names]
     role = max((one.role for one in own), default=UserRole.USER_ROLE_UNSPECIFIED)

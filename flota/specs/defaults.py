@@ -17,14 +17,16 @@ STOP_GRACE_SECONDS = 10
 RESTART_DELAY_SECONDS = 5
 MONITOR_SECONDS = 5
 PARALLELISM = 1
-# Not written into specs: the start period of the health check is added to it.
+# Not written into specs, because the health check's start period is added to it.
 UPDATE_DEADLINE_SECONDS = 600
-# For a service with a mode from a newer release, which this one does not know: it is left unchanged.
+# The mode of a service that a newer release created with a mode unknown here. Such a service is left unchanged.
 UNKNOWN_MODE = "unknown"
 
 
 def mode_of(spec: ServiceSpec) -> str:
-    """replicated (the default), global, replicated_job, global_job; UNKNOWN_MODE: a newer release's."""
+    """Return replicated (the default), global, replicated_job, global_job, or UNKNOWN_MODE for a newer
+    release's mode.
+    """
     mode = spec.WhichOneof("mode")
     if mode is not None:
         return mode
@@ -49,7 +51,7 @@ def with_defaults(asked: ServiceSpec) -> ServiceSpec:
     _fill_duration(spec.task.restart, "delay", RESTART_DELAY_SECONDS)
     _fill_duration(spec.task.container, "stop_grace_period", STOP_GRACE_SECONDS)
     if spec.task.placement == Placement():
-        # Without a word, as an empty list of constraints leaves it, it says what none says.
+        # An empty Placement, as an empty constraint list produces, means the same as no Placement.
         spec.task.ClearField("placement")
     return spec
 

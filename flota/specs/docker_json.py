@@ -1,8 +1,8 @@
-"""Specs in the JSON of Docker's API, both ways, from the messages' own descriptions.
+"""Converts specs to and from the JSON of Docker's API, driven by their protobuf descriptors.
 
-A field's key is its name in CamelCase, and its type determines the form of its value: a new field in the .proto file
-appears in the API automatically. The tables hold Docker's exceptions. Fields that Docker lacks have keys of the same
-style.
+A field's key is its name in CamelCase, and its type determines the form of its value, so a new field in the .proto file
+appears in the API automatically. The tables below hold Docker's exceptions. Fields that Docker lacks get keys in the
+same style.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from flota.v1.types_pb2 import ConfigReference, FileTarget, GenericResource, Mou
 
 Json = dict[str, Any]
 
-# Instead of a key: the field's own fields are part of the parent object.
+# A pseudo-key: the nested message's fields are inlined into the parent object.
 _HERE = "."
-# Message.field → its key, or nested keys from the outside in. A field with an empty key is not in the JSON, or is
-# translated elsewhere.
+# Message.field → its JSON key, or a dotted path of nested keys. A field with an empty key is omitted from the JSON, or
+# is converted elsewhere.
 KEYS = {
     "ServiceSpec.task": "TaskTemplate", "ServiceSpec.update": "UpdateConfig",
     "ServiceSpec.rollback": "RollbackConfig", "ServiceSpec.endpoint": "EndpointSpec",
@@ -39,7 +39,7 @@ KEYS = {
     "ContainerSpec.seccomp_unconfined": "Privileges.Seccomp.Mode",
     "SecretReference.secret_id": "SecretID", "ConfigReference.config_id": "ConfigID",
     "FileTarget.uid": "UID", "FileTarget.gid": "GID",
-    # Named as in Docker's containers: its services have none.
+    # Docker's services have no devices, so these use the names from its container API.
     "Device.source": "PathOnHost", "Device.target": "PathInContainer", "Device.permissions": "CgroupPermissions",
     "PortConfig.host_address": "HostIp",
     "Mount.bind_nonrecursive": "BindOptions.NonRecursive",
@@ -61,7 +61,7 @@ KEYS = {
 }  # fmt: skip
 # Clients may send these, but they are never shown.
 _WRITE_ONLY = frozenset({"SignOnConfig.client_secret"})
-# Shown even when empty; other fields are then omitted. A message whose fields are all shown ends in a dot.
+# Fields that are shown even when empty. An entry that ends in a dot stands for all fields of that message.
 ALWAYS = frozenset({
     "ServiceSpec.task", "ServiceSpec.endpoint", "TaskSpec.container", "TaskSpec.resources", "TaskSpec.placement",
     "TaskSpec.force_update", "RestartPolicy.max_attempts", "UpdateConfig.parallelism", "UpdateConfig.max_failure_ratio",
@@ -75,12 +75,12 @@ ALWAYS = frozenset({
     "CaConfig.node_cert_expiry", "CaConfig.force_rotate", "EncryptionConfig.auto_lock_managers", "AcmeConfig.email",
     "RequiredSignature.",
 })  # fmt: skip
-# Flags that the API has as words; an empty one means false.
+# Boolean fields that the API represents as strings. An empty string means false.
 FLAG_WORDS = {
     "ContainerSpec.seccomp_unconfined": {"default": False, "unconfined": True},
     "Mount.volume_node_affinity": {"node": True},
 }
-# Messages that are set when the client sends them, even empty; others only when they have a value.
+# Message fields that are set whenever the client sends them, even empty. Others are set only if non-empty.
 KEPT_EMPTY = frozenset({
     "ServiceSpec.follow_image", "ClusterSpec.acme",
     "ServiceSpec.update", "ServiceSpec.rollback", "ServiceSpec.endpoint", "TaskSpec.container", "TaskSpec.restart",
@@ -105,7 +105,7 @@ _RANGES = {
 
 
 class Given(Protocol):
-    """A JSON object that a client sent. Its readers refuse values of the wrong type, with their path."""
+    """A JSON object that a client sent. Its accessors reject a value of the wrong type, and report its path."""
 
     def has(self, name: str) -> bool: ...
     def raw(self, name: str) -> Any: ...
@@ -214,7 +214,7 @@ def _is_duration(field: FieldDescriptor) -> bool:
 
 
 def _is_part(field: FieldDescriptor) -> bool:
-    """Whether it is a nested object."""
+    """Whether the field is a nested JSON object."""
     return field.message_type is not None and not field.is_repeated and not _is_duration(field)
 
 
@@ -240,7 +240,7 @@ def _shower(field: FieldDescriptor) -> Callable[[Any], Any]:
 
 
 def from_json(given: Given, message: Message) -> None:
-    """Create a spec from a client's JSON. Raises what `given` raises."""
+    """Fill `message` from a client's JSON. Raises the errors of the accessors of `given`."""
     if isinstance(message, GenericResource):
         _read_amount(given, message)
         return
@@ -285,16 +285,16 @@ def _read(given: Given, key: str, message: Any, field: FieldDescriptor) -> None:
 
 
 def read_host_config(given: Given, spec: Message) -> None:
-    """Set the settings of a service's spec that the HostConfig of a container has."""
+    """Copy the settings that a container's HostConfig shares with services into a service spec."""
     for each in _OF_HOSTS:
-        # Clients send empty lists for what they do not ask for; reading one would set the message that has the list.
+        # Skip empty lists, which clients send for unused options. Reading one would mark its parent message as set.
         if given.raw(each.host_config) not in (None, []):
             message, name = each.place(spec)
             _read(given, each.host_config, message, message.DESCRIPTOR.fields_by_name[name])
 
 
 def shown_host_config(spec: Message) -> Json:
-    """These settings as `docker inspect` shows them."""
+    """Return the HostConfig fields that come from a service spec, as `docker inspect` shows them."""
     return {
         each.host_config: _shower(message.DESCRIPTOR.fields_by_name[name])(getattr(message, name))
         for each in _OF_HOSTS
@@ -318,7 +318,7 @@ def _scalar(given: Given, key: str, field: FieldDescriptor) -> Any:
 
 
 def keep_ours(given: Given, asked: Message, stored: Message) -> None:
-    """Copy each `(flota_only)` field that the request `given` omits from `stored` to `asked`, the request's spec."""
+    """Copy each `(flota_only)` field that the request `given` omits from `stored` into `asked`, the request's spec."""
     said = {field.name for field, _ in stored.ListFields()}
     for field in _fields(stored.DESCRIPTOR):
         if field.name not in said:
@@ -351,7 +351,7 @@ def _keep_in_items(given: Iterable[Given], asked: Iterable[Message], stored: Ite
 
 
 def keep_allow_lists(asked: Sequence[PortConfig], stored: Sequence[PortConfig]) -> None:
-    """Keep the `allow` of a port whose number or mode a client changes: `keep_ours` does not recognize that port."""
+    """Keep the `allow` list of a port whose number or mode has changed, which `keep_ours` cannot match."""
     before, after = set(map(_identity, stored)), set(map(_identity, asked))
     new = [port for port in asked if _identity(port) not in before]
     inherit_allow(new, [port for port in stored if _identity(port) not in after])
@@ -371,7 +371,7 @@ def _copy(message: Any, field: FieldDescriptor, value: Any) -> None:
 
 
 def _target(name: str) -> FileTarget:
-    """The default target of a secret or config: readable for all."""
+    """The default target of a secret or config: world-readable."""
     return FileTarget(name=name, uid="0", gid="0", mode=0o444)
 
 

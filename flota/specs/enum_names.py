@@ -24,7 +24,7 @@ def words(enum: "Enum[V]") -> dict[str, V]:
 
 @cache
 def words_of(enum: "EnumDescriptor") -> dict[str, Any]:
-    """The same by the enum's description, as fields of messages have it."""
+    """Like `words`, but takes the enum's descriptor, which is what message fields provide."""
     prefix = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", enum.name).upper() + "_"
     return {
         each.name.removeprefix(prefix).lower().replace("_", "-"): each.number
@@ -34,12 +34,12 @@ def words_of(enum: "EnumDescriptor") -> dict[str, Any]:
 
 
 def word(enum: "Enum[V]", value: V) -> str:
-    """The word of a value; for a value of a newer release, its number."""
+    """Return the word for a value, or the number if the value is from a newer release."""
     return next((word for word, each in words(enum).items() if each == value), str(value))
 
 
 def read_word(enum: "Enum[V]", text: str, field: str, whole: object, but: Collection[str] = ()) -> V:
-    """Parse a word that is part of `whole`, which the error shows. Raises BadValue."""
+    """Parse an enum word. `whole` is the surrounding input, which the error quotes. Raises BadValue."""
     choices = {word: value for word, value in words(enum).items() if word not in but}
     if text.lower() not in choices:
         raise BadValue(whole, f"the {field} {text!r} is not one of {', '.join(sorted(choices) if but else choices)}")
@@ -47,13 +47,13 @@ def read_word(enum: "Enum[V]", text: str, field: str, whole: object, but: Collec
 
 
 def listed(choices: Collection[str], conjunction: str = "and") -> str:
-    """a, b and c"""
+    """Join the choices as "a, b and c"."""
     *front, last = choices
     return f"{', '.join(front)} {conjunction} {last}" if front else last
 
 
 def check_word(path: str, field: str, value: V, enum: "Enum[V]", but: Collection[str] = ()) -> None:
-    """The value exists in the enum, and is not in `but`. Raises SpecError."""
+    """Raise SpecError unless the value exists in the enum and its word is not in `but`."""
     if value not in enum.values() or word(enum, value) in but:
         shown = word(enum, value) if value in enum.values() else value
         allowed = listed([each for each in words(enum) if each not in but])

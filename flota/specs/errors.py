@@ -1,7 +1,7 @@
 """Errors in user input.
 
-The parser of a value knows the value and what is allowed (BadValue); its caller adds the place: a flag's name, or a key
-and line of a Compose file. A rule knows the field of the message (SpecError), whose path leads back to the line.
+A parser raises BadValue with the value and what is allowed. Its caller adds the location: a flag's name, or a key and
+line of a Compose file. A validation rule raises SpecError with the field's path, which can be mapped back to a line.
 """
 
 from __future__ import annotations
@@ -23,14 +23,15 @@ class BadValue(ValueError):
         self.allowed = allowed
 
     def of(self, field: str) -> str:
-        """The whole sentence: field, value, what is allowed."""
+        """Return the full error message for the named field."""
         return f"invalid {field} {self.value!r}: {self.allowed}"
 
 
 class SpecError(ValueError):
-    """A message breaks a rule. The text is one line; `path` leads to the field from the message where the check began:
-    ("task", "container", "mounts", 0, "target"). Checks of nested messages know only their part of the path (`within`
-    adds the rest).
+    """A message fails validation. The error text is one line.
+
+    `path` locates the field within the message where validation began, such as ("task", "container", "mounts", 0,
+    "target"). The check of a nested message sets only its part of the path, and `within` adds the rest.
     """
 
     def __init__(self, path: str | Path, message: str, value: object = None, allowed: str = "") -> None:
@@ -46,7 +47,7 @@ class SpecError(ValueError):
 
 
 class NotSupported(SpecError):
-    """Docker supports it, but flota does not (yet)."""
+    """A feature that Docker supports but flota does not."""
 
 
 @contextmanager
@@ -67,8 +68,8 @@ def check_each(field: str, items: Iterable[T], check: Callable[[T], object]) -> 
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """`; did you mean 'x'?` for the known word nearest to `word`, or nothing."""
-    # Only mistakes need it.
+    """Return `; did you mean 'x'?` for the known word closest to `word`, or "" if none is close."""
+    # Imported lazily: only the error path needs it.
     from difflib import get_close_matches
 
     close = get_close_matches(word, list(known), n=1, cutoff=0.6)

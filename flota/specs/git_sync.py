@@ -1,4 +1,4 @@
-"""The state of a followed stack in words: for lists, events, metrics and notifications. Pure."""
+"""Describes the state of a stack that follows a git repository, for lists, events, metrics and notifications. Pure."""
 
 from flota.specs.stack_releases import NOT_ROLLED_BACK, state_name
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
@@ -14,12 +14,12 @@ _STAGES = {
 
 
 def state_of(status: FollowStatus) -> tuple[str, str]:
-    """One word, and what is wrong or awaited, if anything is."""
+    """Return the state as a short word, and a note on any error or pending work."""
     state, note = stored_state_of(status)
     if status.preparation.stage not in _STAGES:
         return state, note
     preparing, activity = preparation_of(status.preparation)
-    # An error lasts until an attempt has succeeded.
+    # Keep the stored state during preparation: an error is shown until an attempt succeeds.
     if status.run.id or status.suspended or status.error:
         return state, "; ".join(filter(None, [note, activity]))
     return preparing, "; ".join(filter(None, [activity, note]))
@@ -32,9 +32,9 @@ def preparation_of(preparation: Preparation) -> tuple[str, str]:
 
 
 def stored_state_of(status: FollowStatus) -> tuple[str, str]:
-    """`state_of` without the commit that is being prepared: the outcome of the last poll that has ended."""
+    """Like `state_of`, but ignores the commit being prepared. This is the outcome of the last completed poll."""
     failure = f"commit {short(status.failed_commit)} failed: {status.failure}" if status.failed_commit else ""
-    # A failure names only what its own release has left.
+    # The failure text lists only the services that its own release did not roll back. Add the others.
     mixed = [name for name in status.mixed if name not in _left_by(status.failure)]
     if failure and mixed and not status.run.id:
         failure += f"; a mix of versions remains from failed commits: {', '.join(mixed)}"
@@ -63,11 +63,11 @@ def _left_by(failure: str) -> list[str]:
 
 
 def secrets_of(spec: FollowSpec) -> list[str]:
-    """The names of the secrets that following needs."""
+    """Return the names of the secrets that the spec refers to."""
     names = (spec.git_secret, spec.age_secret, spec.webhook_secret, spec.registry_secret, spec.variables_secret)
     return [name for name in names if name]
 
 
 def short(commit: str) -> str:
-    """A commit as tables show it."""
+    """Abbreviate a commit id for display."""
     return commit[:10]

@@ -1,7 +1,7 @@
-"""Which stack an image was built for, and who may use it. Pure.
+"""Determines which stack an image was built for, and who may use it. Pure.
 
-The managers refuse an image whose name or id they know to be another stack's. Only a node knows what any other
-reference resolves to, so nodes check the image itself, by a label that its build has set.
+The managers reject an image whose name or id they know to belong to another stack. Only a node can resolve any other
+reference, so nodes also check the image itself, using a label that the build sets.
 """
 
 import hashlib
@@ -13,7 +13,8 @@ from flota.specs.ownership import SHARED
 from flota.v1.image_references import ImageReference
 
 BUILT_FOR = "flota.built-for"
-# No registry has this name (RFC 2606). With the names in its files a repository could replace other stacks' images.
+# A reserved host that no registry has (RFC 2606). Builds do not use the image names from a repository's files, which
+# would let the repository replace other stacks' images.
 _HOST = "built.invalid"
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{64})")
 
@@ -30,7 +31,7 @@ def is_foreign_name(reference: str, stacks: Collection[str]) -> bool:
 
 @lru_cache(maxsize=4096)
 def image_key(reference: str) -> str:
-    """What identifies the image that a reference means: its id or digest, or else its full name with the tag."""
+    """Return a key that identifies the referenced image: its id or digest, or else its full name with the tag."""
     if found := _ID.fullmatch(reference):
         return f"sha256:{found[1]}"
     try:
@@ -51,7 +52,7 @@ def refusal(reference: str, owner: str, stacks: Collection[str]) -> str:
 def why_refused(
     reference: str, image_id: str, labels: Mapping[str, str], names: Collection[str], stacks: Collection[str]
 ) -> str:
-    """Why a user of the images of `stacks` may not have a node's image; empty if they may. No stacks is no limit.
+    """Return why a user limited to `stacks` may not use a node's image, or "". Empty `stacks` means no limit.
 
     `names` are the image's NAME:TAG and NAME@DIGEST on that node.
     """
@@ -70,7 +71,8 @@ def has_owner(labels: Mapping[str, str], names: Collection[str]) -> bool:
 
 
 def _built_names(names: Collection[str]) -> list[str]:
-    # Release 0.2.0 set no label. NAME@ID proves nothing: a copy from another node has the name that a task asked for.
+    # Release 0.2.0 set no label, so its images are recognized by name. NAME@ID is excluded: an image copied from
+    # another node gets whatever name the task requested.
     return [name for name in names if name.startswith(f"{_HOST}/") and "@" not in name]
 
 

@@ -1,11 +1,11 @@
-"""Limits and names shared by rules, files, flags and workers.
+"""Limits and names shared by validation, Compose files, flags and workers.
 
-This module imports nothing, so that workers load only these.
+This module has no imports, so that workers can use it without loading anything else.
 """
 
 # More than any cluster needs; keeps a typing error from filling the managers' memory.
 MAX_TASKS = 1_000_000
-# Tasks of one service on one node, unless the service has its own maximum: tasks that reserve nothing always fit.
+# The default limit on one service's tasks per node. Without it, tasks that reserve no resources would always fit.
 DEFAULT_REPLICAS_PER_NODE = 500
 # 0.001 CPU and 4 MiB: below that, the kernel's controllers do not work as expected.
 MIN_NANO_CPUS = 1_000_000
@@ -14,5 +14,5 @@ ULIMITS = (
     "core", "cpu", "data", "fsize", "locks", "memlock", "msgqueue", "nice", "nofile", "nproc", "rss", "rtprio",
     "rttime", "sigpending", "stack",
 )  # fmt: skip
-# A requested count of a generic resource: all that a node has, at least one.
+# A special count for a generic resource: request all that the node has, and at least one.
 ALL_OF_NODE = -1

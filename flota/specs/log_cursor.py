@@ -1,7 +1,7 @@
-"""Tracks how far a stream of logs has come, so that it continues there after a reconnect. Pure.
+"""Tracks the position of a log stream, so that the stream can resume after a reconnect. Pure.
 
-A position names a task's last line by its timestamp and ordinal, and the worker continues after that line in the file.
-The timestamp is not compared with others, because a node's clock may have been set back.
+A position identifies a task's last line by timestamp and ordinal, and the worker resumes after that line in the file.
+The timestamp is not compared with other timestamps, because a node's clock may have been set back.
 """
 
 import copy
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from flota.v1.logs_pb2 import LogMessage, LogOptions, LogPosition
 
-# Tasks with a position. Beyond that, the task that has been silent for longest continues by time.
+# The maximum number of tracked tasks. Beyond that, the least recently active task resumes by time instead.
 MAX_POSITIONS = 10_000
 
 
@@ -27,21 +27,25 @@ def position_of(line: LogMessage | LogPosition) -> Position:
 
 
 class LogCursor:
-    """Call `options` for each stream that is opened, `advance` for its lines and `start_at` for its starts."""
+    """Call `options` to open each stream, `advance` for each line, and `start_at` for each start position."""
 
     def __init__(self, options: LogOptions, began: int, positions: Iterable[LogPosition] = ()) -> None:
-        """`began` is the date of the request, in nanoseconds."""
+        """`began` is the time of the request, in Unix nanoseconds."""
         self._requested = options
-        # Replaces the tail for tasks without a position: the date of the request, or of the earliest line.
+        # On a reconnect, this replaces `tail` for tasks without a position. It is the time of the request or of the
+        # earliest line, whichever is earlier.
         self._since = began
         self._is_past_tail = False
-        # (Node, task) → its last line: now, and when the stream was opened.
+        # (node, task) → the position of the task's last line: currently, and when the stream was opened.
         self._positions = {(one.node_id, one.task_id): position_of(one) for one in positions}
         self._opened_at: dict[tuple[str, str], Position] = {}
         self._forgotten_until = 0
 
     def advance(self, message: LogMessage) -> bool:
-        """False for a line that an earlier stream has brought: workers before 0.3.0 ignore positions."""
+        """Record a line.
+
+        Return False for a duplicate, which workers before 0.3.0 send because they ignore positions.
+        """
         context, position = message.context, position_of(message)
         key = (context.node_id, context.task_id)
         if position <= self._opened_at.get(key, (-1, 0)) and not context.resumed:
@@ -55,7 +59,7 @@ class LogCursor:
         return True
 
     def start_at(self, start: LogPosition) -> bool:
-        """Note the position of a task that has sent no line. False if it is not kept."""
+        """Record the start position of a task that has sent no line yet. Return whether it was stored."""
         key = (start.node_id, start.task_id)
         if key in self._positions or len(self._positions) >= MAX_POSITIONS:
             return False
@@ -72,7 +76,7 @@ class LogCursor:
             options.since.FromNanoseconds(max(since, options.since.ToNanoseconds(), self._forgotten_until))
             options.ClearField("tail")
             options.resume.SetInParent()
-        # A second tail of 0 would skip what has been written meanwhile.
+        # Apply a tail of 0 only once. On a reconnect, it would skip the lines written in between.
         self._is_past_tail |= options.HasField("tail") and not options.tail
         for (node_id, task_id), (moment, ordinal) in self._positions.items():
             position = options.resume.positions.add(node_id=node_id, task_id=task_id, ordinal=ordinal)

@@ -7,19 +7,19 @@ from typing import NamedTuple
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node
 
-# Seconds for which a displaced machine is reported although it is switched off.
+# Seconds for which a displaced machine is still reported after it was switched off.
 _REPORTED_FOR = 24 * 3600
 
 
 class Conflict(NamedTuple):
-    """What is wrong, and how to fix it."""
+    """A problem's description and its suggested fix."""
 
     text: str
     fix: str
 
 
 def conflicts(nodes: Iterable[Node], now: float) -> Iterator[Conflict]:
-    """All conflicts among nodes as the leader lists them."""
+    """Yield all identity conflicts among the nodes, which must come from the leader's node list."""
     by_name: dict[str, list[Node]] = {}
     for node in nodes:
         by_name.setdefault(node.description.hostname, []).append(node)
@@ -37,9 +37,9 @@ def refused_clone(node: Node, address: str) -> Conflict:
 
 
 def displaced_data(node: Node, clones: Sequence[str], now: float) -> Conflict | None:
-    """Whether the node's newest data may be on a clone that acted as the node until the original returned."""
+    """Return a conflict if the node's newest data may be on a clone that stood in until the original returned."""
     other = node.displaced_machine
-    # Otherwise it may have been the same machine at another address.
+    # Without a clone or a different hardware id, it may have been the same machine at another address.
     is_another = bool(clones) or other.hardware_id not in ("", node.description.hardware_id)
     if other.data_path_address not in clones and not (is_another and now < other.lost_at.seconds + _REPORTED_FOR):
         return None

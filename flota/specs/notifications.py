@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 # For `notify add --on`. Each problem code has one of them (manager/problems/).
 TOPICS = ("node", "replicas", "deploy", "run", "backup", "certificate", "disk", "copies", "route", "network", "swarm")
-# Further values of `--on`: all of TOPICS; and successful deploys, which only notifiers that name them get.
+# Further values of `--on`. ALL selects all TOPICS. DEPLOYED (successful deploys) must be named explicitly.
 ALL, DEPLOYED = "all", "deployed"
 CHOICES = (*TOPICS, ALL, DEPLOYED)
 # The only topic of a notifier that `notify heartbeat` has added.
@@ -50,7 +50,7 @@ def status_text(notifier: Notifier) -> str:
 
 
 def open_alerts(notifier: Notifier) -> list[str]:
-    """What has been reported and is not over, oldest first."""
+    """Return the texts of the alerts that were sent and are not yet resolved, oldest first."""
     alerts = sorted(notifier.alerts.values(), key=lambda alert: (alert.since.seconds, alert.text))
     return [alert.text for alert in alerts if alert.reported]
 

@@ -1,4 +1,4 @@
-"""Labels that say whose an object is, who else may use it, and which labels are confidential."""
+"""Labels that record who owns an object and who else may use it, and which labels are confidential."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ STACK = "com.docker.stack.namespace"
 SHARED = "flota.shared-with"
 # A salted hash of a secret's content, written by `stack deploy`.
 FINGERPRINT = "flota.stack.fingerprint"
-# On a secret of `x-generate`. No deploy and no `stack rm` removes it: data in a volume may depend on it.
+# Marks a secret from `x-generate`. Neither a deploy nor `stack rm` removes it: data in a volume may depend on it.
 GENERATED = "flota.stack.generated"
 # On the secrets of backup targets: only admins may use them.
 BACKUP_SECRET = "flota.backups"

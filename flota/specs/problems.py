@@ -9,7 +9,7 @@ NO_LEADER_CODE = "no-leader"
 # The prefix of the codes of protections that an upgraded swarm has not switched on yet.
 PROTECTION = "protection-"
 RESTORE_QUORUM = "start the managers that are down; if most are lost for good: flota swarm init --force-new-cluster"
-# Problems with the same code and stack that are listed before other problems of the same severity.
+# How many problems with the same code and stack are listed before further ones move to the end of their severity.
 _MAX_ALIKE = 3
 
 
@@ -41,7 +41,7 @@ def may_see(problem: Problem, user: str, is_admin: bool) -> bool:
 
 
 def by_urgency(problems: Iterable[Problem]) -> list[Problem]:
-    """The most urgent problems first. Those of the swarm and of nodes come early, because they often cause the others.
+    """Sort problems by urgency. Swarm and node problems come early, because they often cause the others.
 
     Repetitions come last within their severity, so that a stack with many failing services does not fill a short list.
     """

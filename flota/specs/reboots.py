@@ -1,4 +1,4 @@
-"""What the managers and the command line both know of rolling reboots."""
+"""Definitions for rolling reboots, shared by the managers and the CLI."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.types_pb2 import NodeRole
 
-# Seconds: for each phase of a reboot, and for which a maintenance window is open.
+# In seconds: the default timeout of each reboot phase, and the default length of a maintenance window.
 DEFAULT_TIMEOUT, DEFAULT_WINDOW = 900, 7200
 
 
@@ -29,7 +29,7 @@ def is_expected_back(node: Node) -> bool:
 
 
 def needs_reboot(node: Node) -> bool:
-    """Whether the node requires a reboot, and the last one has not shown that this does not help."""
+    """Whether the node requires a reboot. False if the flag survived the last reboot, since another would not help."""
     return node.description.reboot_required and not node.reboot.flag_survived
 
 

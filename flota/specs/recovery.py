@@ -1,8 +1,8 @@
-"""What the managers and `flota recover` both know of a recovery."""
+"""Definitions for disaster recovery, shared by the managers and `flota recover`."""
 
 from flota.v1.objects_pb2 import Cluster
 
-# The beginning of the hold's reason for a service that a drill does not start.
+# The prefix of the reason for which a recovery drill leaves a service stopped.
 DRILL_HOLD = "a real recovery"
 
 
@@ -12,5 +12,5 @@ def is_restoring(cluster: Cluster) -> bool:
 
 
 def is_isolated(cluster: Cluster) -> bool:
-    """Whether the managers must not act on the outside or on a schedule."""
+    """Whether the managers must not contact external systems or run schedules: during a restore or a drill."""
     return is_restoring(cluster) or cluster.recovery.drill

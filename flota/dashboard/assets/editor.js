@@ -1,12 +1,12 @@
 // The editor of a Compose file: syntax colours, line numbers, Tab and Ctrl+Enter.
-// The text area's own letters are transparent, and a coloured copy of its text lies behind it.
+// The text in the text area is transparent, and a highlighted copy is drawn behind it.
 "use strict";
 (() => {
   const text = document.getElementById("text");
   if (!text) return;
   const numbers = document.getElementById("numbers");
   const colours = document.getElementById("colours");
-  // Longer lines stay plain: the time for a line grows faster than its length.
+  // Longer lines are not highlighted: the time to highlight a line grows faster than its length.
   const MAX_LINE = 2000;
   const QUOTED = String.raw`"(?:[^"\\]|\\.)*"|'(?:[^']|'')*'`;
   const BEFORE = String.raw`(?<=^\s*|[:-]\s+|[\[{,]\s*)`;
@@ -38,7 +38,7 @@
     parent.append(line.slice(at));
   }
 
-  // Each line with whether it belongs to a block of text, in which # and : mean nothing.
+  // Mark the lines that are inside a YAML block scalar, where # and : have no special meaning.
   function classify(lines) {
     let opener = Infinity;
     return lines.map((line) => {
@@ -53,7 +53,7 @@
   function update() {
     const lines = classify(text.value.split("\n"));
     if (lines.length !== shown.length) numbers.textContent = lines.map((_, index) => index + 1).join("\n");
-    // Only the lines between the unchanged beginning and the unchanged end are painted again.
+    // Repaint only the lines between the unchanged prefix and the unchanged suffix.
     let start = 0;
     let end = 0;
     const common = Math.min(lines.length, shown.length);

@@ -1,10 +1,10 @@
-// What a page does by itself: it stays new, it is found by keys, it asks before something is lost. Pages work without it.
+// Behaviour shared by all pages: live updates, keyboard shortcuts, search and confirmations. Pages also work without it.
 "use strict";
 const $ = (selector) => document.querySelector(selector);
-// The one-time link showed the first page: from now on it has its own address.
+// A one-time login link renders the overview page, so replace the link with that page's URL.
 if (location.pathname.startsWith("/enter/")) history.replaceState(null, "", "/");
 
-// --- staying new: one stream, closed while nobody looks ---
+// --- live updates: one event stream, closed while the tab is hidden ---
 const live = $("#live");
 let stream = null;
 let lostSince = 0;
@@ -12,16 +12,16 @@ const morphing = {
   morphStyle: "outerHTML",
   ignoreActiveValue: true,
   callbacks: {
-    // What the user types, and what a script fills in, is kept. Such elements need an id, or others take their place.
+    // Keep typed input and content that scripts fill in. Such elements need an id, or the morph replaces them.
     beforeNodeMorphed: (old) => !(old.dataset && ("keep" in old.dataset || old.value !== old.defaultValue && old.matches("input"))),
-    // What the user has opened stays open.
+    // Keep the open state of <details> elements.
     beforeAttributeUpdated: (name, node) => !(name === "open" && node.localName === "details"),
   },
 };
 
 function follow() {
   if (stream || !live || !("live" in live.dataset) || document.hidden) return;
-  // The server knows what this page was given: it begins with what has changed since.
+  // Send the page's id, so that the server's first update has only the changes since the page was rendered.
   const address = new URL(location.href);
   address.searchParams.set("page", live.dataset.live);
   stream = new EventSource(address);
@@ -55,9 +55,9 @@ function follow() {
     reloadIfLoggedOut();
   };
 }
-// Not while a form is on its way: its answer says what has happened.
+// Do not reload while a form is being submitted, or the response with its result would be lost.
 function reload() { if (!isSending()) location.reload(); }
-// A session that is over has a page that says so.
+// If the session has ended, reload to show the login page.
 function reloadIfLoggedOut() {
   fetch("/search?q=").then((answer) => { if (answer.status === 401) reload(); }, () => {});
 }
@@ -66,7 +66,7 @@ document.addEventListener("visibilitychange", () => (document.hidden ? rest() : 
 addEventListener("pagehide", rest);
 addEventListener("pageshow", follow);
 
-// --- times as people say them ---
+// --- relative times ---
 function tellTimes() {
   const now = Date.now();
   for (const time of document.querySelectorAll("time[data-ago]")) {
@@ -80,7 +80,7 @@ function tellTimes() {
 tellTimes();
 setInterval(tellTimes, 5000);
 
-// --- one service among the others, and what a cell is ---
+// --- highlighting of one service's tasks, and tooltips ---
 let lit = "";
 function light(name) {
   lit = name;
@@ -104,7 +104,7 @@ document.addEventListener("pointerover", (event) => {
   if (service !== lit) light(service);
 });
 
-// --- keys ---
+// --- keyboard shortcuts ---
 const places = { o: "/", s: "/services", t: "/stacks", n: "/nodes", r: "/resources" };
 let going = 0;
 document.addEventListener("keydown", (event) => {
@@ -149,7 +149,7 @@ for (const dialog of document.querySelectorAll("dialog")) {
   dialog.addEventListener("click", (event) => { if (event.target === dialog) dialog.close(); });
 }
 
-// --- light and dark ---
+// --- light and dark theme ---
 $("#theme")?.addEventListener("click", () => {
   const root = document.documentElement;
   const dark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
@@ -167,7 +167,7 @@ document.addEventListener("submit", (event) => {
   $("#ask-text").textContent = question;
   ask.returnValue = "";
   ask.showModal();
-  // A copy: while the question is open, an update of the page can make the form one for something else.
+  // Clone the form: while the confirmation is open, a live update could point the original at another object.
   const asked = form.cloneNode(true);
   asked.hidden = true;
   delete asked.dataset.ask;

@@ -1,8 +1,8 @@
-// Lines of logs: text, newest last, at most so many.
+// The log viewer: shows a bounded number of lines as plain text, newest last.
 "use strict";
 {
   const MOST = 5000;
-  // Seconds that a new connection reads again: lines of some nodes may have been late.
+  // Seconds of log that a reconnect requests again, because lines from some nodes may have been delayed.
   const OVERLAP = 60;
   const LOST = "The connection is lost";
   const box = document.querySelector("#logs");
@@ -58,7 +58,7 @@
     line.textContent = text;
     list.append(line);
   }
-  // Above the lines, where later ones cannot push it out.
+  // Show a warning above the log, where new lines cannot scroll it away.
   function warn(text) {
     if ([...missing.children].some((shown) => shown.textContent === text)) return;
     const note = document.createElement("p");
@@ -94,7 +94,7 @@
     told.textContent = words ? `Searching for “${words}”…` : "Reading…";
     connect({ ...whose(), q: words, since: filter.since.value });
   }
-  // The lines stay when the connection is lost, and the next one goes on after them.
+  // When the connection is lost, the lines stay on the page and the next connection resumes after them.
   function connect(query) {
     stream?.close();
     const before = new Map(heard);

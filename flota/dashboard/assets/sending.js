@@ -1,11 +1,11 @@
-// A form is sent once. After a second click the browser would drop the first answer, with its cookie or its only copy of a link.
+// Prevents double submits. A second click would discard the first response, which may carry a cookie or a one-time link.
 "use strict";
-// Not for ever: browsers do not tell a page that the user has stopped its loading.
+// The block expires, because browsers do not notify a page when the user cancels a navigation.
 const SENDING_MILLISECONDS = 30_000;
 const sent = new Map();
 const isRecent = (at) => performance.now() - at < SENDING_MILLISECONDS;
 function isSending() { return [...sent.values()].some(isRecent); }
-// On the window: after the listeners that may hold a form back.
+// Listen on the window, so that this runs after any listener that may cancel the submit.
 addEventListener("submit", (event) => {
   if (event.defaultPrevented || event.target.method !== "post") return;
   const request = `${event.submitter?.getAttribute("formaction") ?? event.target.action} ${new URLSearchParams(new FormData(event.target))}`;

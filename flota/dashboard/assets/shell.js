@@ -1,4 +1,4 @@
-// A terminal on the page, and the socket to the task's shell.
+// Connects the page's terminal to the task's shell over a WebSocket.
 "use strict";
 {
   const box = document.querySelector("#terminal");

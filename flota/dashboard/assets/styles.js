@@ -1,11 +1,11 @@
-// xterm.js writes its styles into <style> elements and style attributes, which this site's policy refuses. The same text
-// as a constructed style sheet, or through the element's own style, is allowed: it is handed on to these.
+// xterm.js writes its styles into <style> elements and style attributes, which the Content-Security-Policy blocks.
+// This shim redirects them to constructed style sheets and element.style, which the policy allows.
 "use strict";
 {
   const make = document.createElement.bind(document);
   document.createElement = (name, options) => {
     if (String(name).toLowerCase() !== "style") return make(name, options);
-    // The policy minds even a <style> without content.
+    // The policy reports a violation even for an empty <style>.
     const element = make("template");
     const sheet = new CSSStyleSheet();
     document.adoptedStyleSheets = [...document.adoptedStyleSheets, sheet];

@@ -1,1 +1,1 @@
-"""Stored objects in the JSON of Docker's API, for the gateway, `inspect` and the dashboard."""
+"""Formats stored objects as the JSON of Docker's API, for the Docker API server, `inspect` and the dashboard."""

@@ -1,6 +1,6 @@
-"""Stored objects in the format of Docker's API (moby api/swagger.yaml), for the gateway's answers and `inspect`.
+"""Stored objects in the format of Docker's API (moby api/swagger.yaml), for API responses and `inspect`.
 
-Only translates; fields that Docker lacks are added under names of the same style.
+Fields that Docker lacks are added under names in the same style.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from flota.v1.task_states import short_name, task_name
 Networks = Mapping[str, objects.Network]
 # Docker's defaults.
 ELECTION_TICK, HEARTBEAT_TICK = 10, 1
-# Capabilities of every node.
+# The plugins that every node reports.
 PLUGINS = [
     *({"Type": "Log", "Name": name} for name in log_drivers.NAMES),
     *({"Type": "Network", "Name": name} for name in ("ipvlan", "macvlan", "overlay")),
@@ -78,7 +78,7 @@ def service_status(status: ServiceStatus) -> Json:
 
 
 def task(task: objects.Task, networks: Networks | None = None) -> Json:
-    """GET /tasks/{id}; with `networks` (by id) the task's are shown whole, as Docker does."""
+    """GET /tasks/{id}. Given `networks` (by id), the task's networks are included in full, as in Docker."""
     status = task.status
     shape = head(task) | {
         "Labels": {},
@@ -115,8 +115,10 @@ def task(task: objects.Task, networks: Networks | None = None) -> Json:
 
 
 def _is_for_routes(task: objects.Task, network_id: str, networks: Networks) -> bool:
-    """Whether the task is on the ingress network for the front door alone. In Docker it would not be there, and a
-    Traefik, which takes any of a task's addresses, cannot reach it there.
+    """Whether the task is on the ingress network only for the reverse proxy.
+
+    Such an attachment is hidden. Docker would not have it, and Traefik, which picks any of a task's addresses, cannot
+    reach the task on that network.
     """
     is_published = any(not port.publish_mode for port in task.endpoint.spec.ports)
     return network_id in networks and networks[network_id].spec.ingress and not is_published
@@ -164,8 +166,8 @@ def node(node: objects.Node) -> Json:
             | some(Labels=dict(description.engine.labels))
             | {"Plugins": PLUGINS},
         }
-        # flota's own fields: its WireGuard implementation for encrypted networks, its reserve of memory, resource
-        # pressure, and the devices that networks in the LAN can have as their parent.
+        # flota's own fields: the node's WireGuard implementation for encrypted networks, its reserved memory, its
+        # resource pressures, and the devices that can be the parent of a macvlan or ipvlan network.
         | some(
             WireGuard=description.wireguard,
             SystemReserveBytes=description.system_reserve_bytes,
@@ -180,7 +182,7 @@ def node(node: objects.Node) -> Json:
     }
     if node.HasField("usage"):
         usage = node.usage
-        # flota's own field: resource usage from its last heartbeat.
+        # flota's own field: resource usage from the node's last heartbeat.
         shape["Usage"] = {
             "MeasuredAt": time_of(usage, "measured_at"),
             "CPU": round(usage.cpu, 4),
@@ -267,7 +269,7 @@ def _ipam(network: objects.Network) -> list[Json]:
 
 
 def endpoints(network: objects.Network, tasks: Iterable[objects.Task]) -> Json:
-    """Containers of GET /networks/{id}: those of `tasks` that are on the network, by container."""
+    """The Containers field of GET /networks/{id}: the tasks that are on the network, by container id."""
     return {
         container_id(task.id): {
             "Name": task_name(task),
@@ -355,13 +357,13 @@ def cluster(cluster: objects.Cluster) -> Json:
 
 
 def mac_on(network: objects.Network | None, address: str) -> str:
-    """The MAC of a container that has `address` on a network; empty where it is its node's (ipvlan)."""
+    """Return the MAC of a container with `address` on a network. Empty for ipvlan, which uses the node's MAC."""
     return "" if network is not None and network.spec.driver.name == IPVLAN else mac_of(address)
 
 
 def endpoint_id(task_id: str, network_id: str) -> str:
-    """The id of a task's endpoint; never empty, which clients take for a container that is not connected."""
-    # Not at the top: it loads OpenSSL, which the command line's reads do not need.
+    """Return the id of a task's endpoint. It is never empty, which clients would read as "not connected"."""
+    # Imported lazily: hashlib loads OpenSSL, which the CLI's read commands do not need.
     import hashlib
 
     return hashlib.sha256(f"{task_id} {network_id}".encode()).hexdigest()

@@ -17,7 +17,7 @@ def some(**values: Any) -> Json:
 
 
 def nanoseconds(message: Any, field: str) -> int | None:
-    """A duration of a message; None when it has none."""
+    """Return a message's duration field in nanoseconds, or None if it is unset."""
     return nanoseconds_of(getattr(message, field)) if message.HasField(field) else None
 
 

@@ -1,6 +1,7 @@
 """The spec of a service, and of its tasks, in the format of Docker's API (moby api/swagger.yaml).
 
-flota.specs.docker_json translates the parts; this module the fields around them. The inverse is in the gateway.
+flota.specs.docker_json converts most fields, and this module adds the rest. The inverse conversion is in
+flota.docker_api.translation.requests.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from flota.v1 import specs_pb2 as specs
 def service_spec(spec: specs.ServiceSpec) -> Json:
     """The spec of POST /services/create."""
     shape = to_json(spec)
-    # In Docker's order, for readers.
+    # Use Docker's key order, for human readers.
     front = {key: shape.pop(key) for key in ("Name", "Labels")}
     del shape["TaskTemplate"]
     return front | {"TaskTemplate": task_spec(spec.task), "Mode": service_mode(spec)} | shape

@@ -26,7 +26,7 @@ def iso_time(timestamp: Timestamp) -> str:
 
 
 def time_of(message: Any, field: str) -> str:
-    """A message's time, or Go's zero time when it has none."""
+    """Format a message's timestamp field, or return Go's zero time if it is unset."""
     return iso_time(getattr(message, field)) if message.HasField(field) else NEVER
 
 
@@ -53,10 +53,10 @@ _MAX_INTEGER = 1 << 63
 
 
 def parse_moment(text: str, now: int) -> int:
-    """A time in a filter as users write it; returns nanoseconds, like `now`. Raises ValueError.
+    """Parse a time in a filter into Unix nanoseconds, the unit of `now`. Raises ValueError.
 
-    A duration (`24h`: so long before `now`), a date with or without a time and a zone (without one this machine's), or
-    Unix seconds.
+    Accepts a duration (`24h` means that long before `now`), a date with optional time and zone (by default the local
+    zone), or Unix seconds.
     """
     if (match := _DURATION.fullmatch(text)) and len(text) < 100:
         length = sum(_exactly(number, _UNITS[unit]) for number, unit in re.findall(_PART, match[2], re.ASCII))

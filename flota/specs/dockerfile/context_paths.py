@@ -1,7 +1,7 @@
 """Determines which paths of a build context an instruction reads. Pure.
 
-A path is relative to the context and may have wildcards within a component. It stands for everything below it, and for
-the targets of the symbolic links that lead to it.
+A path is relative to the context and may have wildcards within a component. It includes everything below it, and the
+targets of any symbolic links along it.
 """
 
 import posixpath
@@ -34,7 +34,7 @@ def paths_read(one: Instruction, expand: Callable[[str], str]) -> Iterator[tuple
 
 
 def _covering(source: str) -> str:
-    """Shorten a source to the part that all clients match in the same way."""
+    """Truncate a source to the leading components that all clients match in the same way."""
     parts = posixpath.normpath(f"/{source}").strip("/").split("/")
     path = "/".join(takewhile(lambda part: "**" not in part and "\\" not in part and part == part.strip(), parts))
     # Docker's clients would read a leading ! as an exception.

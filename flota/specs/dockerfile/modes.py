@@ -11,17 +11,17 @@ _WHO = {"u": 0o4700, "g": 0o2070, "o": 0o1007, "a": 0o7777}
 _BITS = {"r": 0o444, "w": 0o222, "x": 0o111, "X": 0o111, "s": 0o6000, "t": 0o1000}
 _SHIFTS = {"u": 6, "g": 3, "o": 0}
 
-# From a file's permissions, and whether it is a directory, to its new permissions.
+# Maps a file's permissions, and whether it is a directory, to its new permissions.
 ModeChange = Callable[[int, bool], int]
 
 
 def octal_mode(text: str) -> int | None:
-    """None if the text is no octal mode."""
+    """Parse an octal mode. Return None if the text is not one."""
     return int(text, 8) if re.fullmatch(r"0*[0-7]{1,4}", text) else None
 
 
 def parse_mode(text: str) -> ModeChange:
-    """An empty text changes nothing. Raises ValueError."""
+    """Parse a mode into a function that applies it. An empty text changes nothing. Raises ValueError."""
     if (fixed := octal_mode(text)) is not None:
         return lambda mode, is_directory: fixed
     actions = []

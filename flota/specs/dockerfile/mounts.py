@@ -9,7 +9,7 @@ from flota.specs.syntax.units import parse_size
 
 _ALIASES = {"src": "source", "dst": "target", "destination": "target", "readonly": "ro", "readwrite": "rw"}
 _SWITCHES = ("ro", "rw", "required")
-# Keys that every type takes, though not all have an effect.
+# Keys that every mount type accepts, even where they have no effect.
 _COMMON = ("type", "target", "id", "ro", "rw")
 _KEYS: Mapping[str, tuple[str, ...]] = {
     "bind": ("from", "source"),
@@ -50,7 +50,7 @@ def origin_of(text: str) -> str:
 
 
 def parse_mount(text: str, expand: Callable[[str], str]) -> RunMount:
-    """`expand` replaces variables. Raises ValueError."""
+    """Parse the value of a --mount flag. `expand` substitutes variables. Raises ValueError."""
     given = {key: expand(value) for key, value in _fields(text).items()}
     kind = given.get("type", "bind").lower()
     if kind not in _KEYS:

@@ -1,4 +1,4 @@
-"""Reads a Dockerfile into stages and instructions, and checks all that does not depend on the values of variables."""
+"""Parses a Dockerfile into stages and instructions, and validates everything that does not depend on variables."""
 
 import json
 import re
@@ -9,7 +9,7 @@ from itertools import pairwise
 
 from flota.specs.dockerfile import words
 
-# Bytes of a Dockerfile.
+# The maximum size of a Dockerfile in bytes.
 LARGEST = 1 << 20
 _DIRECTIVE = re.compile(r"#\s*(syntax|escape|check)\s*=\s*(\S.*)", re.IGNORECASE)
 _STANDARD_SYNTAX = re.compile(r"(?:\S+/)?docker/dockerfile(?:-upstream)?(?:[:@]\S+)?|dockerfile\.v0")
@@ -32,7 +32,7 @@ _WITH_JSON = ("ADD", "CMD", "COPY", "ENTRYPOINT", "RUN", "SHELL", "VOLUME")
 
 
 class DockerfileError(Exception):
-    """The message is for users, and names the line."""
+    """An invalid Dockerfile. The message is shown to users, and includes the line number."""
 
     def __init__(self, line: int, reason: str) -> None:
         super().__init__(f"Dockerfile line {line}: {reason}")
@@ -40,7 +40,7 @@ class DockerfileError(Exception):
 
 @dataclass(frozen=True)
 class Heredoc:
-    """A here-document. `content` is as written; `expands`: its name has no quotes."""
+    """A here-document. `content` is unprocessed. `expands` is true if the delimiter is unquoted."""
 
     name: str
     content: str
@@ -49,7 +49,7 @@ class Heredoc:
 
     @property
     def text(self) -> str:
-        """The content, after <<- without leading tabs."""
+        """The content, with leading tabs stripped if the heredoc began with <<-."""
         return re.sub(r"(?m)^\t+", "", self.content) if self.strips_tabs else self.content
 
 
@@ -63,13 +63,13 @@ class Instruction:
     # The whole instruction in one line, without heredocs.
     source: str
     flags: Mapping[str, list[str]]
-    # What follows the flags; and the same as a list, if it is one in JSON.
+    # `text` is everything after the flags. `json` is the parsed list if that text is a JSON array.
     text: str
     json: list[str] | None = None
     heredocs: tuple[Heredoc, ...] = ()
 
     def flag(self, name: str, default: str = "") -> str:
-        """The value of a flag; that of a switch is "true" or "false"."""
+        """Return a flag's value. A boolean flag's value is "true" or "false"."""
         return self.flags.get(name, [default])[0]
 
     @property
@@ -111,7 +111,7 @@ def parse(text: str) -> Dockerfile:
     lines = re.findall(r"[^\n]*\n|[^\n]+", text.removeprefix("\ufeff"))
     directives = _directives(lines)
     if lines and lines[0].startswith("#!"):
-        # After such a line BuildKit still looks for another frontend, but for no other directive.
+        # After a shebang line, BuildKit still honours the syntax directive, but no other directive.
         _directives(lines[1:], first=2)
     file = Dockerfile(directives.get("escape", "\\"), directives.get("check", ""), [], [])
     for one in _instructions(lines, file.escape):
@@ -130,7 +130,7 @@ def parse(text: str) -> Dockerfile:
 
 
 def parse_trigger(text: str, line: int) -> Instruction:
-    """An ONBUILD instruction of a base image, for the FROM in `line`. Raises DockerfileError."""
+    """Parse an ONBUILD instruction of a base image. `line` is the line of the FROM. Raises DockerfileError."""
     found = list(_instructions(text.splitlines(keepends=True), "\\", first=line))
     if len(found) != 1 or found[0].keyword in ("FROM", "ONBUILD", "MAINTAINER"):
         raise DockerfileError(line, f"the base image has an invalid ONBUILD instruction: {text[:80]!r}")
@@ -138,11 +138,11 @@ def parse_trigger(text: str, line: int) -> Instruction:
 
 
 def heredoc_of(word: str) -> Heredoc | None:
-    """The heredoc, yet without content, that a word such as <<EOF begins. Raises ValueError."""
+    """Return the heredoc that a word such as <<EOF opens, with empty content, or None. Raises ValueError."""
     found = _HEREDOC.fullmatch(word)
     if found is None or len(words.split(found[2])) != 1:
         return None
-    # The name is literal: $ is no variable in it.
+    # The delimiter is literal, so a $ in it must not be expanded.
     name = words.expand(found[2].replace("$", "\0"), {}).replace("\0", "$")
     quoted = any(found[2].count(quote) != name.count(quote) for quote in "'\"")
     return Heredoc(name, "", not quoted, bool(found[1]))
@@ -163,7 +163,7 @@ def pairs(one: Instruction, escape: str) -> list[tuple[str, str]]:
 
 
 def json_list(text: str) -> list[str] | None:
-    """None if the text is no JSON list. Raises ValueError for a list of something else than strings."""
+    """Parse a JSON array of strings. Return None if the text is not an array; raise ValueError for other items."""
     if not text.startswith("["):
         return None
     try:
@@ -227,7 +227,7 @@ def _is_skipped(line: str) -> bool:
 
 def _heredocs(text: str, lines: Iterator[tuple[int, str]]) -> Iterator[Heredoc]:
     for word, following in pairwise([*words.split(text), ""]):
-        # A blank may come before the name, but $((1 << 2)) begins no heredoc.
+        # A space may precede the delimiter, but $((1 << 2)) does not open a heredoc.
         is_apart = re.fullmatch(r"""\d*<<-? ["']?[A-Za-z_][\w.-]*["']?""", f"{word} {following}")
         heredoc = heredoc_of(word + following if is_apart else word)
         if heredoc is None:
@@ -283,7 +283,7 @@ def _flags(keyword: str, text: str, escape: str) -> tuple[dict[str, list[str]], 
 
 
 def _unquoted(word: str, escape: str) -> str:
-    """A flag without its quotes and escapes. Its variables are replaced later, whatever the quotes were."""
+    """Remove a flag's quotes and escapes. Its variables are expanded later, regardless of the quoting."""
     kept, quote = [], ""
     characters = iter(word)
     for character in characters:

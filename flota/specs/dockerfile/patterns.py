@@ -18,7 +18,7 @@ _WILD = {"*": "[^/]*", "?": "[^/]"}
 
 
 class Patterns:
-    """The paths that a list of patterns matches."""
+    """A list of patterns. `path in patterns` tests whether a path matches."""
 
     def __init__(self, patterns: Iterable[str]) -> None:
         """Raises ValueError for an invalid pattern."""
@@ -29,7 +29,7 @@ class Patterns:
             pattern = text.removeprefix("!").strip()
             if not pattern:
                 raise ValueError(f"invalid pattern {text!r}")
-            # Relative to the context, however it is written.
+            # A pattern is relative to the context, even with a leading slash.
             pattern = posixpath.normpath(pattern).lstrip("/")
             self._rules.append((_expression(pattern), not text.startswith("!")))
             if text.startswith("!"):
@@ -67,19 +67,19 @@ class Ignored(Patterns):
 
 
 def has_wildcards(text: str) -> bool:
-    """Whether it has a *, ? or [ that is not escaped."""
+    """Whether the text has an unescaped *, ? or [."""
     return re.search(r"[*?\[]", re.sub(r"\\.", "", text)) is not None
 
 
 def name_pattern(pattern: str) -> re.Pattern[str]:
-    """For one component of a source of COPY, where ** is the same as *. Raises ValueError."""
+    """Compile one path component of a COPY source, where ** is the same as *. Raises ValueError."""
     return _expression(re.sub(r"\*+", "*", pattern))
 
 
 def _expression(pattern: str) -> re.Pattern[str]:
     """Raises ValueError."""
     if pattern.startswith("**") and not _SPECIAL.search(pattern, 2) and pattern[2:3] != "/":
-        # Only here is ** a part of a name: **.log
+        # ** matches part of a name only at the start of an otherwise literal pattern, such as **.log
         return re.compile(".*" + re.escape(pattern[2:]))
     words = []
     place = 0

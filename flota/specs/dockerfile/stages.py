@@ -9,16 +9,16 @@ from flota.specs.dockerfile.parser import Dockerfile, Instruction, Stage
 from flota.v1.image_references import ImageReference
 
 SCRATCH = "scratch"
-# How a build context begins that is an image.
+# The prefix of a build context that is an image.
 IMAGE_CONTEXT = "docker-image://"
 
 
 class NoSuchTarget(Exception):
-    """The message is for users."""
+    """The build's target stage does not exist. The message is shown to users."""
 
 
 def platform_arguments(os: str, architecture: str, variant: str) -> dict[str, str]:
-    """The automatic arguments of a build on this platform and for it."""
+    """Return the automatic platform arguments (BUILDARCH, TARGETARCH, …) of a native build on this platform."""
     # Docker leaves the only variant of arm64 out.
     variant = "" if architecture == "arm64" else variant
     platform = f"{os}/{architecture}/{variant}".rstrip("/")
@@ -27,7 +27,7 @@ def platform_arguments(os: str, architecture: str, variant: str) -> dict[str, st
 
 
 def context_name(name: str) -> str:
-    """The form in which names of build contexts are compared: docker.io/library/a:latest is a."""
+    """Normalize a build context's name for comparison: `docker.io/library/a:latest` becomes `a`."""
     with suppress(ValueError):
         return ImageReference.parse(name).tagged().familiar.removesuffix(":latest")
     return name.lower()
@@ -53,7 +53,7 @@ class Stages:
                 self._named.setdefault(stage.name, []).append(stage)
         self.target = self._target(target)
         automatic = {**automatic, "TARGETSTAGE": self.target.name or "default"}
-        # The arguments that FROM sees, and that an ARG without a value takes into a stage.
+        # The global arguments. FROM can use them, and an ARG without a value imports one into a stage.
         self.globals = {name: arguments.get(name, value) for name, value in automatic.items()}
         for one in file.arguments:
             with one.blamed():
@@ -75,7 +75,7 @@ class Stages:
         return found[-1]
 
     def expand(self, text: str) -> str:
-        """With the global arguments. Raises ValueError."""
+        """Expand the global arguments in `text`. Raises ValueError."""
         return words.expand(text, self.globals, self.file.escape)
 
     def is_replaced(self, stage: Stage) -> bool:
@@ -83,7 +83,7 @@ class Stages:
         return bool(stage.name) and stage.name in self._contexts
 
     def base(self, stage: Stage) -> Stage | str:
-        """An earlier stage, or the name of an image or a build context."""
+        """Return the stage's base: an earlier stage, or the name of an image or a build context."""
         if self.is_replaced(stage):
             return stage.name
         with stage.start.blamed():
@@ -93,7 +93,7 @@ class Stages:
         return next((one for one in reversed(self._named.get(name.lower(), ())) if one.index < stage.index), name)
 
     def origin(self, name: str, user: Stage) -> Stage | str:
-        """What an instruction of the stage `user` reads from: as `base`. Raises ValueError."""
+        """Resolve a `from` name in the stage `user` to a stage, or to an image or context name. Raises ValueError."""
         if name.isascii() and name.isdigit():
             if int(name) >= len(self.file.stages):
                 raise ValueError(f"there is no stage {name}")
@@ -107,7 +107,7 @@ class Stages:
         return found
 
     def origins(self, one: Instruction, user: Stage) -> Iterator[Stage | str]:
-        """All that an instruction reads from, beside the main context."""
+        """Return the stages, images and contexts that an instruction reads from, other than the main context."""
         with one.blamed():
             if "$" in one.flag("from"):
                 name = one.flag("from")
@@ -117,13 +117,13 @@ class Stages:
         return iter(found)
 
     def inputs(self, stage: Stage) -> Iterator[Stage | str]:
-        """The base of a stage, and all that its instructions read from."""
+        """Yield the stage's base, then every stage, image and context that its instructions read from."""
         yield self.base(stage)
         for one in () if self.is_replaced(stage) else stage.instructions:
             yield from self.origins(one, stage)
 
     def needed(self, last: Stage) -> list[Stage]:
-        """`last` and the stages it depends on, each after those that it needs."""
+        """Return `last` and the stages that it depends on, in dependency order."""
         found, waiting = {last.index: last}, [last]
         while waiting:
             for one in self.inputs(waiting.pop()):
@@ -133,6 +133,6 @@ class Stages:
         return sorted(found.values(), key=lambda stage: (not self.is_replaced(stage), stage.index))
 
     def images(self) -> list[str]:
-        """The images that the target needs, but for those that ONBUILD instructions of its bases name."""
+        """Return the images that the target needs, except images named by the ONBUILD instructions of its bases."""
         names = (one for stage in self.needed(self.target) for one in self.inputs(stage) if isinstance(one, str))
         return [name for name in dict.fromkeys(names) if name != SCRATCH and context_name(name) not in self._contexts]

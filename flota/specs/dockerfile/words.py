@@ -6,7 +6,7 @@ All functions raise ValueError with a message for users.
 import re
 from collections.abc import Mapping
 
-# Characters of an expanded text: a few lines that each double a variable would otherwise fill the memory.
+# The maximum length of an expanded text. Without it, a few lines that each double a variable would exhaust memory.
 LONGEST = 4 << 20
 _DEEPEST = 50
 _NAME = re.compile(r"\d+|[@*#?$!-]|\w*")
@@ -14,12 +14,12 @@ _PATTERN_PART = re.compile(r"\\.|.", re.DOTALL)
 
 
 def expand(text: str, variables: Mapping[str, str], escape: str = "\\", *, quotes: bool = True) -> str:
-    """The text with variables replaced, and escapes and quotes removed. In a heredoc `quotes` are ordinary text."""
+    """Expand variables, and remove escapes and quotes. With `quotes=False` (heredocs), quotes are ordinary text."""
     return _Expansion(text, variables, escape, quotes).until("")
 
 
 def split(text: str, escape: str = "\\") -> list[str]:
-    """The words of a text as they are written: blanks within quotes or after an escape do not end one."""
+    """Split a text into words, keeping quotes and escapes. Quoted or escaped spaces do not split."""
     found = []
     word, quote, escaped = list[str](), "", False
     for character in text:
@@ -60,7 +60,7 @@ class _Expansion:
         return found
 
     def until(self, end: str, *, keep_escapes: bool = False) -> str:
-        """Expand up to the character `end`; empty = all the rest."""
+        """Expand up to the character `end`, or to the end of the text if `end` is empty."""
         parts = []
         while (character := self._take()) != end:
             if not character:
@@ -150,7 +150,7 @@ def _check_length(length: int) -> None:
 
 
 def _match_ends(pattern: list[str], text: str, start: int) -> list[int]:
-    """Where matches of a pattern with * and ? that begin at `start` end, ascending. Without backtracking."""
+    """Return the end offsets, ascending, of all matches of a glob that begin at `start`. Does not backtrack."""
     ends = [start]
     for part in pattern:
         if not ends:
@@ -168,7 +168,7 @@ def _replaced(text: str, pattern: list[str], replacement: str, *, everywhere: bo
     while at < len(text):
         ends = _match_ends(pattern, text, at)
         if not ends and before_star is not None and _match_ends(before_star, text, at):
-            # The star would have reached any later match.
+            # No later match exists, because the star would have extended to it.
             break
         if not ends or ends[-1] == at:
             parts.append(text[at])

@@ -15,7 +15,7 @@ class Mismatch(NamedTuple):
 
 
 def mismatch_at_join(node: Node, nodes: Iterable[Node]) -> Mismatch | None:
-    """Compares a new node with one manager, as many may join at once."""
+    """Compare a new node's IP version with one manager only, because many nodes may join at once."""
     manager = next((one for one in nodes if _is_manager(one) and one.id != node.id), None)
     return None if manager is None else mismatch([manager, node])
 
@@ -25,7 +25,7 @@ def _is_manager(node: Node) -> bool:
 
 
 def mismatch(nodes: Iterable[Node]) -> Mismatch | None:
-    """Names the nodes whose version is not that of most managers, or else of the oldest node."""
+    """Report the nodes whose IP version differs from that of most managers or, on a tie, of the oldest node."""
     by_version: dict[int, list[Node]] = {4: [], 6: []}
     for node in nodes:
         if address := node.description.data_path_address:

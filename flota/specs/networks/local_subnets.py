@@ -1,6 +1,7 @@
-"""The subnets for `bridge` and other networks of one node. Pure.
+"""Chooses the subnets for `bridge` and other node-local networks. Pure.
 
-Every node may use the same ones: they never leave the node untranslated. They only must not hide a machine.
+All nodes may use the same subnets, because their addresses never leave a node without NAT. A subnet only has to avoid
+the addresses of machines that the node must reach.
 """
 
 from collections.abc import Iterable, Iterator
@@ -11,10 +12,11 @@ from itertools import islice
 from flota.specs.networks.subnets import Pools
 from flota.v1.objects_pb2 import Cluster
 
-# Docker's own: a /16 each, the first for the predefined network.
+# Docker's default pools. The first /16 is for the predefined network.
 DOCKER = [IPv4Network(f"172.{number}.0.0/16") for number in range(17, 32)]
 DOCKER += list(IPv4Network("192.168.0.0/16").subnets(new_prefix=20))
-# For machines with routes to all of those: the end of 10.0.0.0/8, which swarms use last, and of RFC 6598's range.
+# Fallbacks for a machine with routes to all of Docker's pools: the end of 10.0.0.0/8, which swarms allocate last, and
+# the end of RFC 6598's range.
 _SPARE = [one for text in ("10.255.0.0/16", "100.127.0.0/16") for one in IPv4Network(text).subnets(new_prefix=20)]
 _MAX_OF_POOLS = 64
 
@@ -30,11 +32,11 @@ class Source:
 
     @classmethod
     def of(cls, cluster: Cluster | None) -> "Source":
-        """The swarm's."""
+        """Return the source that a cluster's settings select."""
         return cls(Pools.of(cluster) if cluster is not None and cluster.has_named_pools else None)
 
     def span(self, taken: IPv4Network) -> Span:
-        """The range, widened to whole subnets: neighbours then have the same one."""
+        """Return `taken`, widened to whole subnets, so that nearby ranges yield the same span."""
         rest = (1 << 32 - (self.pools.length if self.pools else DOCKER[-1].prefixlen)) - 1
         return int(taken.network_address) & ~rest, int(taken.broadcast_address) | rest
 
@@ -44,7 +46,7 @@ class Source:
         if self.pools is not None:
             return list(islice(_from_the_end(self.pools, spans), _MAX_OF_POOLS))
         clear = (one for one in (*DOCKER, *_SPARE) if not _overlaps(self.span(one), spans))
-        # The spare ones only stand in for those that collide.
+        # Use a spare subnet only in place of a Docker pool that collides.
         return list(islice(clear, len(DOCKER)))
 
 
@@ -53,7 +55,10 @@ def _overlaps(span: Span, others: list[Span]) -> bool:
 
 
 def _from_the_end(pools: Pools, taken: list[Span]) -> Iterator[IPv4Network]:
-    """The swarm's networks come from the beginning. `taken` are whole subnets, sorted by their ends, highest first."""
+    """Yield free subnets from the end of the pools, because swarm networks are allocated from the start.
+
+    `taken` must be aligned to whole subnets and sorted by end address, highest first.
+    """
     size = 1 << 32 - pools.length
     for pool in reversed(pools.of_version(4)):
         bottom, end = int(pool[0]), int(pool[-1]) + 1

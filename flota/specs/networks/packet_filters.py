@@ -1,4 +1,4 @@
-"""Which containers can change how their kernel treats packets, so that checks of the data path do not apply. Pure."""
+"""Detects containers that can change their own packet filtering, so that data path probes do not apply. Pure."""
 
 from flota.v1.network_policy import has_net_admin
 from flota.v1.specs_pb2 import ContainerSpec

@@ -25,13 +25,16 @@ def check_allow_from(spec: ServiceSpec) -> None:
 
 
 def needs_enforcement(task: Task) -> bool:
-    """Whether a node without `enforces_policy` would leave the task open."""
+    """Whether the task has access rules, which a node without `enforces_policy` would not apply."""
     in_host_mode = (port for port in task.endpoint.spec.ports if port.publish_mode == PortConfig.PUBLISH_MODE_HOST)
     return bool(task.allow_from) or any(port.allow for port in in_host_mode)
 
 
 def inherit_allow(ports: Iterable[PortConfig], replaced: Collection[PortConfig]) -> list[PortConfig]:
-    """Give each port without a list that of the port it replaces, so that it does not open. Returns those changed."""
+    """Copy the `allow` list of a replaced port to a new port that has none, so that the port stays restricted.
+
+    Return the changed ports.
+    """
     changed = []
     for port in ports:
         restricted = [old for old in replaced if old.allow and old.protocol == port.protocol]
@@ -44,7 +47,7 @@ def inherit_allow(ports: Iterable[PortConfig], replaced: Collection[PortConfig])
 
 
 def policy_warnings(spec: ServiceSpec, services: Iterable[Service], nodes: Iterable[Node]) -> Iterator[str]:
-    """Entries of `allow_from` that admit no service, and nodes on which a port with `allow` stays closed."""
+    """Warn of `allow_from` entries that match no service, and of nodes where a port with `allow` stays closed."""
     if spec.allow_from:
         yield from _unmatched(spec, [one.spec for one in services])
     if any(port.allow and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in spec.endpoint.ports):

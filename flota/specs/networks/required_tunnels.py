@@ -1,4 +1,4 @@
-"""Which nodes send each other nothing over plain networks: they need a tunnel, and one of them has none. Pure."""
+"""Finds node pairs that cannot use unencrypted networks: they require a tunnel, and one node lacks support. Pure."""
 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -9,18 +9,18 @@ from flota.v1.node_reach import data_path_of, is_inside, is_private
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
 
-# Hostnames in one message.
+# The maximum number of hostnames in one message.
 _MAX_NAMED = 5
 
 
 class Standing(NamedTuple):
-    """All that the rule asks of a node. The default is that of a node that lacks nothing."""
+    """The two properties of a node that the rule uses: it has a WireGuard key, and it is on the private network."""
 
     has_key: bool = True
     is_inside: bool = True
 
     def is_apart_from(self, other: "Standing") -> bool:
-        """Whether nothing may pass between two such nodes."""
+        """Whether two such nodes need a tunnel but cannot set one up."""
         return not (self.is_inside and other.is_inside) and not (self.has_key and other.has_key)
 
 
@@ -28,14 +28,14 @@ ALONE = Standing(has_key=False, is_inside=False)
 
 
 class Cut(NamedTuple):
-    """A node without tunnels, and those that it is apart from."""
+    """A node without tunnel support, and the nodes that it therefore cannot reach."""
 
     node: Node
     others: list[Node]
 
     @property
     def cause(self) -> str:
-        """For users."""
+        """The problem text for users."""
         names = sorted(map(node_name, self.others))
         more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
         lack = "has no WireGuard" if self.node.description.HasField("reach") else "runs a flota without tunnels"
@@ -46,7 +46,7 @@ class Cut(NamedTuple):
 
     @property
     def remedy(self) -> str:
-        """For users."""
+        """The suggested fix for users."""
         mend = "install wireguard-tools and wireguard-go there, and restart flota"
         return (
             f"{mend if self.node.description.HasField('reach') else 'upgrade flota there'}; "
@@ -55,7 +55,7 @@ class Cut(NamedTuple):
 
 
 def standing_of(node: Node, policy: NodeTunnels.ValueType) -> Standing:
-    """Only required tunnels keep nodes apart."""
+    """Return the node's Standing. Unless the policy requires tunnels, return the default, which blocks nothing."""
     if policy != NodeTunnels.NODE_TUNNELS_REQUIRED:
         return Standing()
     has_key = node.description.reach.HasField("key")
@@ -63,18 +63,21 @@ def standing_of(node: Node, policy: NodeTunnels.ValueType) -> Standing:
 
 
 def _is_all_private(node: Node) -> bool:
-    """A proxy in front of the managers looks like a home router, but no packet of such a node crosses the Internet."""
+    """Whether all of the node's addresses are private, so that none of its packets cross the Internet.
+
+    A proxy in front of the managers would otherwise make such a node look as if it were behind a home router.
+    """
     addresses = (node_address(data_path_of(node)), node_address(node.status.address))
     return all(one and is_private(one) for one in addresses)
 
 
 def are_apart(one: Node, other: Node, policy: NodeTunnels.ValueType) -> bool:
-    """Whether nothing may pass between two nodes."""
+    """Whether two nodes need a tunnel but cannot set one up."""
     return one.id != other.id and standing_of(one, policy).is_apart_from(standing_of(other, policy))
 
 
 def cuts(nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> Iterator[Cut]:
-    """Among the nodes that are ready."""
+    """Yield a Cut for each ready node that cannot reach other ready nodes for lack of a tunnel."""
     ready = [(one, standing_of(one, policy)) for one in nodes if one.status.state == NodeState.NODE_STATE_READY]
     kinds = {standing for _, standing in ready}
     for node, own in ready:
@@ -85,7 +88,7 @@ def cuts(nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> Iterator[Cut]:
 
 
 def cuts_at(node_id: str, nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> list[Cut]:
-    """Some that concern one node: its own, or else those of others."""
+    """Return the node's own Cut if it has one, or else a few Cuts of other nodes that affect it."""
     found = []
     for cut in cuts(nodes, policy):
         if cut.node.id == node_id:

@@ -16,7 +16,7 @@ DIRECT_MTU, TUNNELLED_MTU = 1350, 1440
 
 
 def keep_ipv6(network: Network, cluster: Cluster, nodes: Collection[Node]) -> None:
-    """Changes `network`, unless a node of an earlier release would leave its tasks there without IPv6."""
+    """Set up `network` to keep IPv6 at a small MTU. Does nothing if any node's release lacks support for that."""
     if not network.spec.ipv6_enabled or is_in_lan(network.spec):
         return
     feature = features.IPV6_AT_ANY_MTU

@@ -1,6 +1,6 @@
-"""The swarm's address pools, and networks whose subnets collide with the nodes' addresses and routes. Pure.
+"""The swarm's address pools, and detection of networks that collide with the nodes' addresses and routes. Pure.
 
-Managers choose and renumber by these rules; `swarm join` and `doctor` report by them.
+Managers use these rules to choose and renumber subnets. `swarm join` and `doctor` use them to report collisions.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -15,10 +15,10 @@ from flota.v1.objects_pb2 import Cluster, Network, Node
 DEFAULT_POOLS = ("10.0.0.0/8",)
 DEFAULT_LENGTH = 24
 IPV6_LENGTH = 64
-# The ingress network's, as in Docker, unless it collides or is outside the pools.
+# The ingress network's subnet, as in Docker, unless it collides or is outside the pools.
 INGRESS_SUBNET = IPv4Network("10.0.0.0/24")
-# Where to find a /16 when a pool has no room: private ranges, first those that Docker's bridges take last, then the
-# shared address space (RFC 6598).
+# Where to look for a /16 when a pool is full: the private ranges, starting with those that Docker's bridges use last,
+# then the shared address space (RFC 6598).
 _SPARE = parsed(("10.0.0.0/8", "172.16.0.0/16", "172.24.0.0/13", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))
 _SPARE_LENGTH = 16
 # "This network", loopback, link-local (flota's uplinks) and multicast (RFC 6890), and the addresses within tunnels.
@@ -29,14 +29,14 @@ _UNUSABLE = tuple(
 
 @dataclass(frozen=True)
 class Pools:
-    """Where subnets come from, and the prefix length of those of IPv4."""
+    """The address pools that subnets are allocated from, and the prefix length of IPv4 subnets."""
 
     ranges: tuple[Range, ...]
     length: int = DEFAULT_LENGTH
 
     @classmethod
     def of(cls, cluster: Cluster | None) -> "Pools":
-        """The swarm's, with the defaults."""
+        """Return the cluster's pools, with defaults filled in."""
         cluster = cluster or Cluster()
         ranges = map(ip_network, cluster.address_pools or DEFAULT_POOLS)
         return cls(tuple(ranges), cluster.subnet_length or DEFAULT_LENGTH)
@@ -46,11 +46,11 @@ class Pools:
         return [one for one in self.ranges if one.version == version]
 
     def contain(self, subnet: Range) -> bool:
-        """Whether a subnet lies within one of them."""
+        """Whether a subnet lies within one of the pools."""
         return any(subnet[0] in pool and subnet[-1] in pool for pool in self.ranges)
 
     def have_room(self, count: int, taken: Iterable[Range]) -> bool:
-        """Whether so many IPv4 subnets are free beside `taken`."""
+        """Whether `count` IPv4 subnets are free, excluding the ranges in `taken`."""
         used = collapsed(taken)
         for _ in range(count):
             subnet = first_free(self.of_version(4), self.length, used)
@@ -92,14 +92,14 @@ def spare_range(taken: Iterable[Range], length: int = _SPARE_LENGTH) -> Range | 
 
 
 def is_chosen(network: Network) -> bool:
-    """Whether flota chose the network's IPv4 subnets: no user asked for them, or for a part of them."""
+    """Whether flota chose the network's IPv4 subnets, that is, the user specified no subnet or IP range."""
     asked = [one for one in network.spec.ipam if ":" not in one.subnet]
     is_first_ingress = network.spec.ingress and [one.subnet for one in asked] == [str(INGRESS_SUBNET)]
     return not is_in_lan(network.spec) and (is_first_ingress or not any(one.subnet or one.range for one in asked))
 
 
 def subnets_of(network: Network) -> list[Range]:
-    """Those that it has, or else asks for."""
+    """Return the network's allocated subnets, or the requested ones if none are allocated yet."""
     return [ip_network(one.subnet, strict=False) for one in network.ipam or network.spec.ipam if one.subnet]
 
 
@@ -110,7 +110,7 @@ def in_use(networks: Iterable[Network], nodes: Iterable[Node]) -> list[Range]:
 
 
 def bridges_of(node: Node) -> list[Range]:
-    """The chosen subnets of a node's own networks that cannot make way."""
+    """Return the subnets of a node's local networks that cannot be renumbered."""
     return list(parsed(node.description.bridge_subnets))
 
 
@@ -134,7 +134,7 @@ class Collision:
     is_movable: bool
 
     def cause(self, nodes: str) -> str:
-        """One sentence; `nodes` names those that have the range."""
+        """Describe the collision in one sentence. `nodes` names the nodes that have the range."""
         harm = "tasks on it cannot reach machines there"
         if self.network.spec.ingress:
             harm = "published ports do not answer machines there, and their tasks cannot reach them"
@@ -147,7 +147,7 @@ class Collision:
 def collisions(
     ranges: Collection[Range], cluster: Cluster | None, networks: Sequence[Network], nodes: Iterable[Node]
 ) -> Iterator[Collision]:
-    """The networks that collide with `ranges`; the remedies also keep clear of all `nodes`."""
+    """Yield the networks that collide with `ranges`. The suggested subnets also avoid the ranges of all `nodes`."""
     found = [
         (network, both)
         for network in networks
@@ -175,7 +175,7 @@ def collisions(
 def warnings_for_node(
     ranges: Collection[Range], cluster: Cluster | None, networks: Sequence[Network], nodes: Iterable[Node]
 ) -> list[str]:
-    """What a node with these ranges is told when it begins or joins a swarm."""
+    """Return the collision warnings for a node with these ranges that creates or joins a swarm."""
     return [
         f"{one.cause('this node')}. To mend it, on a manager: {one.remedy}"
         for one in collisions(ranges, cluster, networks, nodes)
@@ -183,7 +183,7 @@ def warnings_for_node(
 
 
 def awaits_renumbering(network: Network, cluster: Cluster | None) -> bool:
-    """Whether the network was asked to move to another subnet, and has not yet."""
+    """Whether renumbering was requested for the network and has not happened yet."""
     if cluster is None or network.renumbering >= cluster.renumbering.number:
         return False
     return network.id in cluster.renumbering.network_ids

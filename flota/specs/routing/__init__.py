@@ -1,5 +1,5 @@
-"""What routes mean in their cluster. Pure.
+"""Resolves and matches the routes of a cluster. Pure.
 
-`catalog` knows what routes can name: middlewares (`definitions`, `middlewares`) and services. `resolving` gives each
-route its resolution, which nodes carry out. `matching` says which route a request takes.
+`catalog` indexes the objects that routes can refer to: middlewares (`definitions`, `middlewares`) and services.
+`resolving` computes each route's resolution, which the nodes implement. `matching` selects the route for a request.
 """

@@ -1,6 +1,7 @@
-"""What routes can name in a cluster: middlewares, TLS options, entry points, lists of users, services to ask. Pure.
+"""Indexes the objects that routes can refer to by name. Pure.
 
-It follows the store object by object. Each setter returns whether routes may have another resolution now.
+These are middlewares, TLS options, entry points, user lists and forward auth services. The catalog is updated from the
+store one object at a time. Each setter returns whether any route's resolution may have changed.
 """
 
 from __future__ import annotations
@@ -34,24 +35,24 @@ class Source:
     name: str
     stack: str
     shared_with: frozenset[str]
-    # Of a service: Service.name_limits.
+    # For a service, its Service.name_limits.
     limits: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def of(cls, id: str, annotations: Annotations) -> Source:
-        """From an object's name and labels."""
+        """Build a source from an object's name and labels."""
         shared = frozenset(one.strip() for one in annotations.labels.get(SHARED, "").split(",") if one.strip())
         return cls(id, annotations.name, annotations.labels.get(STACK, ""), shared)
 
     @classmethod
     def of_service(cls, service: Service) -> Source:
-        """With the limits of what it names."""
+        """Build a source from a service, including its name limits."""
         return replace(cls.of(service.id, service.spec.annotations), limits=dict(service.name_limits))
 
 
 @dataclass(frozen=True)
 class Scope:
-    """Where a name is written: the stack to which it refers first, and Service.name_limits."""
+    """The context in which a name is resolved: the stack that is searched first, and Service.name_limits."""
 
     stack: str
     limits: Mapping[str, str] = field(default_factory=dict)
@@ -68,7 +69,7 @@ class Scope:
 class _Definitions:
     source: Source
     kinds: Mapping[str, Sections]
-    # Of a config: the newest one counts.
+    # For a config, its creation order. The newest config takes precedence.
     created: tuple[int, int] = (0, 0)
 
 
@@ -78,11 +79,11 @@ class _Reachable:
 
     source: Source
     aliases: frozenset[str]
-    # Its routes for HTTP and HTTPS, by their hosts.
+    # The service's HTTP and HTTPS routes, by host.
     routes: Mapping[str, list[HttpRoute]]
-    # It has the route @auth, which offers it to all stacks.
+    # Whether the service has the route @auth, which offers it to all stacks.
     is_offered: bool
-    # What its labels call its services.
+    # The Traefik service names that its labels define.
     labelled: frozenset[str]
 
 
@@ -95,11 +96,11 @@ class Definition:
 
 
 class Catalog:
-    """See the module's docstring."""
+    """The index of the objects that routes can refer to."""
 
     def __init__(self) -> None:
         self.trusted_proxies: tuple[str, ...] = ()
-        # For each user who is limited to stacks, those stacks.
+        # The set of stacks of each user who is limited to stacks.
         self._teams: set[frozenset[str]] = set()
         self._labels: dict[str, _Definitions] = {}
         self._files: dict[str, _Definitions] = {}
@@ -110,7 +111,7 @@ class Catalog:
 
     @classmethod
     def of(cls, clusters: Iterable[Cluster], services: Iterable[Service], things: Iterable[Secret | Config]) -> Catalog:
-        """Of a whole cluster."""
+        """Build the catalog of a whole cluster."""
         catalog = cls()
         for cluster in clusters:
             catalog.set_cluster(cluster)
@@ -122,14 +123,14 @@ class Catalog:
         return catalog
 
     def set_cluster(self, cluster: Cluster) -> bool:
-        """Take over trusted proxies and users."""
+        """Update the trusted proxies and the users' stack limits."""
         before = self.trusted_proxies, self._teams
         self.trusted_proxies = tuple(cluster.spec.trusted_proxies)
         self._teams = {frozenset(user.stacks) for user in cluster.users.values() if user.stacks}
         return before != (self.trusted_proxies, self._teams)
 
     def set_service(self, service: Service) -> bool:
-        """A removed service has only its id."""
+        """Update the middlewares that a service's labels define. For a removed service, pass one with only the id."""
         spec, labels = service.spec, traefik_labels(service.spec)
         kinds = {kind: found for kind in ("http", "tcp") if (found := sections(labels, kind, "middlewares"))}
         defined = _Definitions(Source.of_service(service), kinds) if kinds and is_enabled(labels) else None
@@ -137,7 +138,7 @@ class Catalog:
         return _put(self._proxies, service.id, spec.annotations.name if takes_labels(spec) else None) or changed
 
     def set_reachable(self, service: Service) -> bool:
-        """Take over whether a service can be asked, which only matters to routes with `auth`."""
+        """Update whether a service can serve forward auth requests. This matters only to routes with `auth`."""
         spec = service.spec
         is_new = _put(self._names, service.id, spec.annotations.name.lower() or None)
         if not can_be_asked(spec):
@@ -153,43 +154,49 @@ class Catalog:
         return _put(self._reachable, service.id, reachable)
 
     def set_thing(self, thing: Secret | Config, removed: bool) -> bool:
-        """Take over a list of users or a file of middlewares."""
+        """Update a user list (a secret) or a middleware file (a config)."""
         purpose = "" if removed else thing.spec.annotations.labels.get(PURPOSE)
         source = Source.of(thing.id, thing.spec.annotations) if purpose else None
         if isinstance(thing, Secret):
             return _put(self._users, thing.id, source if purpose == USERS else None)
         defined = None
         if source is not None and purpose == MIDDLEWARES:
-            # It was checked when it got the label, unless an earlier release led.
+            # The file was validated when it got the label, unless the leader ran an earlier release.
             with suppress(SpecError):
                 defined = _Definitions(source, read_file(thing.spec.data).kinds, creation_order(thing.meta))
         return _put(self._files, thing.id, defined)
 
     @property
     def proxy(self) -> str:
-        """A service that publishes port 80 or 443 on all nodes, or a Traefik that does on some; it gets the labels."""
+        """The service that handles Traefik labels in place of flota's reverse proxy; empty if there is none.
+
+        This is a service that publishes port 80 or 443 on all nodes, or a Traefik that does so on some nodes.
+        """
         return min(self._proxies.values(), default="")
 
     def _may_use(self, user: Source, source: Source) -> bool:
-        """Nobody may decide who gets into a stack that they cannot change, unless an admin has shared the source."""
+        """Whether `user` may use `source`: it is shared, or everyone who can change it can also change `user`.
+
+        This prevents a user from controlling access to a stack that they cannot change.
+        """
         if source.shared_with & {"*", user.stack}:
             return True
         return all(user.stack in stacks for stacks in self._teams if source.stack in stacks)
 
     def in_file(self, user: Source, kind: str, name: str) -> Definition | None:
-        """A definition in a config: of the user's own stack, or else the newest."""
+        """Look up a definition in the configs. Prefers a config of the service's own stack, then the newest."""
         found = [one for one in self._files.values() if name in one.kinds.get(kind, ())]
         usable = [one for one in found if self._may_use(user, one.source)]
         best = max(usable, key=lambda one: (one.source.stack == user.stack, one.created, one.source.name), default=None)
         return Definition(best.kinds[kind][name], Scope(best.source.stack)) if best is not None else None
 
     def entry_points(self, user: Source) -> list[str]:
-        """The names of those that configs define."""
+        """Return the names of the entry points that the usable configs define."""
         usable = (one for one in self._files.values() if self._may_use(user, one.source))
         return sorted({name for one in usable for name in one.kinds.get("entry point", ())})
 
     def in_labels(self, user: Source, kind: str, name: str, scope: Scope) -> Definition:
-        """A middleware: the service's own, or else its stack's, or else the swarm's. Raises BadValue."""
+        """Look up a middleware in labels: first the service's, then its stack's, then the swarm's. Raises BadValue."""
         own = self._labels.get(user.id)
         if own is not None and name in own.kinds.get(kind, ()):
             return Definition(own.kinds[kind][name], Scope(user.stack, user.limits))
@@ -210,7 +217,7 @@ class Catalog:
         return Definition(options, Scope(stacks.pop() if len(stacks) == 1 else "", limits))
 
     def users_secret(self, user: Source, name: str, scope: Scope) -> str:
-        """The secret that stands for a file of users with this name in a middleware. Raises BadValue."""
+        """Return the name of the secret that a middleware's usersFile refers to. Raises BadValue."""
         there = (one for one in self._users.values() if scope.reaches("secret", name, one))
         usable = {one.name for one in there if self._may_use(user, one)}
         for candidate in (f"{scope.stack}_{name}", name):
@@ -223,30 +230,30 @@ class Catalog:
         return is_reached and self._may_use(user, one.source)
 
     def service_called(self, user: Source, host: str, scope: Scope) -> Source | None:
-        """The service that can be asked as NAME or tasks.NAME. Raises BadValue if there are several."""
+        """Find the forward auth service addressed as NAME or tasks.NAME. Raises BadValue if several match."""
         there = [one for one in self._reachable.values() if self._may_ask(user, host, scope, one)]
         name, stack = host.removeprefix("tasks."), scope.stack
         found = [one for one in there if one.source.stack == stack and name in one.aliases] or [
             one for one in there if one.source.name.lower() == name
         ]
-        # If its own service is only out of reach, a stack does not mean another one's.
+        # Fall back to other stacks only if this stack has no service of that name, not even an unreachable one.
         if not found and f"{stack}_{name}".lower() not in self._names.values():
             called = [one for one in there if name in one.aliases]
-            # Some login services stand behind their own guard, which a config of no stack may define.
+            # Some login services are protected by their own forward auth, defined in a config outside any stack.
             found = [one for one in called if one.source.id != user.id] or ([] if stack else called)
         if len(found) > 1:
             raise BadValue(name, f"it stands for the services {', '.join(sorted(one.source.name for one in found))}")
         return found[0].source if found else None
 
     def routes_at(self, user: Source, host: str, scope: Scope) -> list[tuple[Source, HttpRoute]]:
-        """The routes for just this host of the services that can be asked."""
+        """Return the routes for exactly this host, among the services that `user` may use for forward auth."""
         there = (
             one for one in self._reachable.values() if host in one.routes and self._may_ask(user, host, scope, one)
         )
         return [(one.source, route) for one in there for route in one.routes[host]]
 
     def has_pages(self, user: Source, service_id: str, reference: str, scope: Scope) -> bool:
-        """Whether `reference`, the service of an `errors` middleware, is this one, and its pages may be shown."""
+        """Whether `reference`, the service of an `errors` middleware, means `service_id` and may serve its pages."""
         one, (name, _, provider) = self._reachable[service_id], reference.partition("@")
         if not scope.reaches("pages", reference, one.source):
             return False
@@ -258,7 +265,7 @@ class Catalog:
 
 
 def can_be_asked(spec: ServiceSpec) -> bool:
-    """Whether the front door reaches the service for forward auth: it is on the ingress network, and never sleeps."""
+    """Whether the reverse proxy can use the service for forward auth: it is on the ingress network and never sleeps."""
     is_attached = bool(spec.routes) or any(not port.publish_mode for port in spec.endpoint.ports)
     return is_attached and not spec.HasField("sleep_after")
 
@@ -268,7 +275,7 @@ def _name(defined: _Definitions) -> str:
 
 
 def _put(table: dict[str, T], key: str, value: T | None) -> bool:
-    """Set or remove an entry; whether that changed it."""
+    """Set or remove an entry. Return whether the table changed."""
     before = table.pop(key, None)
     if value is not None:
         table[key] = value

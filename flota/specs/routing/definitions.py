@@ -14,10 +14,10 @@ from functools import lru_cache
 from flota.specs.errors import SpecError
 from flota.specs.syntax.traefik import Sections
 
-# Managers parse the file on the loop that carries heartbeats.
+# The maximum file size, kept small because managers parse the file on the event loop that carries heartbeats.
 LARGEST = 32 << 10
 _MAX_VALUES, _DEEPEST = 5000, 12
-# Between the items of a list, which in a file may have commas.
+# The separator of list items. It is not a comma, because an item in a file may contain commas.
 SEPARATOR = "\n"
 _SECTIONS = {
     "http": ("http", "middlewares"), "tcp": ("tcp", "middlewares"), "tls": ("tls", "options"),
@@ -27,7 +27,7 @@ _SECTIONS = {
 
 @dataclass(frozen=True)
 class Definitions:
-    """Kind (`http` or `tcp` for middlewares, `tls`, `entry point`, `service`) → what is defined."""
+    """A file's definitions by kind: `http` or `tcp` (middlewares), `tls`, `entry point` or `service`."""
 
     kinds: dict[str, Sections] = field(default_factory=dict)
 
@@ -51,7 +51,7 @@ def read_file(data: bytes) -> Definitions:
 
 
 def _parse(data: bytes) -> object:
-    # Few clusters have such a file.
+    # Imported lazily: few clusters have such a file.
     from ruamel.yaml import YAML
     from ruamel.yaml.error import YAMLError
 
@@ -83,7 +83,7 @@ def _values(node: object, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ..
 
 
 def _text(value: object) -> str:
-    """An empty mapping switches its option on. A server of a service is its URL."""
+    """Format a value as in a label. An empty mapping becomes "true", and a service's server becomes its URL."""
     if isinstance(value, dict) and isinstance(url := value.get("url"), str):
         return url
     if isinstance(value, dict | list):

@@ -1,6 +1,6 @@
-"""Routes in a swarm that still has managers or nodes from before feature level 4. Pure.
+"""Route compatibility in a swarm that still has managers or nodes from before feature level 4. Pure.
 
-Those keep a route's newer fields without reading them, and so would close the route, or serve more than it says.
+Those releases store a route's newer fields but ignore them, so they would close the route or expose too much.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ _OPTIONS = ("auth", "auth_only", "redirect", "rewrite", "burst", "compress")
 
 
 def is_misread(route: HttpRoute) -> bool:
-    """Whether earlier nodes would serve what the route keeps from visitors."""
+    """Whether nodes of earlier releases would expose content that the route is meant to protect."""
     leads_elsewhere = route.redirect or route.rewrite or route.protocol > HttpRoute.PROTOCOL_H2C
     return bool(route.HasField("router") or route.auth or leads_elsewhere)
 
 
 def needs_level(route: HttpRoute) -> bool:
-    """Whether earlier managers do not know all of the route."""
+    """Whether the route uses a field that managers of earlier releases do not know."""
     return is_misread(route) or any(getattr(route, option) for option in _OPTIONS)
 
 
 def is_plain(route: HttpRoute) -> bool:
-    """Whether its host and path say all about which requests it takes."""
+    """Whether the route matches requests by host and path prefix only."""
     return all(
         one.kind == RouteCondition.KIND_PATH_PREFIX and not one.negated and one.value.rstrip("/") == route.path
         for one in route.router.conditions
@@ -39,7 +39,10 @@ def is_plain(route: HttpRoute) -> bool:
 
 
 def simplify_routes(spec: ServiceSpec) -> str:
-    """Turn routers into the routes that earlier managers know. If something cannot be, return it and change nothing."""
+    """Convert the spec's routers to routes that earlier managers know, and return "".
+
+    If a route cannot be converted, leave the spec unchanged and return a description of that route.
+    """
     for route in spec.routes:
         if option := next((one for one in _OPTIONS if getattr(route, one)), ""):
             return f"a route with {option.replace('_', '-')}"
@@ -66,7 +69,7 @@ def simplify_routes(spec: ServiceSpec) -> str:
 
 
 def outdated_nodes(nodes: Iterable[Node], spec: ServiceSpec) -> Iterator[str]:
-    """A warning if some of the front door's `nodes` refuse the requests for a route of the service."""
+    """Yield a warning if some reverse proxy `nodes` are too old for a route of the service, and answer it with 403."""
     up = (node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN)
     names = sorted(node.description.hostname for node in up if not features.supports(node, features.ROUTERS))
     if names and (route := next(filter(is_misread, spec.routes), None)):

@@ -1,5 +1,6 @@
-"""Which resolved route a request takes: the same choice as HAProxy's on the nodes
-(flota/reverse_proxy/route_lookup.py). Pure.
+"""Selects the resolved route for a request, exactly as HAProxy does on the nodes. Pure.
+
+See flota/reverse_proxy/route_lookup.py for HAProxy's side.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition
 
 @dataclass(frozen=True)
 class Request:
-    """The host is in small letters and without a port, the path is normal, and so are the names of headers."""
+    """A normalized request: the host (without a port) and the header names are lower case, and the path
+    is canonical.
+    """
 
     secure: bool
     host: str
@@ -26,12 +29,12 @@ class Request:
     query: str = ""
     method: str = "GET"
     headers: Mapping[str, str] = field(default_factory=dict)
-    # Its address, if known.
+    # The client's IP address, if known.
     client: str = ""
 
 
 def route_for(request: Request, routes: Iterable[HttpRoute]) -> HttpRoute | None:
-    """None if no route matches. A router that is only for HTTPS matches over HTTP last: it redirects."""
+    """Return the request's route, or None. Over HTTP, an HTTPS-only router matches last, in order to redirect."""
     there = [one for one in routes if not one.auth_only and has_host(one.host, request.host)]
     web = [one for one in there if one.protocol not in BY_SERVER_NAME]
     if request.secure and not any(one.host == request.host and one.resolution.https for one in web):
@@ -47,7 +50,7 @@ def route_for(request: Request, routes: Iterable[HttpRoute]) -> HttpRoute | None
 
 
 def tls_for(request: Request, route: HttpRoute, routes: Iterable[HttpRoute]) -> Resolution.Tls.ValueType:
-    """What the TLS options of the request's host ask on its way to `route`."""
+    """Return the TLS policy that applies to the request's host when the request takes `route`."""
     if not request.secure or not route.HasField("router") or route.protocol in BY_SERVER_NAME:
         return Resolution.TLS_USUAL
     hosts = tls_of_hosts(routes)
@@ -55,12 +58,12 @@ def tls_for(request: Request, route: HttpRoute, routes: Iterable[HttpRoute]) -> 
 
 
 def has_host(pattern: str, host: str) -> bool:
-    """Whether a route's host, a wildcard or none, covers `host`."""
+    """Whether a route's host pattern (a name, a wildcard, or empty for any host) covers `host`."""
     return pattern in ("", host, f"*.{host.partition('.')[2]}")
 
 
 def has_regex(route: HttpRoute) -> bool:
-    """Whether its rule has a regular expression."""
+    """Whether the route's rule has a regular expression."""
     return any(RouteCondition.Kind.Name(one.kind).endswith("_REGEX") for one in route.router.conditions)
 
 

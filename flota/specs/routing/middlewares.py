@@ -1,6 +1,6 @@
-"""Converts one of Traefik's middlewares to steps of a route (Traefik's reference of HTTP middlewares). Pure.
+"""Converts a Traefik middleware to the steps of a route (see Traefik's reference of HTTP middlewares). Pure.
 
-An option that is not read here raises an error, which closes the route, unless it is known not to keep anybody out.
+An unsupported option raises an error, which closes the route, unless the option is known not to restrict access.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from flota.v1.route_order import normal_escapes
 from flota.v1.route_patterns import LONGEST, literal, replacement_parts, translate
 from flota.v1.routes_pb2 import RouteStep
 
-# Middlewares and options that neither keep anybody out nor change where a request leads.
+# Middlewares and options that can be ignored, because they neither restrict access nor change a request's target.
 _IGNORED = re.compile(
     r"(circuitbreaker|contenttype|errors|retry|compress)(\..+)?|buffering\.(mem.+|maxresponsebodybytes|retryexpression)"
     r"|forwardauth\.(tls\..+|headerfield|maxresponsebodysize)|ratelimit\.redis\..+|.+\.rejectstatuscode"
@@ -43,12 +43,12 @@ _STATUS = re.compile("[2-5][0-9][0-9]")
 
 
 def list_items(text: str) -> list[str]:
-    """Of a list in a file or in a label."""
+    """Split a list value that comes from a file or a label."""
     return [one for one in text.split(SEPARATOR) if one] if text.endswith(SEPARATOR) else split_list(text)
 
 
 class Options:
-    """A middleware's options; each is read once, and `left` has the others."""
+    """A middleware's options. Reading an option consumes it, so `left` holds the unread ones."""
 
     def __init__(self, said: Mapping[str, str], behind_proxy: bool) -> None:
         kinds = {key.partition(".")[0] for key in said}
@@ -61,36 +61,36 @@ class Options:
         self._behind_proxy = behind_proxy
 
     def text(self, key: str) -> str:
-        """Empty if it is not given."""
+        """Read a string option; empty if it is absent."""
         return self.left.pop(key, "")
 
     def flag(self, key: str) -> bool:
-        """False if it is not given. Raises BadValue."""
+        """Read a boolean option; False if it is absent. Raises BadValue."""
         text = self.text(key)
         if not is_true(text) and text.lower() not in ("", "0", "f", "false"):
             raise BadValue(text[:100], f"{key} needs true or false")
         return is_true(text)
 
     def number(self, key: str, most: int = (1 << 31) - 1) -> int:
-        """0 if it is not given. Raises BadValue."""
+        """Read an integer option; 0 if it is absent. Raises BadValue."""
         text = self.text(key) or "0"
         if not re.fullmatch("[0-9]{1,19}", text) or int(text) > most:
             raise BadValue(text, f"{key} needs a number up to {most}")
         return int(text)
 
     def items(self, key: str, needed: bool = False) -> list[str]:
-        """A list. Raises BadValue."""
+        """Read a list option. Raises BadValue."""
         found = list_items(self.text(key))
         if needed and not found:
             raise BadValue(self.kind, f"{key} is missing")
         return found
 
     def below(self, key: str) -> dict[str, str]:
-        """A mapping."""
+        """Read all options nested under `key` as a mapping."""
         return {one[len(key) + 1 :]: self.left.pop(one) for one in list(self.left) if one.startswith(f"{key}.")}
 
     def client_strategy(self, key: str) -> RouteStep.Forwarded | None:
-        """An ipStrategy; None if the client is the one that the front door has found. Raises ValueError."""
+        """Read an ipStrategy. None means the client address that the reverse proxy determines. Raises ValueError."""
         depth, excluded = self.number(f"{key}.depth", MAX_FORWARDED), _networks(self.items(f"{key}.excludedips"))
         if not depth and not excluded:
             return None
@@ -101,7 +101,7 @@ class Options:
 
 @dataclass(frozen=True)
 class ErrorPages:
-    """An `errors` middleware. `statuses`: those that it replaces → what the visitor gets."""
+    """An `errors` middleware. `statuses` maps each intercepted status to the status that the client receives."""
 
     service: str
     path: str
@@ -109,7 +109,7 @@ class ErrorPages:
 
 
 def error_pages(options: Options) -> ErrorPages | None:
-    """None if it cannot be read: it keeps nobody out, so its route stays open."""
+    """Parse an `errors` middleware; None if invalid. It does not restrict access, so its route stays open."""
     path = "/" + options.text("query").removeprefix("/")
     statuses = {status: status for text in options.items("status")[:50] for status in _statuses(text)}
     for text, new in options.below("statusrewrites").items():
@@ -119,7 +119,7 @@ def error_pages(options: Options) -> ErrorPages | None:
 
 
 def _statuses(text: str) -> range:
-    """Those of `401` or `400-599` that refuse a request."""
+    """Parse a status or a range, such as `401` or `400-599`. Statuses below 300 are dropped."""
     first, _, last = text.partition("-")
     if not _STATUS.fullmatch(first) or not _STATUS.fullmatch(last or first):
         return range(0)
@@ -133,7 +133,10 @@ def _networks(texts: list[str]) -> list[str]:
 
 
 def steps_of(options: Options, ignored: list[str]) -> list[RouteStep]:
-    """Adds options without effect to `ignored`. Raises ValueError (BadValue, BadPattern, SpecError)."""
+    """Return a middleware's steps, and append its ignored options to `ignored`.
+
+    Raises ValueError (BadValue, BadPattern, SpecError).
+    """
     reader = _READERS.get(options.kind)
     if reader is None and not _IGNORED.fullmatch(options.kind):
         raise BadValue(options.kind, "this type is not supported")
@@ -186,7 +189,7 @@ def _auth(options: Options) -> Iterator[RouteStep]:
         if prefix is None:
             raise BadValue(pattern, "authResponseHeadersRegex can only be a prefix such as ^X-Auth-")
         step.response_headers.append(f"{prefix[1]}*")
-    # The front door has replaced the forwarded headers of clients, and passes redirects on as they are.
+    # Ignore these options: the reverse proxy always replaces clients' forwarded headers, and never rewrites redirects.
     options.text("trustforwardheader")
     options.text("preservelocationheader")
     if options.flag("forwardbody"):

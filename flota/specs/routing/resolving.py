@@ -1,6 +1,7 @@
-"""Gives a service's routes their resolutions. Pure.
+"""Computes the resolutions of a service's routes. Pure.
 
-What cannot be looked up or honoured closes the route: it keeps matching its requests, and answers them with 403.
+An unknown reference or an unsupported option closes the route. A closed route still matches its requests, and answers
+them with 403.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from flota.v1.reverse_proxy import BY_SERVER_NAME, MAX_HEADER_BYTES, MIDDLEWARES
 from flota.v1.route_order import GUARDS, is_guarded, normal_path, own_steps
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
 
-# Entry points may have any name; these usually mean ports 80 and 443. A config of middlewares can name others.
+# Entry points may have any name. These names usually mean ports 80 and 443. A middleware config can define others.
 _HTTP = re.compile(r"(web|http)([-_]?(80|insecure|plain))?|insecure", re.IGNORECASE)
 _HTTPS = re.compile(r"(web|http)[-_]?(secured?|ssl|tls|https|443)|https|secure|webs", re.IGNORECASE)
 _MAX_STEPS, _DEEPEST_CHAIN = 50, 8
@@ -30,7 +31,7 @@ _NO_FILE = f"no config with the label {PURPOSE}={MIDDLEWARES} defines it"
 
 
 def resolve(service: Service, catalog: Catalog) -> list[HttpRoute]:
-    """Copies of the routes that the front door answers."""
+    """Return resolved copies of the service's routes that the reverse proxy serves."""
     source = Source.of_service(service)
     routes = []
     for stored in service.spec.routes:
@@ -44,7 +45,7 @@ def resolve(service: Service, catalog: Catalog) -> list[HttpRoute]:
 
 
 def route_warnings(service: Service, routes: Sequence[HttpRoute], catalog: Catalog) -> list[str]:
-    """What users should know of the service's resolved `routes`."""
+    """Return the warnings for users about the service's resolved `routes`."""
     lines = [left_to(catalog.proxy)] if len(routes) < len(service.spec.routes) else []
     for route in routes:
         if route.resolution.closed:
@@ -54,11 +55,11 @@ def route_warnings(service: Service, routes: Sequence[HttpRoute], catalog: Catal
 
 
 def label_warnings(service: Service, routes: Sequence[HttpRoute], catalog: Catalog) -> list[str]:
-    """What the service's labels say and its resolved `routes` do not."""
+    """Return warnings about Traefik labels that the service's resolved `routes` do not implement."""
     found = routes_of_labels(service.spec)
     if catalog.proxy or not found.routes or any(route.HasField("router") for route in routes):
         return [] if catalog.proxy else found.warnings
-    # Earlier releases dropped some guards when they made routes of labels.
+    # Earlier releases dropped some access controls when they converted labels to routes.
     lines = []
     for labelled in found.routes:
         _Resolver(labelled, Source.of_service(service), catalog).run()
@@ -72,7 +73,7 @@ def label_warnings(service: Service, routes: Sequence[HttpRoute], catalog: Catal
 
 
 def asks_a_service(routes: Iterable[HttpRoute]) -> bool:
-    """Whether the resolved routes depend on which services can be asked."""
+    """Whether the resolved routes depend on which services are available for forward auth."""
     return any(one.resolution.closed or any(step.HasField("auth") for step in one.resolution.steps) for one in routes)
 
 
@@ -91,7 +92,7 @@ class _Resolver:
         self._errors: list[tuple[str, ErrorPages, Scope, int]] = []
 
     def run(self, locate: bool = True) -> None:
-        """Without `locate` it stays open where the steps with `auth` lead."""
+        """Resolve the route. With `locate=False`, the targets of forward auth steps are left unresolved."""
         route, result = self._route, self._result
         result.http = result.https = True
         try:
@@ -109,7 +110,7 @@ class _Resolver:
             del result.steps[:]
 
     def _add_pages(self) -> None:
-        """Of `errors` only this is honoured: a login service's own page replaces its refusals."""
+        """Apply `errors` middlewares. The only supported use is a login service's own page replacing its denials."""
         for reference, pages, scope, position in self._errors:
             asking = (step.auth for step in self._result.steps[position:] if step.HasField("auth"))
             own = [one for one in asking if self._catalog.has_pages(self._source, one.service_id, pages.service, scope)]
@@ -122,7 +123,7 @@ class _Resolver:
                 self._result.notes.append(f"middleware {reference}: errors {what}")
 
     def _locate(self, auth: RouteStep.Auth, scope: Scope) -> None:
-        """Fill in where the URL leads: to a service by its name, or by its route. Raises BadValue."""
+        """Resolve a forward auth URL to a service, by the service's name or by one of its routes. Raises BadValue."""
         url = urlsplit(auth.url)
         host, secure = url.hostname or "", url.scheme == "https"
         if named := self._catalog.service_called(self._source, host, scope):
@@ -131,7 +132,7 @@ class _Resolver:
             return
         source, route = self._route_to(Request(secure, host, normal_path(url.path or "/"), url.query), scope)
         steps = route.resolution.steps
-        # Many programs answer 200 for any path, which would admit everybody.
+        # Reject a URL that leads to the protected service: many apps answer 200 for any path, admitting everyone.
         if (source.id == self._source.id and not route.path) or any(one.auth.url == auth.url for one in steps):
             raise BadValue(auth.url, f"it leads to {source.name}, which it is to guard")
         changes = route.redirect or any(one.HasField("strip") or one.HasField("rewrite") for one in steps)
@@ -143,7 +144,7 @@ class _Resolver:
         """The resolved route that a request would take, and its service. Raises BadValue."""
         found = []
         for source, stored in self._catalog.routes_at(self._source, request.host, scope):
-            # Users' expressions may take any time, which a manager does not have.
+            # Skip routes with a regex: a user's pattern could run long enough to block the manager.
             if request.path.startswith(normal_path(stored.path)) and not has_regex(stored):
                 route = HttpRoute.FromString(stored.SerializeToString())
                 _Resolver(route, source, self._catalog).run(locate=False)
@@ -164,7 +165,7 @@ class _Resolver:
         router = self._route.router
         entries = self._entry_points()
         if self._result.https and self._route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH:
-            # Until they have been read.
+            # Fail closed until the TLS options have been read successfully.
             self._result.tls = Resolution.TLS_CLOSED
             inherited = {said["http.tls.options"] for said in entries if said.get("http.tls.options")}
             for reference in [router.tls_options] if router.tls_options else sorted(inherited) or [""]:
@@ -189,20 +190,20 @@ class _Resolver:
         return found.options if found is not None else None
 
     def _default_entry_points(self) -> list[str]:
-        """Those of a router that names none: all, unless a config marks some with `asDefault`."""
+        """Return the entry points of a router that names none: all of them, unless a config marks some `asDefault`."""
         names = self._catalog.entry_points(self._source)
         marked = [name for name in names if is_true((self._in_file("entry point", name) or {}).get("asdefault", ""))]
         return marked or list(dict.fromkeys(("web", "websecure", *names)))
 
     def _entry_points(self) -> list[Mapping[str, str]]:
-        """Set the ports; returns the options of the entry points. As is usual, port 443 has TLS for all routers."""
+        """Set the route's ports and return its entry points' options. By convention, port 443 always has TLS."""
         router, result = self._route.router, self._result
         ports: dict[str, int] = {}
         entries = []
         for name in router.entry_points or self._default_entry_points():
             said = self._in_file("entry point", name) or {}
             usual = ":80" if _HTTP.fullmatch(name) else ":443" if _HTTPS.fullmatch(name) else ""
-            # One on a single address is not for everybody.
+            # An entry point bound to a single address is not public, so it does not match.
             address = re.fullmatch(r"(?:0\.0\.0\.0|\[::\])?:(80|443)(?:/tcp)?", said.get("address", usual))
             ports[name] = int(address[1]) if address else 0
             entries += [said] if address else []
@@ -233,12 +234,12 @@ class _Resolver:
             self._result.notes.append(f"TLS options {name}: {', '.join(ignored)} has no meaning here")
 
     def _middleware(self, reference: str, provider: str, scope: Scope, depth: int) -> None:
-        """Add a middleware's steps. A name without a provider is of the same one as the chain that has it."""
+        """Add a middleware's steps. A name without a provider inherits the provider of the enclosing chain."""
         self._seen += 1
         if depth > _DEEPEST_CHAIN or self._seen > _MAX_STEPS:
             raise BadValue(reference, f"chains may be {_DEEPEST_CHAIN} deep, and have {_MAX_STEPS} middlewares")
         if reference == _NOOP:
-            # Nobody gets further.
+            # An empty allow list denies every request.
             self._result.steps.add(name=reference).allow.SetInParent()
             return
         name, _, said = reference.partition("@")
@@ -274,7 +275,7 @@ class _Resolver:
 
 
 class _Closed(BadValue):
-    """A reason that is a whole sentence."""
+    """An error that closes the route. Its message is complete, without a value prefix."""
 
     def __init__(self, why: str) -> None:
         super().__init__("", why)
@@ -282,7 +283,7 @@ class _Closed(BadValue):
 
 
 def _compare_routers(routes: Sequence[HttpRoute]) -> None:
-    """Adjust the routers of one service that are each other's twins on different entry points."""
+    """Adjust a service's routers that serve the same host on different entry points."""
     secure: dict[str, list[HttpRoute]] = {}
     for route in routes:
         if route.resolution.https:
@@ -290,13 +291,14 @@ def _compare_routers(routes: Sequence[HttpRoute]) -> None:
     for route in routes:
         result, twins = route.resolution, secure.get(route.host, ())
         if result.closed.startswith("its entry point"):
-            # A second way in, as for a VPN: port 443 belongs to the router that names it.
+            # This is a private entry point, as for a VPN. Leave port 443 to the router that names it explicitly.
             public = (one for one in twins if one.router.entry_points and not one.resolution.closed)
             if any(one.router.conditions == route.router.conditions for one in public):
                 result.notes.append(f"router {route.router.name} gets no request: {result.closed}")
                 result.http, result.https, result.closed = False, False, ""
         elif result.http and not result.closed and not _redirects(result):
-            # Such a router usually relies on a redirect in Traefik's own settings, which labels do not show.
+            # An unprotected HTTP router usually relies on a redirect in Traefik's static settings, which labels do not
+            # show.
             own = set(_guards(result))
             if any(set(_guards(one.resolution)) - own for one in twins if not one.resolution.http):
                 result.steps.insert(0, RouteStep(to_https=True))

@@ -16,27 +16,27 @@ from flota.v1.reboots_pb2 import RebootWindow
 from flota.v1.specs_pb2 import AcmeConfig, ClusterSpec
 from flota.v1.types_pb2 import NodeTunnels, OnLoss, Placement, PlacementStrategy, RebalancePolicy
 
-# SwarmKit's minimum; renewal happens between half and four fifths of it.
+# SwarmKit's minimum certificate lifetime. Renewal happens between half and four fifths of the lifetime.
 MIN_CERTIFICATE_SECONDS = 3600
 MIN_HEARTBEAT_SECONDS = 0.1
 MAX_HEARTBEAT_SECONDS = 3600.0
-# Seconds; manager/raft/interface.py explains the limit, with Raft's other times.
+# The longest read lease in seconds. manager/raft/interface.py explains the limit.
 MAX_LEASE = 0.5
 MAX_PORTS = 65535
 MAX_REGISTRIES = 100
-# Bytes of a public key; one for RSA with 4096 bits has 800.
+# The maximum size of a public key in bytes. A 4096-bit RSA key has 800.
 LARGEST_KEY = 8192
 MAX_FLOATING_ADDRESSES = 100
 MAX_WINDOW_SECONDS = 7 * 86400
 
-# Bytes a second.
+# The lowest rate limit for volume moves, in bytes per second.
 SLOWEST_MOVE = 64 << 10
 # Bytes. A size without a unit, such as 500, would otherwise empty the archives of all nodes.
 MIN_LOG_SPACE = 1 << 20
 
 
 def check_policies(spec: ClusterSpec) -> None:
-    """Defaults for services. Raises SpecError."""
+    """Validate the cluster-wide defaults for services. Raises SpecError."""
     check_word("strategy", "placement strategy", spec.strategy, PlacementStrategy)
     check_word("rebalance", "rebalance policy", spec.rebalance, RebalancePolicy)
     check_lost_after(spec.lost_after)
@@ -125,7 +125,7 @@ def _check_acme(acme: AcmeConfig) -> None:
 
 
 def _check_reboot_window(window: RebootWindow) -> None:
-    # Most commands never need cronsim and the time zones.
+    # Imported lazily: most commands need neither cronsim nor the time zones.
     from flota.specs.cron import check_cron
 
     if not window.cron:
@@ -144,7 +144,7 @@ def _check_internal_domain(domain: str) -> None:
 
 
 def _check_door_constraint(expression: str) -> None:
-    """A constraint on nodes, without affinities to services."""
+    """Validate a constraint on the reverse proxy's nodes. Service affinities are not allowed."""
     key = constraints.parse(expression).key
     if key.lower().startswith("service.") or unknown_keys(Placement(constraints=[expression])):
         allowed = "a key of nodes is needed, such as node.labels.edge or node.role"

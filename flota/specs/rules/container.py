@@ -22,7 +22,7 @@ from flota.v1.host_lines import HOST_GATEWAY
 from flota.v1.specs_pb2 import ContainerSpec, ImageVariant
 from flota.v1.types_pb2 import ConfigChange, Device, DnsConfig, FileTarget, HealthConfig, Ulimit
 
-# With '_', which DNS does not allow, but Docker always has.
+# Allows '_', which DNS does not, because Docker has always accepted it.
 _HOSTNAME = re.compile(r"\w(?:[\w-]*\w)?(?:\.\w(?:[\w-]*\w)?)*", re.ASCII)
 _DOMAIN_LABEL = re.compile(r"[a-zA-Z0-9_](?:[a-zA-Z0-9_-]*[a-zA-Z0-9_])?")
 _CAPABILITY = re.compile(r"(?:CAP_)?[A-Z][A-Z_]*[A-Z]", re.IGNORECASE)
@@ -30,7 +30,7 @@ _SYSCTL = re.compile(r"[a-z0-9_]+(?:[./][a-zA-Z0-9_-]+)+")
 _REALTIME = re.compile(r"(?:SIG)?RTM(?:IN(?:\+\d{1,2})?|AX(?:-\d{1,2})?)")
 _SIGNALS = {one.name.removeprefix("SIG") for one in signal.Signals}
 _SHORTEST_HEALTH_TIME = 0.001
-# Characters; Docker's own has 12,000.
+# The maximum size of a seccomp profile in characters. Docker's default profile has 12,000.
 LARGEST_PROFILE = 256 << 10
 _IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
 _APPARMOR = re.compile(r"[\w./:+@{}-]{1,255}")
@@ -44,7 +44,7 @@ def _check_variant(variant: ImageVariant) -> None:
 
 
 def check_container(container: ContainerSpec) -> None:
-    """Everything but references to secrets, configs and networks, which need the store."""
+    """Validate a container spec, except for references to secrets, configs and networks, which need the store."""
     with within("image"):
         check_image(container.image)
     check_each("image_variants", container.image_variants, _check_variant)
@@ -102,7 +102,7 @@ def _check_hostname(hostname: str) -> None:
 
 
 def check_variable(variable: str, *, is_template: bool = True) -> None:
-    """KEY=VALUE, or a name alone, which removes the image's variable."""
+    """Validate KEY=VALUE, or a bare KEY, which unsets the image's variable."""
     key = variable.partition("=")[0]
     if not key:
         raise SpecError.of("", "environment variable", variable, "KEY=VALUE is needed, with a key, or KEY")
@@ -114,7 +114,7 @@ def check_variable(variable: str, *, is_template: bool = True) -> None:
 
 
 def check_signal(name: str) -> None:
-    """A signal by name, with or without SIG, or by number; empty = the image's."""
+    """Validate a signal name (with or without SIG) or number. Empty means the image's stop signal."""
     if not name:
         return
     upper = name.upper()
@@ -134,7 +134,7 @@ def check_capability(name: str) -> None:
 
 
 def check_health(health: HealthConfig) -> None:
-    """A health check; an empty one is the image's."""
+    """Validate a health check. An empty one means the image's health check."""
     check_word("action", "health action", health.action, HealthConfig.Action)
     if sum(map(bool, (health.test, health.http, health.tcp))) > 1:
         kinds = "a command (or none), HTTP or TCP"
@@ -183,7 +183,7 @@ def _check_dns(dns: DnsConfig) -> None:
 
 
 def is_domain(text: str) -> bool:
-    """Whether it consists of DNS labels, perhaps with a dot at its end."""
+    """Whether the text consists of DNS labels, with an optional trailing dot."""
     return all(map(_DOMAIN_LABEL.fullmatch, text.removesuffix(".").split(".")))
 
 
@@ -192,7 +192,7 @@ def _is_word(text: str) -> bool:
 
 
 def check_ulimits(ulimits: Iterable[Ulimit]) -> None:
-    """Known names, each once, and no soft limit above the hard one."""
+    """Check that each ulimit is known and occurs once, and that no soft limit exceeds its hard limit."""
     seen: set[str] = set()
     for index, ulimit in enumerate(ulimits):
         with within("ulimits", index):
@@ -229,7 +229,7 @@ def _check_devices(devices: Iterable[Device]) -> None:
 
 
 def check_files(container: ContainerSpec) -> None:
-    """The targets of secrets and configs in the container, and the variables that name one; each has `file` set."""
+    """Validate the targets of secrets and configs, and the variables that refer to secrets. `file` must be set."""
     for word, files in (
         ("secret", [reference.file for reference in container.secrets]),
         ("config", [reference.file for reference in container.configs]),
@@ -242,7 +242,7 @@ def check_files(container: ContainerSpec) -> None:
 
 
 def check_secrets_of_variable(container: ContainerSpec, variable: str) -> None:
-    """The secrets that a variable refers to are among the container's."""
+    """Check that every secret that a variable refers to is one of the container's secrets."""
     key, _, value = variable.partition("=")
     for name in secrets_in(value):
         if name is not None and find_secret(container, name) is None:

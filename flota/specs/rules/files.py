@@ -30,7 +30,7 @@ def check_file_spec(word: str, spec: SecretSpec | ConfigSpec) -> None:
 
 
 def check_file_head(word: str, spec: SecretSpec | ConfigSpec) -> None:
-    """Everything but the content."""
+    """Validate everything except the content."""
     with within("annotations", "name"):
         check_object_name(word, spec.annotations.name)
     check_annotations(spec.annotations)

@@ -1,4 +1,4 @@
-"""Validation of what a stack follows."""
+"""Validation of the git repository settings of a stack that follows a repository."""
 
 import posixpath
 import re

@@ -60,13 +60,13 @@ def _is_url(text: str) -> bool:
 
 
 def comes_from(image: str, registries: Iterable[str]) -> bool:
-    """Whether an image is from one of these registries, or below the path there. Both are valid."""
+    """Whether an image is under one of the `registries` (HOST[:PORT][/PATH]). The arguments must be valid."""
     name = ImageReference.parse(image).name.lower()
     return any(f"{name}/".startswith(f"{_beginning(registry)}/") for registry in registries)
 
 
 def same_registry(image: str, other: str) -> bool:
-    """Whether a login for one image may be sent for the other."""
+    """Whether two images are on the same registry, so that credentials for one may be sent for the other."""
     try:
         return ImageReference.parse(image).host.lower() == ImageReference.parse(other).host.lower()
     except ValueError:

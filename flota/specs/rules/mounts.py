@@ -14,7 +14,7 @@ from flota.specs.rules.templates import check_template
 from flota.specs.volumes.copy_rules import check_copies
 from flota.v1.types_pb2 import Mount, OnLoss
 
-# A volume is a directory with its name, so this has the limit of file names.
+# The limit for file names, because a volume's name is also the name of its directory.
 _MAX_NAME = 255
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 # Template fields allowed in the name of a volume with affinity: those known before the task has a node.
@@ -37,7 +37,7 @@ def check_mounts(mounts: Iterable[Mount]) -> None:
 
 
 def check_mount(mount: Mount) -> None:
-    """One mount."""
+    """Validate one mount."""
     check_form(mount)
     check_template("source", "mount source", mount.source)
     check_template("target", "mount target", mount.target)
@@ -116,7 +116,7 @@ def _check_volume_name(mount: Mount) -> None:
 
 
 def fault_of_options(name: str, options: Mapping[str, str]) -> str:
-    """Why no node can mount a volume with these driver options; empty if it may work."""
+    """Return why these driver options can never be mounted, or "" if they look valid."""
     for key in options:
         if key not in DRIVER_OPTIONS:
             return f"unknown driver option {key!r} of volume {name}: one of {', '.join(DRIVER_OPTIONS)}"
@@ -159,7 +159,7 @@ def _check_image(mount: Mount) -> None:
 
 
 def check_subpath(field: str, name: str, path: str, whole: str) -> None:
-    """A subpath of a mount's source; empty = all of it."""
+    """Validate a subpath of a mount's source. Empty means the whole source."""
     if path.startswith("/") or ".." in path.split("/"):
         raise SpecError.of(field, name, path, f"a path within {whole} is needed, without '..'")
 

@@ -23,7 +23,7 @@ _LONGEST = 315_576_000_000
 
 
 def check_service_name(name: str) -> None:
-    """A DNS label, so that the service can be found under it; underscores too, as stacks use them."""
+    """Require a DNS label, so that the service's name resolves. Underscores are allowed, because stacks use them."""
     _check(
         "service name", name, _SERVICE, 63,
         "letters, digits, '-' and '_', beginning and ending with a letter or digit",
