@@ -1,4 +1,4 @@
-"""A service's schedule, from its spec or from swarm-cronjob's labels, and the words for its runs. Pure."""
+"""A service's schedule, from its spec or from swarm-cronjob's labels, and display texts for its runs. Pure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import RestartPolicy
 
 CATCH_UP_SECONDS = 3600
-# Of each task of a run, unless the restart policy has a maximum.
+# The number of retries of each task in a run, unless the restart policy sets a maximum.
 RETRIES = 2
 ENABLE, CRON, SKIP_RUNNING, REPLICAS = (
     f"swarm.cronjob.{name}" for name in ("enable", "schedule", "skip-running", "replicas")
@@ -27,14 +27,15 @@ _NOT_STARTED = (JobRun.STATE_SKIPPED, JobRun.STATE_MISSED, JobRun.STATE_REFUSED)
 
 
 def is_enabled_by_labels(spec: ServiceSpec) -> bool:
-    """A schedule in the spec wins over the labels."""
+    """Whether swarm-cronjob's labels enable a schedule. A schedule in the spec takes precedence."""
     return spec.annotations.labels.get(ENABLE) in TRUE and not spec.HasField("schedule")
 
 
 def asks_for_runs(spec: ServiceSpec) -> bool:
     """Whether a service with this spec becomes a scheduled job.
 
-    swarm-cronjob's labels are also used to restart a server every night. As a job it would be down until then.
+    swarm-cronjob's labels are also used to restart a server every night. Such a service must not become a job, or it
+    would be down until its next run.
     """
     if not is_enabled_by_labels(spec):
         return spec.HasField("schedule")
@@ -43,7 +44,7 @@ def asks_for_runs(spec: ServiceSpec) -> bool:
 
 
 def schedule_of(service: Service) -> Schedule | None:
-    """The schedule that holds for a service; None if it has none (any longer)."""
+    """Return the service's effective schedule, or None if it has none."""
     spec = service.spec
     if spec.HasField("schedule"):
         return spec.schedule
@@ -59,7 +60,7 @@ def schedule_of(service: Service) -> Schedule | None:
 
 
 def label_replicas(labels: Mapping[str, str]) -> int:
-    """0 if the label is no number."""
+    """Return the replica count from the swarm-cronjob label, or 0 if the label is not a number."""
     text = labels.get(REPLICAS, "1")
     return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else 0
 
@@ -86,7 +87,7 @@ def scheduled_time_text(at: Timestamp) -> str:
 
 
 def run_name(run: JobRun) -> str:
-    """Its planned instant in UTC, or manual-NUMBER."""
+    """Return the run's display name: its scheduled time in UTC, or manual-NUMBER."""
     return scheduled_time_text(run.planned_at) if run.HasField("planned_at") else f"manual-{run.iteration}"
 
 
@@ -95,14 +96,14 @@ def state_word(run: JobRun) -> str:
 
 
 def result_text(run: JobRun) -> str:
-    """succeeded, failed (3), skipped (4 times)"""
+    """Format a run's result, such as "succeeded", "failed (3)" or "skipped (4 times)"."""
     if run.repeats:
         return f"{state_word(run)} ({run.repeats + 1} times)"
     return f"{state_word(run)} ({run.exit_code})" if run.exit_code else state_word(run)
 
 
 def duration_text(run: JobRun, now: float) -> str:
-    """In whole seconds, so far if it is still going; empty if it never started."""
+    """Format a run's duration (so far, if it is active) in whole seconds. Empty if it never started."""
     if not run.HasField("started_at"):
         return ""
     end = run.ended_at.ToNanoseconds() if run.HasField("ended_at") else now * NANO
@@ -110,7 +111,7 @@ def duration_text(run: JobRun, now: float) -> str:
 
 
 def all_runs(status: ScheduleStatus) -> list[JobRun]:
-    """The history and the active run, newest first. Dates place only the scheduled times that had no run."""
+    """Return the past runs and the active run, newest first. Only entries that never started are ordered by date."""
     runs: list[JobRun] = []
     for run in [*status.history, *([status.active] if status.HasField("active") else [])]:
         place = len(runs)
@@ -126,12 +127,12 @@ def _was_passed_over_during(entry: JobRun, run: JobRun) -> bool:
 
 
 def last_result(status: ScheduleStatus) -> JobRun | None:
-    """The run that ended last. A skipped instant says nothing about the job."""
+    """Return the most recently finished run. Skipped runs are ignored, since they say nothing about the job."""
     return next((run for run in reversed(status.history) if run.state != JobRun.STATE_SKIPPED), None)
 
 
 def schedule_facts(service: Service) -> list[tuple[str, str]]:
-    """Titles and texts for `service inspect`, `service explain` and the dashboard; none without runs."""
+    """Return (title, text) rows for `service inspect`, `service explain` and the dashboard. Empty if unscheduled."""
     if not service.HasField("schedule_status"):
         return []
     status, schedule = service.schedule_status, schedule_of(service)

@@ -1,7 +1,7 @@
-"""The state machine of a stack's release, and its state in words. Pure.
+"""The state machine of a stack's release, and display texts for its state. Pure.
 
 The leader observes the release's services (manager/controllers/stacks/verdict.py), and stores the state that
-`next_state` gives. docs/reference/stack-releases.md has the same table.
+`next_state` returns. docs/reference/stack-releases.md has the same table.
 """
 
 from enum import Enum
@@ -11,7 +11,7 @@ from flota.v1.stack_pb2 import Release
 
 State: TypeAlias = "Release.State.ValueType"
 
-# Begins the list of services in a summary that keep the version of a failed release.
+# In a summary, this text precedes the list of services that keep the version of a failed release.
 NOT_ROLLED_BACK = "not rolled back:"
 
 
@@ -47,7 +47,7 @@ _WHILE_ACTIVE = {
 _SUPERSEDE = {Event.NEW_COMMIT: Release.STATE_SUPERSEDED}
 _PROMOTE = {Event.PROMOTE: Release.STATE_DEPLOYING}
 
-# A state without a row is final. An event that a row lacks has to wait, or is refused.
+# A state without an entry is final. An event that is not listed for a state is deferred or rejected.
 TRANSITIONS: dict[State, dict[Event, State]] = {
     Release.STATE_DEPLOYING: _WHILE_ACTIVE,
     Release.STATE_COMMAND: _WHILE_ACTIVE,
@@ -84,7 +84,7 @@ def state_name(state: State) -> str:
 
 
 def mix_of(release: Release) -> str:
-    """Which services keep the version of a failed release, and why; empty if none does."""
+    """Describe which services keep the version of a failed release, and why. Empty if none does."""
     left = [f"{member.name} ({member.left})" for member in release.members if member.left]
     return f"the stack runs a mix of versions; {NOT_ROLLED_BACK} {', '.join(left)}" if left else ""
 
@@ -99,7 +99,7 @@ def shown(release: Release) -> tuple[str, str]:
 
 
 def summary(release: Release) -> str:
-    """Why a release is held or has failed, and what became of its rollback."""
+    """Describe why a release is held or has failed, and the outcome of its rollback."""
     rollback = f"the rollback failed: {release.rollback_failure}" if release.rollback_failure else ""
     if release.state == Release.STATE_ROLLED_BACK and any(member.restored for member in release.members):
         rollback = "the release was rolled back"

@@ -1,7 +1,7 @@
-"""The cluster's certificates: the root, and what it signs for nodes (SwarmKit's ca package has the same lives).
+"""Issues the cluster's certificates: the root, and the certificates that it signs. Lifetimes are as in SwarmKit's ca.
 
-Keys that we make are ECDSA P-256; an external root may have another one (external_root.py). A node makes its own
-key and sends a request; what stands in the certificate is decided here.
+Generated keys are ECDSA P-256. An external root may have another key type (external_root.py). A node generates its own
+key and sends a CSR, but this module decides the certificate's contents.
 """
 
 import datetime
@@ -31,13 +31,13 @@ BACKDATE = datetime.timedelta(hours=1)
 # The notBefore of roots, and of certificates of nodes and users. One that was issued while the clock was ahead would
 # otherwise become invalid when the clock is corrected, and its owner could not even ask for another one.
 EARLIEST = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
-# Bytes of a request; one with a key as they are has some 400.
+# The maximum size of a CSR in bytes. A typical one has about 400.
 LARGEST_REQUEST = 8192
 _HOST = re.compile(r"[A-Za-z0-9_.-]{1,253}")
 
 
 def create_root(name: str = "swarm-ca") -> tuple[bytes, bytes]:
-    """A new root: PEM of its certificate and of its private key."""
+    """Create a root CA. Return its certificate and its private key as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)
@@ -64,7 +64,7 @@ def create_root(name: str = "swarm-ca") -> tuple[bytes, bytes]:
 
 
 def cross_sign(root_pem: bytes, by_pem: bytes, by_key_pem: bytes) -> bytes:
-    """PEM of a certificate with a root's name and key, signed by another root, for nodes that trust only that one."""
+    """Sign a root's name and key with another root, for nodes that trust only the signing root. Return PEM."""
     root, by = x509.load_pem_x509_certificate(root_pem), x509.load_pem_x509_certificate(by_pem)
     now = datetime.datetime.now(datetime.UTC)
     by_key = _signing_key(by_key_pem)
@@ -93,20 +93,20 @@ def _signing_key(pem: bytes) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey:
 
 
 class Signer:
-    """Signs for nodes with the root's key."""
+    """Issues node, user and server certificates with the root's key."""
 
     def __init__(self, root_pem: bytes, root_key_pem: bytes, chain_pem: bytes | None = None) -> None:
-        """`chain_pem` is what follows each certificate; the root, if it is not given."""
+        """`chain_pem` is appended to each issued certificate. It defaults to the root."""
         self._chain_pem = root_pem if chain_pem is None else chain_pem
         self._root = x509.load_pem_x509_certificate(root_pem)
         self._key = _signing_key(root_key_pem)
 
     @classmethod
     def of(cls, root: RootCa) -> "Signer":
-        """The one that signs for a cluster: its root or, while that is being replaced, the next one.
+        """Return the cluster's signer: the current root, or the new root during a rotation.
 
-        Nodes that trust the previous root accept its certificates, too, and their chain shows joiners the root that
-        their token names.
+        The chain lets nodes that trust the previous root accept the certificates too. It also shows a joining node the
+        root that its token names.
         """
         if root.HasField("rotation"):
             coming = root.rotation
@@ -125,9 +125,10 @@ class Signer:
         now: datetime.datetime,
         user_serial: str = "",
     ) -> tuple[bytes, str, datetime.datetime]:
-        """A person's certificate and its chain as PEM, its serial number and its end. Raises InvalidArgument.
+        """Issue a user certificate. Return the PEM chain, the serial number and the expiry. Raises InvalidArgument.
 
-        It is a client's only, and has the names of no node. `user_serial` is that of a user who exists already.
+        The certificate is valid only for client authentication, and has no node names. `user_serial` is the serial
+        number of an existing user.
         """
         end = now + max(life, MINIMUM_NODE_LIFE)
         subject = (cluster_id, USER_OU, name, *([user_serial] if user_serial else []))
@@ -143,9 +144,9 @@ class Signer:
         life: datetime.timedelta,
         now: datetime.datetime,
     ) -> bytes:
-        """PEM of a certificate, and its chain, that proves a server to users by these names. Raises InvalidArgument.
+        """Issue a server certificate for `names`, to present to users. Return the PEM chain. Raises InvalidArgument.
 
-        It is a server's only, and has the names of no node.
+        The certificate is valid only for server authentication, and has no node names.
         """
         if not names:
             raise InvalidArgument("invalid names: a host name or an IP address is needed")
@@ -168,14 +169,14 @@ class Signer:
         now: datetime.datetime | None = None,
         outlasts_clock: bool = False,
     ) -> bytes:
-        """PEM of the node's certificate followed by its chain. Raises InvalidArgument for a bad request.
+        """Issue a node certificate. Return the PEM chain. Raises InvalidArgument for a bad CSR.
 
-        `begin`: since when it is good, if not since an hour ago. `former` is the certificate that the node has now: the
-        new one begins later, even if the clock of the manager that made that one was ahead, as a newer certificate
-        shows a manager that its store is behind (manager/access/trust.py).
+        `begin` is the start of validity, by default an hour ago. `former` is the node's current certificate. The new
+        certificate starts later than `former`, even if the issuer of `former` had a fast clock, because a manager
+        infers from a newer certificate that its store is behind (manager/access/trust.py).
 
-        With `outlasts_clock`, notBefore is EARLIEST, and that beginning is in an extension (`x509_facts.lifetime`).
-        Release 0.2.0 does not read it.
+        With `outlasts_clock`, notBefore is EARLIEST, and the real start is stored in an extension
+        (`x509_facts.lifetime`). Release 0.2.0 does not read that extension.
         """
         unit = MANAGER_OU if role == NodeRole.NODE_ROLE_MANAGER else WORKER_OU
         now = now or datetime.datetime.now(datetime.UTC)
@@ -198,7 +199,10 @@ class Signer:
         end: datetime.datetime,
         outlasts_clock: bool = False,
     ) -> x509.Certificate:
-        """For the key of a request. `subject` is O, OU, CN and perhaps serialNumber. Raises InvalidArgument."""
+        """Build a certificate for a CSR's key. `subject` is O, OU, CN and an optional serialNumber.
+
+        Raises InvalidArgument.
+        """
         kinds = NameOID.ORGANIZATION_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.COMMON_NAME, NameOID.SERIAL_NUMBER
         builder = x509.CertificateBuilder()
         if outlasts_clock:
@@ -236,7 +240,7 @@ def _general_name(name: str) -> x509.GeneralName:
 
 
 def _asked_key(request_pem: bytes) -> ec.EllipticCurvePublicKey:
-    """The key that a request is for. Raises InvalidArgument."""
+    """Return the public key of a CSR. Raises InvalidArgument."""
     if len(request_pem) > LARGEST_REQUEST:
         raise InvalidArgument(f"invalid csr: it has {len(request_pem)} bytes, {LARGEST_REQUEST} are allowed")
     try:

@@ -1,8 +1,8 @@
-"""Reads the clock of a manager, for a machine whose own clock may be wrong.
+"""Reads a manager's clock, for a machine whose own clock may be wrong.
 
 A clock that is hours off makes valid certificates look invalid, on either side, before any data can be exchanged over
-TLS. But the first answer of a TLS 1.2 server carries its clock (gmt_unix_time, RFC 5246, section 7.4.1.2), for any
-client. gRPC's servers fill it in; others may send random bytes there, which differ each time.
+TLS. However, a TLS 1.2 ServerHello carries the server's time (gmt_unix_time, RFC 5246, section 7.4.1.2) to any client.
+gRPC's servers fill in that field. Other servers may send random bytes there, which differ on each connection.
 """
 
 import datetime
@@ -19,16 +19,16 @@ from flota.rpc.channels import MANAGER_NAME
 
 _LIMIT = 3.0
 _TIME_BYTES = 4
-# Seconds between two answers of one clock, at most.
+# The maximum difference in seconds between two consecutive readings of a real clock.
 _CLOSE = 2 * _LIMIT
 T = TypeVar("T")
 
 
 def clock_at(address: str) -> datetime.datetime | None:
-    """The time at a manager (host:port); None when it does not tell. Blocks for some seconds at most."""
+    """Return the time at a manager (host:port), or None if it is unavailable. Blocks for a few seconds at most."""
     try:
         first = _ask(address)
-        # A server that does not tell is not asked again.
+        # Skip the second reading if the server sent no time.
         second = _ask(address) if first else 0
     except OSError:
         return None
@@ -38,7 +38,7 @@ def clock_at(address: str) -> datetime.datetime | None:
 
 
 def _ask(address: str) -> int:
-    """What a server gives for its time. Raises OSError."""
+    """Return the gmt_unix_time of a server's ServerHello. Raises OSError."""
     host, _, port = address.rpartition(":")
     context = SSL.Context(SSL.TLS_CLIENT_METHOD)
     # Only the server's time is used, and no data is sent.
@@ -72,7 +72,7 @@ def with_deadline(connection: SSL.Connection, raw: socket.socket, step: Callable
 
 
 def clocks_differ(ours: datetime.datetime, theirs: datetime.datetime, address: str) -> str:
-    """That two clocks do not agree, for people."""
+    """Return the message for users when the local clock and a manager's clock disagree."""
     return (
         f"the clock of this machine says {ours:%F %T} UTC, and that of the manager at {address} {theirs:%F %T} UTC: "
         "set the wrong one right"

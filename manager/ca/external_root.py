@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from flota.rpc.errors import InvalidArgument
 
-# Its remaining lifetime, at least (SwarmKit's controlapi/ca_rotation.go).
+# The minimum remaining lifetime of the root (SwarmKit's controlapi/ca_rotation.go).
 SHORTEST_LIFE = datetime.timedelta(days=365)
 CURVES = ("secp256r1", "secp384r1", "secp521r1")
 SMALLEST_RSA = 2048
@@ -17,7 +17,7 @@ KEYS = f"ECDSA on P-256, P-384 or P-521, or RSA of {SMALLEST_RSA} bits or more, 
 
 
 def given_root(certificate_pem: bytes, key_pem: bytes, now: datetime.datetime) -> tuple[bytes, bytes]:
-    """The root as we keep it: PEM of its certificate and of its key. Raises InvalidArgument."""
+    """Validate a root. Return its certificate and its unencrypted key as normalized PEM. Raises InvalidArgument."""
     if not (certificate_pem and key_pem):
         missing, there = ("key", "certificate") if certificate_pem else ("certificate", "key")
         raise _wrong(missing, f"it is missing, and the CA {there} is given: both are needed, or neither")

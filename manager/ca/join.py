@@ -1,8 +1,9 @@
-"""The joiner's side of the CA: from a token to an identity.
+"""The joining node's side of the CA protocol: exchanges a join token for an identity.
 
-First a bare TLS handshake shows whether this is the token's cluster (the digest of the root the manager presents) and
-whether the manager knows the token (it goes on after seeing our certificate, or it hangs up). Only then do we ask for
-a certificate. Each failure has its own sentence: unreachable, another cluster, token refused, clocks that differ.
+A bare TLS handshake comes first. The digest of the manager's root shows whether this is the token's cluster. Whether
+the manager accepts the client certificate, or closes the connection, shows whether it knows the token. Only then does
+the node request a certificate. Each failure has its own message: unreachable, another cluster, token refused, clock
+skew.
 """
 
 import asyncio
@@ -34,14 +35,14 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 2377
 _TIMEOUT = 5.0
-# For what passes between the making of a joiner's certificate and the look at the manager's clock.
+# Allows for the time between creating the joining node's certificate and reading the manager's clock.
 _MARGIN = datetime.timedelta(minutes=1)
 _ISSUE_TIMEOUT = 15.0
 
 
 @dataclass(frozen=True)
 class IssuedIdentity:
-    """What a node gets from the CA: all it needs to write with `Identity.store`."""
+    """The identity that the CA issues to a node, with everything that `Identity.store` needs."""
 
     node_id: str
     cluster_id: str
@@ -49,14 +50,14 @@ class IssuedIdentity:
     certificate_pem: bytes
     key_pem: bytes
     root_pem: bytes
-    # UDP port of the cluster's networks; 0 for the first node, which decides it.
+    # The UDP port of the cluster's overlay networks. 0 for the first node, which chooses the port.
     data_path_port: int = 0
-    # For the user who joins the node.
+    # Warnings for the user who joins the node.
     warnings: tuple[str, ...] = ()
 
 
 def with_port(address: str) -> str:
-    """host[:port] with the port filled in; IPv6 hosts stand in brackets."""
+    """Add the default port to host[:port] if it has none. IPv6 hosts are put in brackets."""
     host, colon, port = address.rpartition(":")
     if colon and port.isdigit() and not (":" in host and not host.startswith("[")):
         return address
@@ -72,11 +73,10 @@ def _private_key(key_pem: bytes) -> EllipticCurvePrivateKey:
 
 
 def probe(address: str, token: JoinToken, certificate_pem: bytes, key_pem: bytes) -> bytes:
-    """Find out whether the manager at `address` (host:port) is of the token's cluster and takes the token.
+    """Check that the manager at `address` (host:port) belongs to the token's cluster and accepts the token.
 
-    Gives back the PEM of the cluster's root. Blocks for at most about ten seconds: run it in a thread. Raises
-    Unavailable (not reachable), FailedPrecondition (another cluster, clocks that differ), PermissionDenied (token
-    refused).
+    Return the cluster's root as PEM. Blocks for about ten seconds at most, so run it in a thread. Raises Unavailable
+    (unreachable), FailedPrecondition (another cluster, clock skew), PermissionDenied (token refused).
     """
     host, _, port = address.rpartition(":")
     deadline = time.monotonic() + _TIMEOUT

@@ -64,7 +64,7 @@ def _check(field: str, value: str, syntax: re.Pattern[str], longest: int, allowe
 
 
 def check_labels(field: str, labels: Mapping[str, str]) -> None:
-    """Keys are not empty and have no surrounding spaces; the total size is limited."""
+    """Check that keys are non-empty and have no surrounding spaces, and that the total size is within the limit."""
     for key in labels:
         if not key or key != key.strip() or not key.isprintable() or "=" in key:
             raise SpecError.of(
@@ -77,13 +77,13 @@ def check_labels(field: str, labels: Mapping[str, str]) -> None:
 
 
 def check_annotations(annotations: Annotations) -> None:
-    """Labels of any object; names have rules of their own."""
+    """Validate an object's labels. Its name is validated separately, by rules that depend on its kind."""
     with within("annotations", "labels"):
         check_labels("label", annotations.labels)
 
 
 def check_duration(path: str, field: str, duration: Duration) -> None:
-    """Zero or more."""
+    """Check that a duration is not negative and fits protobuf's range."""
     total = duration.seconds + duration.nanos / 1e9
     if total < 0 or duration.seconds < 0 or not 0 <= duration.nanos < 1_000_000_000:
         raise SpecError.of(path, field, f"{total:g}s", "a duration of zero or more is needed")
@@ -92,14 +92,14 @@ def check_duration(path: str, field: str, duration: Duration) -> None:
 
 
 def check_lost_after(lost_after: LostAfter) -> None:
-    """A duration, never, or neither."""
+    """Check that at most one of `duration` and `never` is set."""
     check_duration("lost_after", "lost after", lost_after.duration)
     if lost_after.never and lost_after.HasField("duration"):
         raise SpecError.of("lost_after", "lost after", "never", "either a duration or never is needed, not both")
 
 
 def check_unique(path: str, field: str, values: Iterable[str]) -> None:
-    """No value occurs twice in the repeated field `path`."""
+    """Check that no value occurs twice in the repeated field `path`."""
     seen: set[str] = set()
     for index, value in enumerate(values):
         if value in seen:
@@ -108,7 +108,7 @@ def check_unique(path: str, field: str, values: Iterable[str]) -> None:
 
 
 def is_address(text: str) -> bool:
-    """Whether it is an IP address, of either version."""
+    """Whether the text is an IPv4 or IPv6 address."""
     try:
         ipaddress.ip_address(text)
     except ValueError:

@@ -26,17 +26,17 @@ from flota.v1.network_options import (
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig
 
-# IPv4 needs 68 at least (RFC 791); jumbo frames are the maximum.
+# The minimum is IPv4's (RFC 791), and the maximum allows for jumbo frames.
 _MTU_RANGE = range(68, 65536)
-# Longer prefixes leave no room for a gateway and a few tasks, shorter ones are a mistake.
+# Longer prefixes leave too few addresses for a gateway and some tasks. Shorter ones are surely a mistake.
 _PREFIX_LENGTHS = {4: range(8, 30), 6: range(16, 125)}
 
-# Drivers of networks in the LAN: their options, and the values that each may have (none: the name of a device).
+# For the drivers that attach to the LAN: each option and its allowed values. An empty tuple means a device name.
 _LAN_OPTIONS: Mapping[str, Mapping[str, Collection[str]]] = {
     MACVLAN: {PARENT_OPTION: (), MACVLAN_MODE_OPTION: MACVLAN_MODES},
     IPVLAN: {PARENT_OPTION: (), IPVLAN_MODE_OPTION: IPVLAN_MODES, IPVLAN_FLAG_OPTION: IPVLAN_FLAGS},
 }
-# As the kernel takes them (dev_valid_name).
+# The device names that the kernel accepts (dev_valid_name).
 _DEVICE = re.compile(r"(?!\.{1,2}$)[^\s/:]{1,15}")
 
 Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -44,7 +44,7 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def check_network(spec: NetworkSpec) -> None:
-    """A network by itself."""
+    """Validate a network spec on its own, without comparing it with other networks."""
     with within("annotations", "name"):
         check_network_name(spec.annotations.name)
     if spec.annotations.name in PREDEFINED:
@@ -82,7 +82,7 @@ def check_network(spec: NetworkSpec) -> None:
 
 
 def _check_lan(spec: NetworkSpec) -> None:
-    """What a network in the LAN needs, and what it cannot be."""
+    """Validate the additional rules of a macvlan or ipvlan network."""
     what = f"{'an' if spec.driver.name == IPVLAN else 'a'} {spec.driver.name} network"
     if PARENT_OPTION not in spec.driver.options:
         raise SpecError(

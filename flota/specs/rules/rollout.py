@@ -71,7 +71,7 @@ def _against_steps(canary: CanaryConfig) -> str:
 
 
 def _against_canaries(spec: ServiceSpec) -> str:
-    """Why the service cannot have tasks beside its replicas that the front door judges; empty if it can."""
+    """Return why the service cannot have a canary, or "" if it can."""
     if mode_of(spec) != "replicated":
         return "only replicated services have canaries"
     if not _has_requests(spec):
@@ -116,7 +116,7 @@ def check_autoscale(spec: ServiceSpec) -> None:
 
 
 def _volume_of_one(spec: ServiceSpec) -> str:
-    """A local volume that all replicas would write to: with one replica it may be a database's."""
+    """Return a local volume that all replicas would write to, or "". With one replica, it may hold a database."""
     shared = (one for one in lasting_volumes(spec.task.container.mounts) if not is_only_writer(spec, one))
     written = (one for one in shared if not (one.read_only or one.volume_driver.options))
     return next((one.source for one in written if one.volume_on_loss != OnLoss.ON_LOSS_EMPTY), "")

@@ -1,4 +1,4 @@
-"""Validation of the front door's routes: HAProxy takes all that passes here."""
+"""Validation of the reverse proxy's routes. HAProxy accepts every route that passes these checks."""
 
 import ipaddress
 import re
@@ -16,7 +16,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 _MAX_COUNT = 500
 MAX_HOST = 253
 MAX_CONDITIONS = 32
-# Of users, networks and headers in one list.
+# The maximum number of users or networks in one list.
 MAX_ITEMS = 1000
 MAX_BODY_BYTES = 1 << 62
 _MAX_NAMES = 50
@@ -29,14 +29,14 @@ _HEADER = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _VALUE = re.compile(r"[\t\x20-\x7e]{0,4096}")
 _WORD = re.compile(r"[!-~]{1,1024}")
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
-# They say where a message ends.
+# Headers that determine HTTP message framing. Routes may not set them.
 _FRAMING = ("content-length", "transfer-encoding")
 _PATHS = (RouteCondition.KIND_PATH, RouteCondition.KIND_PATH_PREFIX)
 _REGEXES = (
     RouteCondition.KIND_HOST_REGEX, RouteCondition.KIND_PATH_REGEX, RouteCondition.KIND_HEADER_REGEX,
     RouteCondition.KIND_QUERY_REGEX,
 )  # fmt: skip
-# What a route that is chosen by its server name may have.
+# The fields allowed on a TCP route, which is selected by TLS server name.
 _OF_TCP = frozenset({"host", "port", "protocol", "allowed", "router", "maintenance", "access_log"})
 
 
@@ -53,7 +53,7 @@ def check_routes(spec: ServiceSpec) -> None:
 
 
 def route_key(route: HttpRoute) -> Hashable:
-    """Equal for two routes between which no request could decide."""
+    """Return a key that is equal for two routes that match exactly the same requests."""
     if not route.HasField("router"):
         return route.auth_only, route.host, normal_path(route.path), route.protocol in BY_SERVER_NAME
     router = route.router
@@ -152,7 +152,7 @@ def _check_kind(route: HttpRoute, place: str) -> None:
         raise SpecError.of("router", f"number of conditions of route {place}", len(router.conditions), allowed)
     for condition in router.conditions:
         check_condition(condition)
-    # Rights go by the path, so a router must not take requests outside of it.
+    # Access rights are checked by path, so a router must not match requests outside the route's path.
     paths = (one.value.rstrip("/") for one in router.conditions if one.kind in _PATHS and not one.negated)
     if "router" in said and route.path and route.path not in paths:
         raise SpecError("path", f"the router of route {place} has no condition for that path")
@@ -187,7 +187,7 @@ def check_users(users: Collection[str], owner: str) -> None:
     _check_count("users", f"users of {owner}", users)
     for user in users:
         if not is_user(user):
-            # The error must not show the rest of it.
+            # The error must not reveal the password hash.
             name = user.partition(":")[0][:64]
             allowed = "NAME:HASH is needed, with a hash as of `htpasswd -n NAME` (bcrypt up to cost 14)"
             raise SpecError("users", f"invalid user {name!r} of {owner}: {allowed}")
@@ -223,7 +223,7 @@ def check_headers(field: str, owner: str, headers: Mapping[str, str]) -> None:
 
 
 def header_bytes(all_headers: Iterable[Mapping[str, str]]) -> int:
-    """Of names and values together."""
+    """Return the total size of all header names and values."""
     return sum(len(name) + len(value) for headers in all_headers for name, value in headers.items())
 
 

@@ -22,7 +22,7 @@ def check_schedule(spec: ServiceSpec) -> None:
 
 
 def _check_own(spec: ServiceSpec) -> None:
-    # Most commands never need cronsim and the time zones.
+    # Imported lazily: most commands need neither cronsim nor the time zones.
     from flota.specs.cron import check_cron
 
     schedule = spec.schedule

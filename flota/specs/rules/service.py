@@ -43,7 +43,10 @@ _JOBS = ("replicated_job", "global_job")
 
 
 def check_service(spec: ServiceSpec) -> None:
-    """Everything but references (secrets, configs, networks), which need the store. Raises SpecError."""
+    """Validate a service spec, except for references (secrets, configs, networks), which need the store.
+
+    Raises SpecError.
+    """
     with within("annotations", "name"):
         check_service_name(spec.annotations.name)
     check_annotations(spec.annotations)
@@ -76,7 +79,7 @@ def check_service(spec: ServiceSpec) -> None:
 
 
 def _check_settings(spec: ServiceSpec) -> None:
-    """Numbers are within the bounds of their settings, texts are one of the words that the flag takes."""
+    """Check that each numeric setting is within its bounds, and that each string setting is an allowed choice."""
     for setting in _BOUNDED:
         value: Any = getattr(*setting.place(spec))
         allowed = ""
@@ -89,7 +92,7 @@ def _check_settings(spec: ServiceSpec) -> None:
 
 
 def _check_dependencies(spec: ServiceSpec) -> None:
-    """Valid service names, each once; the services need not exist."""
+    """Check that dependencies are valid, unique service names. The services need not exist."""
     for index, dependency in enumerate(spec.depends_on):
         with within("depends_on", index):
             check_service_name(dependency.service)
@@ -100,7 +103,7 @@ def _check_dependencies(spec: ServiceSpec) -> None:
 
 
 def _check_sleep(spec: ServiceSpec) -> None:
-    """Only requests through routes wake a service: clients that connect in other ways would find no task."""
+    """Validate `sleep_after`. Only requests through routes wake a service, so other clients would find no task."""
     if not spec.HasField("sleep_after"):
         return
     check_duration("sleep_after", "sleep after", spec.sleep_after)
@@ -163,7 +166,7 @@ def check_mode(spec: ServiceSpec) -> None:
 
 
 def _check_can_keep_address(spec: ServiceSpec, index: int) -> None:
-    """A kept address cannot be used by two tasks at once."""
+    """Validate a stable address: two tasks must never hold it at the same time."""
     if mode_of(spec) != "replicated":
         raise SpecError(
             ("task", "networks", index, "driver_options"),
@@ -197,7 +200,7 @@ def check_update(phase: str, config: UpdateConfig) -> None:
 
 
 def check_endpoint(endpoint: EndpointSpec) -> None:
-    """Endpoint mode and ports are valid together."""
+    """Validate the endpoint mode, the ports and their combination."""
     check_word("mode", "endpoint mode", endpoint.mode, EndpointSpec.Mode)
     _check_ports(endpoint.ports)
     if endpoint.mode == EndpointSpec.MODE_DNSRR:
@@ -258,7 +261,7 @@ def _check_port(port: PortConfig) -> None:
 
 
 def _check_host_address(text: str) -> None:
-    """Empty, or one address in its shortest form."""
+    """Check that the host address is empty, or is one IP address in canonical form."""
     try:
         good = not text or (str(address := ipaddress.ip_address(text)) == text and not address.is_unspecified)
     except ValueError:
@@ -269,7 +272,7 @@ def _check_host_address(text: str) -> None:
 
 
 def _check_beside(port: PortConfig, there: PortConfig) -> None:
-    """Each proxied port has a listener beside it in the task, on one of 4,096 ports (proxy_protocol.py)."""
+    """Check two PROXY protocol ports that map to the same listener in the task, one of 4,096 (proxy_protocol.py)."""
     if there.target_port != port.target_port:
         allowed = "with PROXY protocol, two of a service must not differ by a multiple of 4096"
         raise SpecError.of("target_port", "target port", port.target_port, allowed)

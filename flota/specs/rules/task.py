@@ -34,7 +34,7 @@ _KNOWN_PREFIXES = tuple(f"{key.rpartition('.')[0]}." for key in constraints.KEYS
 
 
 def check_task(task: TaskSpec) -> None:
-    """Everything but references, which need the store."""
+    """Validate a task spec, except for references, which need the store."""
     if not task.HasField("container"):
         raise SpecError("container", "the task has no container: an image must be named")
     with within("container"):
@@ -52,7 +52,7 @@ def check_task(task: TaskSpec) -> None:
 
 
 def check_log_driver(driver: Driver) -> None:
-    """Log drivers that workers support. Options without a driver are for the nodes' default, json-file."""
+    """Check that workers support the log driver. Options without a driver name apply to the default, json-file."""
     try:
         log_drivers.check(driver)
     except log_drivers.LogDriverError as error:
@@ -61,7 +61,7 @@ def check_log_driver(driver: Driver) -> None:
 
 
 def check_resources(resources: ResourceRequirements) -> None:
-    """Limits and reservations, each by itself and together."""
+    """Validate limits and reservations, individually and against each other."""
     limits, reserved = resources.limits, resources.reservations
     with within("limits"):
         _check_amounts("limit", limits)
@@ -137,7 +137,7 @@ OVER_NODES = ("node.id", "node.hostname")
 
 
 def check_placement(placement: Placement) -> None:
-    """Constraints are valid, preferences name a label."""
+    """Check that constraints are valid and that preferences name a label."""
     check_word("strategy", "placement strategy", placement.strategy, PlacementStrategy)
     check_each("constraints", placement.constraints, constraints.parse)
     for index, preference in enumerate(placement.preferences):

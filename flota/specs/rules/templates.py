@@ -4,19 +4,19 @@ from collections.abc import Mapping
 
 from flota.specs.errors import Path, SpecError
 
-# What a template may ask for, as workers provide it; True: any name.
+# The fields that workers provide to templates. True marks a map with arbitrary keys.
 FIELDS: Mapping[str, Mapping[str, object]] = {
     "Service": {"ID": "", "Name": "", "Labels": True},
     "Node": {"ID": "", "Hostname": "", "Platform": {"OS": "", "Architecture": ""}, "Labels": True},
     "Task": {"ID": "", "Name": "", "Slot": ""},
 }
 
-# What workers add to the usual functions in secrets, configs, and variables that use a secret.
+# Additional functions that workers provide in secrets, in configs, and in variables that use a secret.
 SECRET_FUNCTIONS = ("secret", "config", "env", "urlencode")
 
 
 def check_template(path: str | Path, field: str, text: str, *, reads_secrets: bool = False) -> None:
-    """A text without templates is fine, too. With `reads_secrets` it may also call SECRET_FUNCTIONS."""
+    """Validate a text that may contain templates. With `reads_secrets`, it may also call SECRET_FUNCTIONS."""
     if "{{" not in text:
         return
     # Import it only when needed: few specs have templates.

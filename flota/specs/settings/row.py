@@ -11,9 +11,9 @@ class Setting(NamedTuple):
 
     # The field's path in ServiceSpec, Mount or ClusterSpec.
     field: str
-    # The flag, after its short form if it has one; of a mount, the key within --mount.
+    # The flag, preceded by its short form if it has one. For a mount setting, the key within --mount.
     flag: str = ""
-    # What the flag takes, as --help shows it: SIZE, DURATION, or the allowed words as `a|b`. Empty for a switch.
+    # The flag's value as --help shows it: SIZE, DURATION, or the choices as `a|b`. Empty for a boolean flag.
     value: str = ""
     help: str = ""
     # The path of its key in a Compose service, or in an entry of the service's `volumes`.
@@ -26,7 +26,7 @@ class Setting(NamedTuple):
     default: str = ""
     # The lowest and the highest number that managers accept.
     allowed: tuple[int, int] | None = None
-    # How errors name it, unless by its flag.
+    # The setting's name in errors. Defaults to the flag's name.
     title: str = ""
     # Its name in the HostConfig of Docker's containers: `docker run` and `docker inspect`.
     host_config: str = ""
@@ -34,7 +34,8 @@ class Setting(NamedTuple):
     repeated: bool = False
     # An empty value turns a feature off: it clears the whole message that contains the field.
     clears_parent: bool = False
-    # The only command that sets it; by default both `service create` and `update`, or `swarm init` and `update`.
+    # The only command that has the flag. By default, both `service create` and `update` (or `swarm init` and `update`)
+    # have it.
     command: str = ""
     # Hand-written code applies the flag, because its value has parts or depends on other flags.
     custom_flag: bool = False

@@ -210,7 +210,7 @@ _RELEASES = (
     Setting("autoscale.down_after", "--scale-down-after", "DURATION",
         "How long the load must be low before replicas are removed (5m).", key="x-flota.scale_down_after",
         label="Scale Down After"),
-    # Before the switch, so that turning the switch off wins.
+    # Listed before --follow-image, so that --follow-image=false takes precedence.
     Setting("follow_image.every", "--follow-image-every", "DURATION",
         "Time between polls of the tag; it implies --follow-image (5m).", key="x-flota.follow_image_every"),
     Setting("follow_image", "--follow-image", "", "Update the service when its image's tag gets a new digest.",
@@ -248,7 +248,7 @@ _TRAFFIC = (
 
 
 def _entries(field: str, flag: str, value: str, help: str, key: str, host_config: str = "") -> Setting:
-    """A list whose entries have parts: cli/service/lists.py applies the flag, stacks/translation/ the key."""
+    """A list setting with structured entries. cli/service/lists.py applies the flag, stacks/translation/ the key."""
     return Setting(field, flag, value, help, host_config=host_config, repeated=True, custom_flag=True, custom_key=key)
 
 
@@ -300,7 +300,7 @@ _LISTS = (
         "Reserve a generic resource, such as gpu=2.", "deploy.resources.reservations.generic_resources"),
 )  # fmt: skip
 
-# `service update` has these under the same names, without -add and -rm.
+# List settings whose flags keep the same names in `service update`, without -add and -rm.
 ACCUMULATING = (
     _entries("task.container.capability_add", "--cap-add", "CAPABILITY", "Capability to add.", "cap_add"),
     _entries("task.container.capability_drop", "--cap-drop", "CAPABILITY", "Capability to drop.", "cap_drop"),

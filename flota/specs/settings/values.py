@@ -97,7 +97,7 @@ def _swappiness(number: int) -> int | None:
 
 
 _TEXT = Syntax(_unchanged)
-# By a row's `syntax`, or else its `value`. Click has already converted INTEGER and FLOAT to numbers.
+# Keyed by a setting's `syntax`, or else by its `value`. Click has already converted INTEGER and FLOAT to numbers.
 _SYNTAXES: Mapping[str, Syntax] = {
     "": Syntax(_unchanged, lambda _: "true"),
     "0 or more": _at_least(0),
@@ -152,7 +152,7 @@ def syntax_of(setting: Setting) -> Syntax:
 
 
 def not_one_of(setting: Setting, value: object) -> str:
-    """The error text for a value that is not among the setting's words, where the flag's name is not shown."""
+    """The error text for a value that is not one of the setting's choices, for messages without the flag's name."""
     allowed = ", ".join(setting.choices)
     return f"the {setting.title or setting.name} {value!r} is not {'one of ' * (len(setting.choices) > 1)}{allowed}"
 
@@ -186,7 +186,7 @@ def value_of(setting: Setting, spec: Any) -> Any:
             return None
         message = getattr(message, parent)
     field, value = message.DESCRIPTOR.fields_by_name[name], getattr(message, name)
-    # Where a row has a default, zero is a value like any other: parallelism 0 means all tasks.
+    # For a setting with a default, zero counts as set: parallelism 0 means all tasks.
     if not (message.HasField(name) if field.has_presence else value or setting.default):
         return None
     if _has_words(setting, field):
@@ -206,7 +206,7 @@ def _has_words(setting: Setting, field: FieldDescriptor) -> bool:
 
 
 def _words(setting: Setting, field: FieldDescriptor) -> Mapping[str, Any]:
-    """The words of an enum; of a boolean, the last choice means true."""
+    """Map the setting's choices to field values. For a boolean field, the last choice means true."""
     if field.enum_type is not None:
         return words_of(field.enum_type)
     return {word: word == setting.choices[-1] for word in setting.choices}

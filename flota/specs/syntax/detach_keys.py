@@ -14,7 +14,7 @@ _CONTROL = {f"ctrl-{chr(code + 96)}": code for code in range(1, 27)} | {
 
 
 def keys_of(text: str) -> bytes:
-    """ "ctrl-p,ctrl-q" as the bytes a terminal sends; empty = none. Raises ValueError that says what is needed."""
+    """Parse a key sequence such as "ctrl-p,ctrl-q" into the bytes that a terminal sends. Raises ValueError."""
     keys = bytearray()
     for word in filter(None, text.split(",")):
         if word.lower() in _CONTROL:
@@ -27,7 +27,7 @@ def keys_of(text: str) -> bytes:
 
 
 class Detaching:
-    """Finds the detach keys in terminal input; a possible beginning of them is held back until the next keys decide."""
+    """Detects the detach keys in terminal input. A partial match is held back until further input resolves it."""
 
     def __init__(self, keys: bytes) -> None:
         self._keys = keys

@@ -15,7 +15,7 @@ GPU = "gpu"
 
 
 def parse_device(text: str) -> Device:
-    """Permissions are r (read), w (write) and m (mknod). Raises BadValue."""
+    """Parse a device. Its permissions are r (read), w (write) and m (mknod). Raises BadValue."""
     source, *rest = text.split(":")
     permissions = rest.pop() if rest and not rest[-1].startswith("/") else ""
     target = rest.pop() if rest else ""
@@ -28,7 +28,7 @@ def parse_device(text: str) -> Device:
 
 
 class DeviceRule(NamedTuple):
-    """Devices that a container may use, in the words of the OCI runtime specification; None stands for any."""
+    """A device cgroup rule, with the fields of the OCI runtime specification. None means any."""
 
     type: str
     major: int | None
@@ -46,7 +46,7 @@ def parse_device_rule(text: str) -> DeviceRule:
 
 
 def format_device(device: Device) -> str:
-    """The shortest text that means the same."""
+    """Format a device in its shortest form."""
     words = [device.source]
     if device.target and device.target != device.source:
         words.append(device.target)
@@ -56,9 +56,9 @@ def format_device(device: Device) -> str:
 
 
 def parse_gpus(text: str) -> int:
-    """How many GPUs: all (ALL_OF_NODE), a number, or Docker's long form, count=2,capabilities=gpu.
+    """Parse a GPU count: `all` (ALL_OF_NODE), a number, or Docker's long form, `count=2,capabilities=gpu`.
 
-    There a value without a key is the count, and the default is one. Raises BadValue.
+    In the long form, a value without a key is the count, and the count defaults to 1. Raises BadValue.
     """
     said = {}
     for field in split_fields(text) or [""]:
@@ -66,7 +66,7 @@ def parse_gpus(text: str) -> int:
         if equals:
             said[key] = value
         elif "capabilities" not in said or key == "all" or key.lstrip("-").isdigit():
-            # Other words go on a list of capabilities whose quotes the shell has taken.
+            # Other bare words belong to a list of capabilities whose quotes the shell has removed.
             said["count"] = key
     count = said.get("count", "1")
     if "device" in said:

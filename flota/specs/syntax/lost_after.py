@@ -6,7 +6,7 @@ from flota.v1.specs_pb2 import LostAfter
 
 
 def parse_lost_after(text: str) -> LostAfter | None:
-    """None for "default" and for an empty text. Raises BadValue."""
+    """Parse the value. Return None for "default" or an empty text. Raises BadValue."""
     if text in ("", "default"):
         return None
     if text == "never":
@@ -18,7 +18,7 @@ def parse_lost_after(text: str) -> LostAfter | None:
 
 
 def lost_after_text(lost_after: LostAfter | None) -> str:
-    """The text that `parse_lost_after` reads."""
+    """The inverse of `parse_lost_after`."""
     lost_after = lost_after or LostAfter()
     if lost_after.never:
         return "never"

@@ -16,7 +16,8 @@ from flota.specs.syntax.pairs import read_pairs, split_fields
 from flota.specs.syntax.units import octal_mode, parse_size
 from flota.v1.types_pb2 import Mount
 
-# Handling of mounts below a bind's source: included, and read-only like the bind (enabled, readonly) or not.
+# The values of bind-recursive, which controls the submounts of a bind's source. With `enabled` and `readonly`, they are
+# included and are read-only if the bind is.
 RECURSIVE = ("enabled", "disabled", "writable", "readonly")
 _SYNONYMS = {
     "src": "source",
@@ -28,9 +29,9 @@ _SYNONYMS = {
 _SETTINGS = {setting.flag: setting for setting in MOUNT_SETTINGS if setting.flag}
 # Docker accepts `consistency`, which has no effect on Linux.
 _KEYS = (*_SETTINGS, "consistency")
-# These keys may stand without a value.
+# These keys need no value.
 _SWITCHES = (*(key for key, setting in _SETTINGS.items() if not setting.value), "ro", "bind-create-source")
-# C:\data:/data, C:/data:/data; but a:/data is the volume a.
+# Matches Windows paths (C:\data:/data, C:/data:/data), but not a:/data, which mounts the volume a.
 _WINDOWS = re.compile(r"[A-Za-z]:(?:\\|/[^:]*:/)")
 
 
@@ -44,9 +45,9 @@ def truth(value: str, whole: object) -> bool:
 
 
 def parse_mount(text: str, folder: str = "", warn: Callable[[str], None] = lambda _: None) -> Mount:
-    """A mount of `--mount`; a bind's source that begins with a dot is taken from `folder`.
+    """Parse the value of `--mount`. A bind source that begins with a dot is relative to `folder`.
 
-    `warn` is told of parts that are ignored. Raises BadValue.
+    `warn` is called for each ignored part. Raises BadValue.
     """
     mount = Mount(type=Mount.TYPE_VOLUME)
     prefixes: set[str] = set()
@@ -70,7 +71,7 @@ def parse_mount(text: str, folder: str = "", warn: Callable[[str], None] = lambd
     recursive = said.get("bind-recursive")
     if recursive == "readonly" and not mount.read_only:
         raise BadValue(text, "bind-recursive=readonly needs readonly, too")
-    # With another propagation, what the node mounts there later would be writable.
+    # With any other propagation, file systems that the node mounts there later would be writable.
     if recursive == "readonly" and said.get("bind-propagation", "rprivate") not in ("rprivate", "private"):
         raise BadValue(text, "bind-recursive=readonly needs bind-propagation=rprivate")
     if folder and mount.type == Mount.TYPE_BIND and mount.source.startswith("."):
@@ -136,9 +137,9 @@ def set_recursive(mount: Mount, word: str) -> None:
 
 
 def parse_short_volume(text: str, folder: str) -> tuple[Mount, list[str]]:
-    """Compose's `[SOURCE:]TARGET[:OPTIONS]`, and a warning for each option that is ignored, as Docker ignores it.
+    """Parse Compose's `[SOURCE:]TARGET[:OPTIONS]`. Unknown options are ignored, as in Docker, and returned as warnings.
 
-    A relative source is taken from `folder`. Raises BadValue.
+    A relative source is resolved against `folder`. Raises BadValue.
     """
     if _WINDOWS.match(text):
         raise BadValue(text, "it is a path of Windows; nodes run Linux: /data:/var/lib/data")

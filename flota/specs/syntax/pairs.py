@@ -19,9 +19,10 @@ def split_fields(text: str) -> list[str]:
 def read_pairs(
     text: str, known: Collection[str] = (), alone: Collection[str] = (), *, trim: bool = False
 ) -> Iterator[tuple[str, str]]:
-    """Each key, in lower case, and its value. Keys in `alone` need no value: it is `true`. `known` is for hints.
+    """Yield each key, in lower case, with its value. Raises BadValue.
 
-    Blanks around a value are refused unless `trim`: they would become part of a name or path. Raises BadValue.
+    A key in `alone` needs no value, and defaults to `true`. `known` supplies spelling suggestions. Spaces around a
+    value are rejected unless `trim` is set, because they would become part of a name or path.
     """
     for field in split_fields(text):
         key, equals, value = field.partition("=")

@@ -13,7 +13,7 @@ from flota.v1.types_pb2 import PortConfig
 
 SHORT_FORM = "[[ADDRESS:]PUBLISHED:]TARGET[/tcp|udp|sctp] is needed, such as 8080:80 or 53:53/udp"
 _LONG_KEYS = ("target", "published", "protocol", "mode", "name", "host-ip", "interface", "proxy-protocol", "allow")
-# Compose files have no key for it.
+# Extension keys for port options that the Compose specification lacks.
 PROXY_PROTOCOL = "x-proxy-protocol"
 INTERFACE = "x-interface"
 ALLOW = "x-allow"
@@ -26,7 +26,7 @@ def parse_port(text: str) -> list[PortConfig]:
 
 
 def host_address(text: str) -> str:
-    """The address of nodes on which a port is published, in its shortest form; empty for all. Raises ValueError."""
+    """Normalize the host address of a published port. Return "" for all addresses. Raises ValueError."""
     if not text:
         return ""
     address = ipaddress.ip_address(text.removeprefix("[").removesuffix("]"))
@@ -34,7 +34,7 @@ def host_address(text: str) -> str:
 
 
 def is_client_network(text: str) -> bool:
-    """Whether the text may stand in a port's `allow`."""
+    """Whether the text is a valid entry of a port's `allow` list."""
     try:
         ipaddress.ip_network(text)
     except ValueError:
@@ -43,7 +43,7 @@ def is_client_network(text: str) -> bool:
 
 
 def port_number(text: str, whole: object, zero: bool = False) -> int:
-    """A port's number; 0 (choose one) only with `zero`. `whole` is what the error shows."""
+    """Parse a port number. 0 (any free port) requires `zero`. `whole` is the input that the error quotes."""
     if not text.isascii() or not text.isdigit() or not (0 if zero else 1) <= int(text) <= 65535:
         raise BadValue(whole, f"{text!r} is not a port from {0 if zero else 1} to 65535")
     return int(text)
@@ -80,7 +80,7 @@ def _address(text: str, whole: str) -> str:
 
 
 def published_ports(common: PortConfig, target: str, published: str, whole: object) -> list[PortConfig]:
-    """A port for each of a range; several published ones may lead to one. Raises BadValue."""
+    """Expand port ranges into single ports. Several published ports may map to one target. Raises BadValue."""
     targets = _range(target, whole)
     publisheds = _range(published, whole, zero=True) if published else [0] * len(targets)
     if len(targets) == 1:

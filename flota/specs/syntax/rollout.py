@@ -24,7 +24,7 @@ def parse_steps(text: str) -> list[CanaryConfig.Step]:
 
 
 def steps_text(steps: Iterable[CanaryConfig.Step]) -> str:
-    """What `parse_steps` reads."""
+    """The inverse of `parse_steps`."""
     return ",".join(
         f"{step.percent}%" + (f":{format_duration(nanoseconds_of(step.duration))}" if step.HasField("duration") else "")
         for step in steps
@@ -39,12 +39,12 @@ def parse_number(text: str) -> float:
 
 
 def number_text(number: float) -> str:
-    """What `parse_number` reads."""
+    """The inverse of `parse_number`."""
     return f"{number:f}".rstrip("0").rstrip(".")
 
 
 def parse_percent(text: str) -> float:
-    """Only 0 may lack the sign: 0.7 could mean 70%. Raises BadValue."""
+    """Parse a percentage. Only 0 may omit the % sign, because 0.7 could mean 70%. Raises BadValue."""
     number, sign, rest = text.partition("%")
     if rest.strip() or not _NUMBER.fullmatch(number.strip()) or (not sign and float(number)):
         raise BadValue(text, "a percentage such as 70% is needed")
@@ -52,5 +52,5 @@ def parse_percent(text: str) -> float:
 
 
 def percent_text(number: float) -> str:
-    """What `parse_percent` reads."""
+    """The inverse of `parse_percent`."""
     return f"{number_text(number)}%"

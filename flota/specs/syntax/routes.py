@@ -1,4 +1,4 @@
-"""Parses routes of the front door: `shop.example.com/api,port=8080,strip-path`."""
+"""Parses the reverse proxy's routes: `shop.example.com/api,port=8080,strip-path`."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from flota.v1.specs_pb2 import ContainerSpec
 
 _TRUE, _FALSE = ("", "true"), ("false",)
-# Options without effect: SELinux confines no container here.
+# Options that are accepted but set nothing. flota applies no SELinux labels.
 _ANYWAY = frozenset({("label", "disable"), ("seccomp", "builtin"), ("seccomp", "default")})
 
 
@@ -30,7 +30,7 @@ class Security:
 
 
 def written(container: ContainerSpec) -> list[str]:
-    """The options of a container."""
+    """Format a container's settings as security options."""
     words = {
         "no-new-privileges": container.no_new_privileges,
         "seccomp=unconfined": container.seccomp_unconfined,
@@ -41,7 +41,7 @@ def written(container: ContainerSpec) -> list[str]:
 
 
 def security_options(texts: Iterable[str]) -> Security:
-    """NAME, NAME=VALUE or NAME:VALUE; the last one of a name counts."""
+    """Parse options of the form NAME, NAME=VALUE or NAME:VALUE. The last option with a given name wins."""
     no_new_privileges = unconfined = False
     profile = apparmor = ""
     unknown = []

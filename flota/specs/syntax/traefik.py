@@ -1,7 +1,7 @@
-"""Converts the routers in a service's Traefik labels to routes of the front door. Pure.
+"""Converts the routers in a service's Traefik labels to routes of flota's reverse proxy. Pure.
 
-A router that cannot be honoured becomes a closed route, so that its requests reach no other one. Middlewares and entry
-points are only named here: managers look them up (flota.specs.routing).
+An unsupported router becomes a closed route, so that its requests do not fall through to another route. Middlewares and
+entry points are only recorded by name here. The managers resolve them (flota.specs.routing).
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig
 
-# Name of a router, service or middleware → its options, in small letters → their values.
+# The name of a router, service or middleware → its option names, in lower case → their values.
 Sections = dict[str, dict[str, str]]
 
 _COOKIE = "flota"
 _SECTION = re.compile(r"traefik\.(http|tcp)\.(routers|services|middlewares)\.([^.]+)\.(.+)", re.IGNORECASE)
-# Labels for Traefik's own view of Docker.
+# Labels that only configure Traefik's Docker provider.
 _NO_EFFECT = re.compile(r"traefik\.(enable|(docker|swarm)\..+|tags|constraint-label[\w-]*)", re.IGNORECASE)
 _ROUTER_OPTION = re.compile(
     r"rule|rulesyntax|entrypoints|middlewares|service|priority|observability\.\w+"
@@ -34,12 +34,12 @@ _ROUTER_OPTION = re.compile(
 _SERVICE_OPTION = re.compile(
     r"loadbalancer\.(passhostheader|server\.(port|scheme)|sticky(\.cookie(\.(name|httponly))?)?)"
 )
-# Traefik knows these, and they keep nobody out.
+# Service options that Traefik knows and that do not restrict access.
 _OTHER_SERVICE_OPTION = re.compile(
     r"(weighted|mirroring|failover|highestrandomweight|middlewares)\b.*|loadbalancer\.(server\.(url|weight|preservepath|tls)"
     r"|(sticky|(passive)?healthcheck|responseforwarding|proxyprotocol)\..+|serverstransport|strategy|terminationdelay)"
 )
-# Traefik reads every label that begins so, and fails if the next word is no section.
+# Traefik reads every label with this prefix, and fails if the next word is not a known section.
 _MISTYPED = re.compile(r"traefik\.(http|tcp)(?!\.(routers|services|middlewares|serverstransports)\.)", re.IGNORECASE)
 _PROTOCOLS = {"http": HttpRoute.PROTOCOL_HTTP, "h2c": HttpRoute.PROTOCOL_H2C, "https": HttpRoute.PROTOCOL_HTTPS}
 _HOST_IN_RULE = re.compile(r"""Host(?:SNI)?\(\s*[`"']?([\w.*-]+)""", re.IGNORECASE)
@@ -55,12 +55,12 @@ class Labels:
 
 
 def traefik_labels(spec: ServiceSpec) -> dict[str, str]:
-    """Those of the service; if it has none, those of its containers, where files for one machine have them."""
+    """Return the service's Traefik labels, or else its container labels, where single-host Compose files put them."""
     return _for_traefik(spec.annotations.labels) or _for_traefik(spec.task.container.labels)
 
 
 def routes_of_labels(spec: ServiceSpec, exposed: Iterable[int] = ()) -> Labels:
-    """Routers that name no port lead to the lowest of the service's published and `exposed` ports, as in Traefik."""
+    """Convert labels to routes. As in Traefik, the default port is the lowest published or `exposed` one."""
     labels = traefik_labels(spec)
     ports = [port.target_port for port in spec.endpoint.ports if port.protocol == PortConfig.PROTOCOL_TCP]
     found = read_labels(labels, min((*ports, *exposed), default=0))
@@ -76,7 +76,10 @@ def web_port(spec: ServiceSpec) -> PortConfig | None:
 
 
 def takes_labels(spec: ServiceSpec) -> bool:
-    """Whether routes of labels are off because of this service. Another program on some nodes must not do that."""
+    """Whether this service handles Traefik labels itself, which disables flota's label routes.
+
+    A service that publishes port 80 or 443 only on some nodes counts only if it is Traefik.
+    """
     port, is_traefik = web_port(spec), "traefik" in spec.task.container.image.lower()
     return port is not None and (port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS or is_traefik)
 
@@ -88,7 +91,7 @@ def proxy_among(asked: ServiceSpec, stored: Iterable[ServiceSpec]) -> str:
 
 
 def left_to(name: str) -> str:
-    """The warning for labels that give no routes because of this service."""
+    """The warning that labels produce no routes because the service `name` handles them."""
     return f"labels for Traefik are left to service {name}, which publishes port 80 or 443"
 
 
@@ -101,7 +104,7 @@ def follow_labels(asked: ServiceSpec, stored: ServiceSpec, proxy: str = "") -> l
         return []
     routers = {route.router.name: route for route in asked.routes if route.HasField("router")}
     found = routes_of_labels(asked)
-    # Earlier releases did not mark the routes of labels.
+    # Earlier releases did not mark which routes came from labels.
     former = set() if routers else {place_of(route) for route in routes_of_labels(stored).routes}
     own = [route for route in asked.routes if not route.HasField("router") and place_of(route) not in former]
     if proxy and found.routes and len(own) == len(asked.routes):
@@ -117,9 +120,9 @@ def follow_labels(asked: ServiceSpec, stored: ServiceSpec, proxy: str = "") -> l
 
 
 def sections(labels: Mapping[str, str], protocol: str, kind: str) -> Sections:
-    """The `routers`, `services` or `middlewares` of `http` or `tcp`. Only their names keep capital letters.
+    """Group the labels of the `routers`, `services` or `middlewares` of `http` or `tcp`. Option keys are lower-cased.
 
-    As in Traefik, names that differ only in case are one, with the spelling of the first label.
+    As in Traefik, names that differ only in case are merged, with the spelling of the first label.
     """
     found: Sections = {}
     names: dict[str, str] = {}
@@ -136,7 +139,7 @@ def is_enabled(labels: Mapping[str, str]) -> bool:
 
 
 def is_true(text: str) -> bool:
-    """As Go reads a flag."""
+    """Whether the text is true by the rules of Go's ParseBool, ignoring case."""
     return text.lower() in ("1", "t", "true")
 
 
@@ -152,7 +155,7 @@ def read_labels(labels: Mapping[str, str], usual_port: int = 0) -> Labels:
     if not is_enabled(labels):
         return found
     ignored = [key for key in sorted(labels) if not _NO_EFFECT.fullmatch(key) and not _SECTION.fullmatch(key)]
-    # Traefik drops all labels of a service for one that it does not know: it may be a mistyped guard.
+    # One unknown label closes all routers, as Traefik drops them too. It may be a mistyped access control.
     unknown = next(_unknown(labels), "")
     routes: list[HttpRoute] = []
     for protocol in ("http", "tcp"):
@@ -163,7 +166,7 @@ def read_labels(labels: Mapping[str, str], usual_port: int = 0) -> Labels:
             if unknown:
                 base.router.closed = f"the label {unknown[:300]} is not known"
             routes += _alternatives(base, options.get("rule", ""), labels, found.warnings)
-    # Of equal routers Traefik takes any; all but one would be refused as the same route.
+    # Traefik picks any one of several equal routers. Keep one, since validation would reject the duplicates.
     unique: dict[object, HttpRoute] = {}
     for route in sorted(routes, key=lambda one: (not one.router.closed, -len(one.router.middlewares))):
         unique.setdefault(route_key(route), route)
@@ -194,12 +197,12 @@ def _other_options(protocol: str, kind: str, found: Sections, known: re.Pattern[
 
 
 def _base(name: str, options: Mapping[str, str], services: Sections, protocol: str, usual_port: int) -> HttpRoute:
-    """What the alternatives of a router have in common."""
+    """Return a route with the settings that all alternatives of a router's rule share."""
     route = HttpRoute(allowed=[LATCH], port=usual_port)
     router = route.router
     router.name = name[:200]
     router.priority = len(options.get("rule", "").encode())
-    # A label `tls` without a value switches it on.
+    # A `tls` label without a value enables TLS.
     router.tls = is_true(options.get("tls", "false") or "true") or any(key.startswith("tls.") for key in options)
     if protocol == "tcp":
         passes = is_true(options.get("tls.passthrough", ""))
@@ -226,7 +229,7 @@ def _base(name: str, options: Mapping[str, str], services: Sections, protocol: s
 def _set_service(route: HttpRoute, reference: str, services: Sections) -> None:
     name, _, provider = reference.partition("@")
     if reference == "noop@internal":
-        # It only redirects; managers close it behind its middlewares.
+        # Such a router only redirects. The managers deny any request that gets past its middlewares.
         route.router.middlewares.append(reference)
         return
     if provider == "internal":
@@ -259,7 +262,7 @@ def _alternatives(base: HttpRoute, rule: str, labels: Mapping[str, str], warning
             raise BadValue(rule, "it has no rule")
         alternatives = parse_rule(rule)
     except BadValue as error:
-        # The hosts that it names are closed, whatever else it says.
+        # Close every host that the invalid rule names, regardless of its other conditions.
         unknown = Unknown(f"invalid rule {error}" if rule.strip() else error.allowed)
         alternatives = [(condition, unknown) for condition in _hosts_in([rule])] if rule.strip() else []
         if not alternatives:
@@ -271,7 +274,8 @@ def _alternatives(base: HttpRoute, rule: str, labels: Mapping[str, str], warning
         elif route.host or route.router.closed == base.router.closed:
             yield route
         else:
-            # Without the matcher that was not understood it would close the hosts of all services.
+            # Restrict the closed route to this service's hosts. Without its unsupported matcher, it would close the
+            # hosts of all services.
             hosts = _hosts_in(labels.values())
             warnings += [] if hosts else [f"router {name} gives no route: {route.router.closed}"]
             narrowed = (_route(base, (host, *alternative)) for host in hosts)
@@ -284,7 +288,7 @@ def _hosts_in(rules: Iterable[str]) -> list[RouteCondition]:
 
 
 def _route(base: HttpRoute, alternative: Alternative) -> HttpRoute | str:
-    """The route, or which requests no route can have."""
+    """Build the route for one alternative. If that is impossible, return a description of the alternative."""
     route = copy.deepcopy(base)
     router = route.router
     for condition in alternative:

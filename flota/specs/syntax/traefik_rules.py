@@ -19,7 +19,7 @@ from flota.v1.routes_pb2 import RouteCondition
 MAX_ALTERNATIVES = 100
 _LONGEST, _DEEPEST = 16384, 30
 _TOKEN = re.compile(r'\s*(?:(&&|\|\||[!(),])|`([^`]*)`|("(?:[^"\\]|\\.)*")|([A-Za-z]+))\s*')
-# A variable in Traefik 2's patterns; no repetition such as {2,3} is one.
+# A variable in Traefik 2's patterns. A repetition such as {2,3} is not a variable.
 _VARIABLE = re.compile(r"\{[A-Za-z_]\w*(?::((?:[^{}]|\{[^{}]*\})*))?\}")
 _WITH_NAME = {
     "header": RouteCondition.KIND_HEADER, "headers": RouteCondition.KIND_HEADER,
@@ -29,7 +29,7 @@ _WITH_NAME = {
 
 
 class Unknown(NamedTuple):
-    """A matcher that cannot be tested."""
+    """A matcher that flota cannot evaluate."""
 
     why: str
 
@@ -48,7 +48,7 @@ def parse_rule(rule: str) -> list[Alternative]:
 
 
 class _Reader:
-    """Reads tokens from the left: || binds less than &&. A negation is moved to the matchers (De Morgan)."""
+    """A recursive descent parser. && binds tighter than ||. Negations are pushed down to the matchers (De Morgan)."""
 
     def __init__(self, rule: str) -> None:
         self._rule = rule if len(rule) <= 200 else f"{rule[:200]}…"
@@ -119,7 +119,7 @@ class _Reader:
 
 
 def _conditions(matcher: str, values: list[str]) -> list[RouteCondition | Unknown]:
-    """Conditions of which one must hold."""
+    """Return the conditions of a matcher. The matcher is true if any one of them is."""
     kind = _WITH_NAME.get(matcher.lower())
     if kind is None:
         return [_condition(matcher, value) for value in values]
@@ -163,6 +163,6 @@ def _condition(matcher: str, value: str) -> RouteCondition | Unknown:
 
 
 def _of_template(template: str, usual: str) -> str:
-    """The regular expression for a pattern of Traefik 2; a variable without one of its own matches `usual`."""
+    """Convert a Traefik 2 pattern to a regular expression. A variable without its own pattern matches `usual`."""
     parts = _VARIABLE.split(template)
     return "".join(f"(?:{part or usual})" if index % 2 else literal(part) for index, part in enumerate(parts))

@@ -25,7 +25,7 @@ CPUS_FORM = "a number of CPUs such as 0.5 or 2 is needed, with at most 9 decimal
 
 def parse_duration(text: str, days: bool = False) -> int:
     """Nanoseconds of a duration. With `days`, d and w are units too (Compose knows them, Docker's flags do not)."""
-    # Go takes a plus sign, and the Greek letter for the micro sign.
+    # Go accepts a plus sign, and the Greek letter mu in place of the micro sign.
     body = text.strip().removeprefix("+").replace("\u03bc", "µ")
     if body == "0":
         return 0
@@ -71,7 +71,7 @@ def nanoseconds_of(duration: Duration) -> int:
 
 
 def parse_size(text: str) -> int:
-    """Bytes of a size."""
+    """Parse a size into bytes."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise BadValue(text, SIZE_FORM)
@@ -95,7 +95,7 @@ def format_size(size: int) -> str:
 
 
 def parse_cpus(text: str) -> int:
-    """Billionths of a CPU."""
+    """Parse a number of CPUs into billionths of a CPU."""
     try:
         value = Decimal(text.strip())
     except InvalidOperation:

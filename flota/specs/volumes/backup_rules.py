@@ -30,7 +30,7 @@ def are_one_set(plan: BackupPlan, other: BackupPlan) -> bool:
 
 
 def check_backups(spec: ServiceSpec) -> None:
-    """Each plan names a volume of the service and a target, and no pair of them twice. Raises SpecError."""
+    """Check that each plan names a volume of the service and a target, and that no pair repeats. Raises SpecError."""
     if len(spec.backups) > _MAX_PLANS:
         raise SpecError.of("backups", "number of backups", len(spec.backups), f"at most {_MAX_PLANS} are allowed")
     seen = set()
@@ -49,10 +49,10 @@ def check_backups(spec: ServiceSpec) -> None:
 
 
 def check_plan(plan: BackupPlan) -> None:
-    """The rules that need no service. Raises SpecError."""
+    """Validate the parts of a plan that do not depend on the service. Raises SpecError."""
     for key, schedule in (("schedule", plan.schedule), ("verify", plan.verify)):
         if schedule:
-            # Workers import the rules, and need no time zones.
+            # Imported lazily: workers import this module, but need no time zones.
             from flota.specs.cron import check_cron
 
             check_cron(schedule, plan.time_zone, key)

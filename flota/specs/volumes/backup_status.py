@@ -1,4 +1,4 @@
-"""A BackupStatus in words, for events, `doctor`, lists and the dashboard. Pure."""
+"""Display texts for a BackupStatus, for events, `doctor`, lists and the dashboard. Pure."""
 
 import time
 
@@ -6,12 +6,13 @@ from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
 from flota.v1.objects_pb2 import RestoreTest
 
-# A backup has shrunk if it is empty, or this many times smaller than one of at least _MIN_COMPARED_SIZE bytes.
+# A backup counts as shrunk if it is empty, or _SHRINK_FACTOR times smaller than an earlier backup of at least
+# _MIN_COMPARED_SIZE bytes.
 _SHRINK_FACTOR, _MIN_COMPARED_SIZE = 10, 1 << 20
 
 
 def subject(status: BackupStatus) -> str:
-    """What is backed up, and where to."""
+    """Describe the backup's source and target, such as "volume db to offsite"."""
     return f"{f'volume {status.volume}' if status.volume else 'the swarm'} to {status.target}"
 
 

@@ -49,5 +49,5 @@ def plan_tree(plan: BackupPlan) -> dict[str, str | int | bool]:
 
 
 def plan_text(plan: BackupPlan) -> str:
-    """The plan in one line, for people."""
+    """Format the plan as one line for display."""
     return ", ".join(f"{key.replace('_', '-')}={value}" for key, value in plan_tree(plan).items())

@@ -1,4 +1,4 @@
-"""What a mount says about copies of its volume and the lease of its writer. Pure; seconds.
+"""Reads a mount's settings for volume copies and the writer's lease. Pure. All times are in seconds.
 
 See docs/reference/volume-copies.md.
 """
@@ -17,17 +17,17 @@ def _seconds(duration: Duration) -> float:
 
 
 def is_copied(mount: Mount) -> bool:
-    """Whether other nodes keep copies. `copies` counts the home too."""
+    """Whether other nodes keep copies of the volume. `copies` includes the original on the home node."""
     return mount.volume_copies > 1
 
 
 def every(mount: Mount) -> float:
-    """From the start of one round to that of the next."""
+    """The interval between the starts of two sync cycles."""
     return _seconds(mount.volume_copy_every) or EVERY
 
 
 def pause(mount: Mount) -> float:
-    """The longest freeze of the writer in a round."""
+    """The longest time that the writer is frozen in one sync cycle."""
     return _seconds(mount.volume_copy_pause) or PAUSE
 
 
@@ -41,10 +41,13 @@ def is_leased(mount: Mount) -> bool:
 
 
 def lease_of(mounts: Iterable[Mount]) -> float:
-    """How long a task with these mounts runs after its last request for a renewal that was granted; 0 = no lease."""
+    """How long a task with these mounts may run after it sent its last granted renewal request. 0 means no lease."""
     return min(filter(None, map(_lease, mounts)), default=0.0)
 
 
 def margin(lease: float) -> float:
-    """How much longer the leader waits: a busy machine kills a little late. Releases have to agree on it."""
+    """The extra time that the leader waits after a lease expires, because a busy node kills the task slightly late.
+
+    All releases must use the same value.
+    """
     return max(2.0, lease / 4)

@@ -9,7 +9,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, OnLoss
 
 MAX_COPIES = 5
-# Field, key, and the least and most nanoseconds.
+# The field, its key, and its minimum and maximum in nanoseconds.
 _DURATIONS = (
     ("volume_copy_every", "every", NANO, 24 * 3600 * NANO),
     ("volume_copy_pause", "pause", NANO // 100, 60 * NANO),
@@ -18,7 +18,7 @@ _DURATIONS = (
 
 
 def check_copies(mount: Mount) -> None:
-    """One mount by itself. Raises SpecError."""
+    """Validate one mount's copy and lease settings. Raises SpecError."""
     for field, key, least, most in _DURATIONS:
         if mount.HasField(field):  # type: ignore[arg-type]
             check_duration(field, key, getattr(mount, field))
@@ -51,7 +51,7 @@ def _contradiction(mount: Mount) -> str:
 
 
 def check_copied_volumes(spec: ServiceSpec) -> None:
-    """The mounts of a service together: its volumes are copied in one round, and promoted together."""
+    """Check that a service's mounts are consistent: its volumes are copied in one cycle and promoted together."""
     mounts = spec.task.container.mounts
     first = next(filter(is_copied, mounts), None)
     for index, mount in enumerate(mounts):

@@ -14,7 +14,7 @@ def lineage_of(volume: Volume) -> VolumeLineage:
 
 
 def created_at_of(origin: str) -> Timestamp:
-    """The identity of the volume whose backups have this origin; zero for a share."""
+    """Parse a backup's origin into the creation time that identifies its volume. Zero for a network share."""
     created_at = Timestamp()
     with suppress(ValueError):
         created_at.FromJsonString(origin)
@@ -22,7 +22,7 @@ def created_at_of(origin: str) -> Timestamp:
 
 
 def difference(found: VolumeLineage, known: VolumeLineage) -> str:
-    """Why `found` does not descend from `known`, as a predicate of its storage; empty if it does."""
+    """Return why `found` does not descend from `known`, as a phrase without a subject; "" if it does."""
     if found.created_at != known.created_at:
         return "holds another volume of that name"
     return (
@@ -31,5 +31,5 @@ def difference(found: VolumeLineage, known: VolumeLineage) -> str:
 
 
 def is_removed(name: str, known: VolumeLineage, removed: Iterable[RemovedVolume]) -> bool:
-    """Whether the known volume is among the removed ones. An outdated duplicate of it does not count."""
+    """Whether the known volume is among the removed ones. The removal of an outdated duplicate does not count."""
     return any(one.name == name and not difference(one.lineage, known) for one in removed)

@@ -1,4 +1,4 @@
-"""Which volumes of a service have one writer, and what that writer does without its data. Pure.
+"""Determines which volumes of a service have a single writer, and what happens when their node is lost. Pure.
 
 See docs/reference/volumes.md.
 """
@@ -11,13 +11,13 @@ from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from flota.v1.types_pb2 import Mount, OnLoss, UpdateConfig
 
 STOPS_FIRST = "stops first despite start-first, as its volume has one writer"
-# Templates that give each node, or each task, a volume of its own.
+# Templates that give each node, or each task, a separate volume.
 _NOT_LASTING = (".Node.", ".Task.ID", ".Task.Name")
 _NOT_STORAGE = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")
 
 
 def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
-    """The mounts of volumes that a task's successor finds under the same name."""
+    """Return the mounts of volumes that a replacement task will find under the same name."""
     return [
         mount
         for mount in spec_mounts
@@ -40,7 +40,7 @@ def written_storage(spec: ServiceSpec) -> set[str]:
 
 
 def is_written_storage(mount: Mount) -> bool:
-    """Whether a task can leave data in this mount. A socket, for example, takes none."""
+    """Whether a task can persist data in this mount. A socket, for example, stores no data."""
     if mount.read_only:
         return False
     if mount.type == Mount.TYPE_BIND:
@@ -49,7 +49,7 @@ def is_written_storage(mount: Mount) -> bool:
 
 
 def may_be_local(options: Mapping[str, str]) -> bool:
-    """A bind or a disk: whether other nodes see the same data under that path cannot be told."""
+    """Whether the device is a path or a disk. For those, it is unknown whether other nodes see the same data."""
     device = options.get("device", "")
     return device.startswith(("/", "UUID=", "LABEL=")) and not device.startswith("//")
 
@@ -60,7 +60,7 @@ def is_on_server(options: Mapping[str, str]) -> bool:
 
 
 def is_only_writer(spec: ServiceSpec, mount: Mount) -> bool:
-    """Whether one task of the service at a time writes to this lasting volume: it has one slot, or a name for each."""
+    """Whether only one task at a time writes to the volume: the service has one slot, or one volume per slot."""
     if mount.read_only or spec.HasField("global") or spec.HasField("global_job"):
         return False
     if "{{" in mount.source and ".Task.Slot" in mount.source:
@@ -77,17 +77,17 @@ def written_alone(spec: ServiceSpec) -> list[Mount]:
 
 
 def starts_first(spec: ServiceSpec, config: UpdateConfig) -> bool:
-    """Whether a new task starts before the old one stops: never beside the only writer of a volume."""
+    """Whether a new task starts before the old one stops. Never true if the task is a volume's only writer."""
     return config.order == UpdateConfig.ORDER_START_FIRST and not written_alone(spec)
 
 
 def is_made_to_stop_first(spec: ServiceSpec) -> bool:
-    """Whether updates ask for start-first, and do not get it."""
+    """Whether the spec requests start-first updates, but a single-writer volume forces stop-first."""
     return spec.update.order == UpdateConfig.ORDER_START_FIRST and not starts_first(spec, spec.update)
 
 
 def on_loss(mount: Mount, swarm: ClusterSpec | None) -> "OnLoss.ValueType":
-    """The rule for this mount. Unspecified only in a swarm of an earlier release whose admin has not chosen."""
+    """Return the mount's effective on-loss policy. Unspecified only in an upgraded swarm that has not set one."""
     if mount.volume_on_loss:
         return mount.volume_on_loss
     if mount.volume_node_affinity or is_copied(mount) or is_leased(mount):
@@ -96,6 +96,6 @@ def on_loss(mount: Mount, swarm: ClusterSpec | None) -> "OnLoss.ValueType":
 
 
 def awaited_volume(spec: ServiceSpec, swarm: ClusterSpec | None) -> Mount | None:
-    """A volume for whose sake no task of the service gets a successor elsewhere while it may still run."""
+    """Return a volume that prevents replacing a task on another node while the task may still be running."""
     waiting = (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
     return next((mount for mount in written_alone(spec) if on_loss(mount, swarm) in waiting), None)
