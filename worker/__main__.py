@@ -1,6 +1,6 @@
 """`python -m flota.worker`: a worker process, configured by the daemon (proto/flota/v1/process.proto).
 
-Imports are done before the first line is read, so that a process the daemon keeps warm is quick to become a worker.
+All imports run before the configuration is read, so that a process which the daemon pre-started is ready quickly.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ _MAX_LINE = 1 << 20
 
 
 def main() -> int:
-    """Be a worker until standard input ends; gives the exit status."""
+    """Run a worker until standard input is closed, and return the exit status."""
     # The daemon handles a ^C in its terminal, and stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # Imported objects live as long as the process: exclude them from garbage collection.
@@ -71,7 +71,7 @@ async def _serve() -> int:
 
 
 async def _configuration(lines: asyncio.StreamReader, stopping: asyncio.Event) -> WorkerConfig | None:
-    """The daemon's next line; None when there will be none. Raises ValueError."""
+    """Read the next configuration line from the daemon; None at EOF or on shutdown. Raises ValueError."""
     reading, waiting = asyncio.create_task(lines.readline()), asyncio.create_task(stopping.wait())
     try:
         await asyncio.wait((reading, waiting), return_when=asyncio.FIRST_COMPLETED)

@@ -12,26 +12,26 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def enter(root: str, users: str = "") -> None:
-    """Make `root` the root directory of this process, and load nothing any more. Raises OSError.
+    """Chroot this process into `root`, and disable further imports. Raises OSError.
 
-    `users`: a user namespace that it goes into, as its root. That of a container need not be named: it is found beside
-    the root, as in /proc/PID, and its files then have the owners that it sees.
+    `users` is a user namespace to join as its root user. A container's namespace need not be given: it is found next to
+    `root`, as in /proc/PID. File owners then appear as the container sees them.
     """
     namespace = users or str(Path(root).parent / "ns/user")
     joined = _opened(namespace) if users or os.path.exists(namespace) else None
-    # To look up a user's name the C library would load libnss_*.so, which would then be the container's.
+    # Looking up a user name would make the C library load libnss_*.so from the container.
     for name in ("pwd", "grp"):
         setattr(tarfile, name, None)
     os.chroot(root)
     os.chdir("/")
     if joined is not None:
         _join(joined)
-    # And Python would import modules from there.
+    # Python must not import modules from the container either.
     sys.meta_path[:] = [BuiltinImporter, FrozenImporter]
 
 
 def _opened(namespace: str) -> int | None:
-    """None when this process is in it already."""
+    """Open a user namespace; None if this process is already in it."""
     if os.path.samestat(os.stat(namespace), os.stat("/proc/self/ns/user")):
         return None
     return os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)

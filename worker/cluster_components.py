@@ -1,6 +1,6 @@
-"""The parts of a worker that exist only in a cluster: identity, session, front door, floating addresses.
+"""The parts of a worker that exist only in a cluster: identity, session, reverse proxy, floating addresses.
 
-Containers, networks and images are the machine's (process.py): they are there before it joins and after it has left.
+Containers, networks and images belong to the machine (process.py), and exist before it joins and after it leaves.
 """
 
 import asyncio
@@ -50,13 +50,13 @@ from flota.worker.tasks.tasks import Tasks
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.leases import LeaseLink, Leases
 
-# proc(5); names after two lines of headings, each with a colon.
+# See proc(5): two header lines, then one line per interface that starts with "NAME:".
 _DEVICES = Path("/proc/self/net/dev")
 _IMAGE_SERVER, _MANAGER_PORT = "serving images to other nodes", "the manager's port"
 
 
 class Enrolment:
-    """See the module's docstring. Once per membership: `start` it, and `stop` it."""
+    """The cluster-only components of a worker, one instance per membership. Call `start`, and later `stop`."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class Enrolment:
         self._bridges = bridges
         self._session_messages = words
         self.identity = Identity(Path(config.identity_directory))
-        # This node's, as managers have them.
+        # This node's labels, as reported by the managers.
         self.labels: dict[str, str] = {}
         self.is_manager = self.identity.role == NodeRole.NODE_ROLE_MANAGER
         self._reporter = Reporter()
@@ -199,10 +199,10 @@ class Enrolment:
         self._logs.changed()
 
     def _access_logs(self) -> Iterator[TaskLog]:
-        """What the front door has written of each service."""
+        """Yield the reverse proxy's access log of each service."""
         path = self._door.access_log.path
         for service_id, backends in self._door.logged.items():
-            # Stands for a task: this node's part of the service's access log.
+            # A pseudo task ID for this node's part of the service's access log.
             place = f"{service_id}@{self._config.node_id}"
             yield TaskLog(place, service_id, path, ended=False, parser=partial(AccessParser, backends))
 
@@ -250,15 +250,15 @@ class Enrolment:
         return self._runtime.volumes.directory_changed() or self._has_other_devices()
 
     def _has_other_devices(self) -> bool:
-        """Whether the machine has others than it was described with."""
+        """Whether the machine's devices differ from the current description."""
         return self._runtime.described_devices.changed() or (
             _network_devices() != list(self.description.current.network_devices)
         )
 
     async def _dispatch_messages(self) -> None:
-        """Take the managers' data about this node: labels, confirmed keys, floating addresses, registries."""
+        """Apply the managers' data about this node: labels, confirmed keys, floating addresses, registries."""
         async for message in self._session_messages.all():
-            # The same mapping: templates are filled in with what is there by then.
+            # Update the dictionary in place: templates hold a reference to it and read it later.
             self.labels.clear()
             self.labels.update(message.node.spec.annotations.labels)
             if message.node.id and self.is_manager != (message.node.role == NodeRole.NODE_ROLE_MANAGER):
@@ -276,7 +276,7 @@ class Enrolment:
                 self._listeners[_MANAGER_PORT] = host.strip("[]"), int(port)
 
     async def _in_force(self) -> None:
-        """Returns when neither the kernel nor the front door sends connections to what was withdrawn."""
+        """Wait until neither the kernel nor the reverse proxy sends connections to withdrawn tasks."""
         await asyncio.gather(self._network.withdrawn(), self._door.applied())
 
 
@@ -290,6 +290,6 @@ def _serving(tasks: Tasks) -> Iterator[str]:
 
 
 def _network_devices() -> list[str]:
-    # Netlink knows them, too, but lets one wait for 20 ms and more while containers get their interfaces.
+    # Netlink also lists them, but blocks for 20 ms or more while containers' interfaces are being created.
     lines = _DEVICES.read_text(errors="surrogateescape").splitlines()[2:]
     return reported([line.partition(":")[0].strip() for line in lines])

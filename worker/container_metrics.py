@@ -34,17 +34,17 @@ _SHARES = 1024
 
 
 class Running(NamedTuple):
-    """A container that runs."""
+    """A running container."""
 
     task: Task
     status: TaskStatus
     stats: TaskStats
-    # Bytes it has written to its own file system; None until they have been counted.
+    # Size of the writable layer in bytes; None until it has been measured.
     written: int | None = None
 
 
 class Observer:
-    """Reads all containers of this node, tasks' and standalone ones; in any thread."""
+    """Reads the state of all containers on this node, both tasks and standalone ones. Callable from any thread."""
 
     def __init__(self, find_containers: ContainerIndex, runtime: Runtime) -> None:
         self._find_containers = find_containers
@@ -52,7 +52,7 @@ class Observer:
         self._disk = DiskUse(runtime.upper_directory)
 
     def running(self) -> list[Running]:
-        """Those that run, with what they use."""
+        """Return the running containers with their resource usage."""
         there = [(task, self._find_containers.status(task.id)) for task in self._find_containers.all()]
         known = {task.id: (task, status) for task, status in there if status is not None and status.state == RUNNING}
         written = self._disk.poll(known)
@@ -60,7 +60,7 @@ class Observer:
         return [Running(*known[task_id], stats, written.get(task_id)) for task_id, stats in used.items()]
 
     def states(self) -> dict[str, int]:
-        """How many are in which state, in Docker's words."""
+        """Count the containers by Docker state."""
         found = {"running": 0, "paused": 0, "stopped": 0}
         for task in self._find_containers.all():
             status = self._find_containers.status(task.id)
@@ -74,7 +74,7 @@ class Observer:
 
 
 class _Series(NamedTuple):
-    """One of cAdvisor's; `values` gives pairs of a value and of further labels, written."""
+    """A cAdvisor metric. `values` returns pairs of a value and its extra labels, already formatted."""
 
     name: str
     kind: str
@@ -104,7 +104,7 @@ def _each(
 
 @lru_cache(maxsize=256)
 def _device(numbers: str) -> str:
-    """/dev/sda for 8:0, where the kernel has a name for it."""
+    """Return the device path for "MAJOR:MINOR" (/dev/sda for 8:0), or the numbers if the kernel has no name for it."""
     try:
         lines = Path(f"/sys/dev/block/{numbers}/uevent").read_text().splitlines()
     except OSError:
@@ -123,7 +123,7 @@ def _quota(one: Running) -> float | None:
 
 
 def _limited(value: Callable[[Running], float]) -> Callable[[Running], float | None]:
-    """Of containers with a CPU limit only."""
+    """Restrict a metric to containers with a CPU limit."""
     return lambda one: value(one) if _quota(one) else None
 
 
@@ -272,13 +272,13 @@ _SERIES = (
 
 
 class ContainerMetrics(Collector):
-    """One for each worker; `running` may be called in another thread than the worker's."""
+    """Collects container metrics, one instance per worker. `running` may be called from another thread."""
 
     def __init__(self, running: Callable[[], Iterable[Running]]) -> None:
         self._running = running
 
     def describe(self) -> Iterator[Metric]:
-        """All families, without reading anything."""
+        """Yield all metric families without samples."""
         return (WrittenFamily(series.name, series.text, series.kind, []) for series in _SERIES)
 
     def collect(self) -> Iterator[Metric]:
@@ -298,7 +298,7 @@ def _written(labels: Mapping[str, str]) -> str:
 
 
 def labels_of(task: Task) -> dict[str, str]:
-    """As cAdvisor writes them on a machine with Docker."""
+    """Return the labels that cAdvisor would export for this container on a Docker host."""
     labels = {
         "id": f"/docker/{ids.container_id(task.id)}",
         "name": task_name(task),

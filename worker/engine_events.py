@@ -7,11 +7,11 @@ class RecordEvent(Protocol):
     """Records one event."""
 
     def __call__(self, kind: str, action: str, actor: str, **attributes: str) -> None:
-        """`kind` is image or volume; `actor` is Docker's: an id or a name."""
+        """`kind` is "image" or "volume". `actor` is an ID or a name, as in Docker's events."""
 
 
 def ignore(kind: str, action: str, actor: str, **attributes: str) -> None:
-    """The default."""
+    """Discard the event (the default recorder)."""
 
 
 class EventSource:

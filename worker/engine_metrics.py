@@ -15,7 +15,7 @@ from flota.worker.metrics import START
 
 
 class EngineMetrics(Collector):
-    """One for each worker. `states` counts containers by Docker's words; both may be called in another thread."""
+    """Collects engine metrics. `states` counts containers by Docker state. Both callbacks may run in another thread."""
 
     def __init__(self, states: Callable[[], Mapping[str, int]], identity: Callable[[], Identity | None]) -> None:
         self._states = states
@@ -23,7 +23,7 @@ class EngineMetrics(Collector):
         self._actions = MetricAliases({"engine_daemon_container_actions_seconds": START}, action="start")
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing: names cannot clash here."""
+        """Return no metrics, which skips the registry's check for duplicate names."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
@@ -45,7 +45,7 @@ class EngineMetrics(Collector):
         identity = self._identity()
         yield self._engine(identity)
         if identity is not None and not identity.is_manager:
-            # Managers export it on their own page.
+            # Managers export these metrics on their own endpoint.
             yield GaugeMetricFamily("swarm_node_manager", "Whether this node is a manager.", value=0)
             node = GaugeMetricFamily(
                 "swarm_node_info", "The ids of the cluster and of this node; always 1.", labels=["swarm_id", "node_id"]

@@ -1,8 +1,8 @@
 """The floating addresses that this node holds, each on a lease from the managers.
 
-`Leases` is the rule: an address is held for LEASE after the request for it was sent, and not a moment longer unless the
-next one was granted. `AddressHolder` renews leases, and updates the kernel. It has a separate connection: the session
-notices a lost manager only after seconds, and a lease lasts only one. The managers' side is
+`Leases` implements the rule: an address is held for LEASE seconds from when its request was sent, and is dropped unless
+the lease is renewed. `AddressHolder` renews leases and updates the kernel. It uses a separate connection, because the
+session takes seconds to detect a lost manager and a lease lasts only one second. The managers' side is
 manager/controllers/floating_addresses/.
 """
 
@@ -33,8 +33,8 @@ from flota.v1.objects_pb2 import FloatingAddress
 _log = structlog.get_logger("addresses")
 _SUBJECT = "floating addresses"
 _REFUSAL_TTL = 40.0
-# Seconds between a failed request and the next, and the first timeout of a request: then another manager is tried, with
-# a longer timeout.
+# In seconds: the pause after a failed request, and the initial request timeout. After a timeout, another manager is
+# tried with a longer one.
 _RETRY, _TIMEOUT = 0.1, 0.4
 # Seconds between checks of this node's subnets.
 _POLL_INTERVAL = 10.0
@@ -43,46 +43,47 @@ _ANNOUNCEMENTS = 5
 
 
 class Leases:
-    """What this node may hold. Pure; times are seconds of one clock that never stands still."""
+    """This node's address leases. Pure. Times are in seconds, from a clock that also runs during suspend."""
 
     def __init__(self) -> None:
         self._until: dict[str, float] = {}
         self._grants: dict[str, FloatingAddress] = {}
-        # Addresses that a manager withdrew: it waits for the confirmation.
+        # Addresses that a manager has withdrawn. The manager waits for this node to confirm their release.
         self.withdrawn: list[FloatingAddress] = []
 
     def granted(self, held: Iterable[FloatingAddress], asked_at: float) -> None:
-        """A manager's answer to a request that was sent at `asked_at`."""
+        """Record a manager's response to a request that was sent at `asked_at`."""
         known, self._grants = self._grants, {one.address: one for one in held}
         self._until = dict.fromkeys(self._grants, asked_at + LEASE)
         self.withdrawn = [one for address, one in known.items() if self._grants.get(address) != one]
 
     def give_up(self) -> None:
-        """This node will hold none any longer."""
+        """Give up all leases."""
         self.withdrawn += self._grants.values()
         self._grants, self._until = {}, {}
 
     def held(self, now: float) -> list[str]:
-        """Addresses with prefix length."""
+        """Return the addresses with a valid lease, with prefix length."""
         return [address for address, until in self._until.items() if now < until]
 
     def ends_at(self) -> float | None:
-        """When the first lease runs out."""
+        """Return the earliest lease expiry, or None without leases."""
         return min(self._until.values(), default=None)
 
 
 class AddressHolder:
-    """`run` it; it is called with new connections and the managers' messages."""
+    """Renews leases and configures the addresses. Keep `run` running, and pass session messages to `on_message`."""
 
     def __init__(self, identity: Identity, changed: Callable[[], None]) -> None:
-        """`changed`: this node is in other subnets now."""
+        """`changed` is called when this node's subnets change."""
         self.subnets: list[str] = []
         self.ranges: list[str] = []
         self._identity = identity
         self._changed = changed
         self._leases = Leases()
         self._assigned: list[FloatingAddress] = []
-        # It sends requests even without an address: it may be assigned one while its session is with a lost manager.
+        # Whether this node is a failover candidate. It then sends requests even without an address, because it may be
+        # assigned one while its session is still with an unreachable manager.
         self._succeeds = False
         self._managers: list[str] = []
         self._channel: grpc.aio.Channel | None = None
@@ -92,14 +93,14 @@ class AddressHolder:
         self._announcements: dict[str, int] = {}
 
     def on_message(self, message: SessionMessage) -> None:
-        """Take the addresses that the managers assign to this node, and the managers' own addresses."""
+        """Store the floating addresses assigned to this node, and the managers' addresses."""
         self._assigned = list(message.floating_addresses)
         self._succeeds = message.succeeds_to_floating_addresses
         self._managers = [manager.address for manager in message.managers]
         self._news.set()
 
     async def poll(self) -> bool:
-        """See which subnets this node is in, and has routes to; whether they are others than before."""
+        """Read this node's subnets and routed ranges, and return whether they have changed."""
         before = self.subnets, self.ranges
         with suppress(OSError, KernelRefused):
             self.subnets = await asyncio.to_thread(kernel.subnets)
@@ -107,7 +108,7 @@ class AddressHolder:
         return (self.subnets, self.ranges) != before
 
     async def run(self) -> None:
-        """Runs until cancelled; then this node holds none."""
+        """Run until cancelled, then release all addresses."""
         try:
             await self._follow()
             async with TaskGroup() as group:
@@ -141,7 +142,7 @@ class AddressHolder:
             pause = PERIOD if await self._renew() else _RETRY
             await self._follow()
             if self._released():
-                # The managers wait for the confirmation.
+                # Confirm the release immediately, because the managers are waiting for it.
                 continue
             now, ends = _now(), self._leases.ends_at()
             if ends is not None and now < ends:
@@ -151,11 +152,11 @@ class AddressHolder:
                     await self._news.wait()
 
     def _released(self) -> list[FloatingAddress]:
-        """What was withdrawn, and has left the kernel."""
+        """Return the withdrawn addresses that have been removed from the kernel."""
         return [one for one in self._leases.withdrawn if one.address not in self._places]
 
     async def _renew(self) -> bool:
-        """Ask for more time, but not beyond the end of a lease. Whether a manager answered."""
+        """Renew the leases, waiting no longer than until the first expires. Returns whether a manager responded."""
         if self._channel is None:
             if not self._managers:
                 return False

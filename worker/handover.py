@@ -1,10 +1,10 @@
 """Before a machine shuts down, its node drains itself and stops the remaining containers, so that none is killed later.
 
-    told to managers ──► they treat the node as drained ──► no program runs: done
-                              └─ the timeout expires, or no manager answers ──► stopped here, each with its grace period
+    notify managers ──► they treat the node as drained ──► no task runs: done
+                         └─ timeout, or no manager reachable ──► stop tasks locally, each with its grace period
 
-A file in RUN, which a boot empties, records that it is in progress: a worker that restarts meanwhile keeps reporting
-it, and after a boot the machine accepts tasks again without intervention.
+A marker file in RUN records the shutdown, so a worker that restarts meanwhile keeps reporting it. A boot empties RUN,
+so the machine then accepts tasks again without intervention.
 """
 
 import asyncio
@@ -17,28 +17,28 @@ import structlog
 from flota.worker.tasks.tasks import Tasks
 
 _log = structlog.get_logger("worker")
-# Default seconds for other nodes to take over; and the same without a manager, which may only have lost its leader.
+# Seconds to wait for other nodes to take over: by default, and while no manager is reachable (perhaps an election).
 TIMEOUT = 60.0
 _ALONE = 5.0
 _POLL_INTERVAL = 0.1
 
 
 class Outcome(NamedTuple):
-    """How many programs ran, and how many of the tasks' had to be stopped here."""
+    """The number of containers that were running, and the number of tasks that had to be stopped locally."""
 
     containers: int
     stopped_here: int
 
 
 class Containers(Protocol):
-    """Those without a service (worker/standalone)."""
+    """The standalone containers (worker/standalone)."""
 
     def shut_down(self) -> list[Coroutine[Any, Any, bool]]: ...
     def cancel_shutdown(self) -> None: ...
 
 
 class Handover:
-    """`tell` reports `announced` to the managers; `connected` says whether there is a session."""
+    """Drains the node before a shutdown. `tell` sends `announced` to the managers; `connected` checks for a session."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Handover:
         return self._file.exists()
 
     async def begin(self, timeout_seconds: float = TIMEOUT) -> Outcome:
-        """Returns when no program runs any more. Raises OSError."""
+        """Announce the shutdown, and wait until all containers have stopped. Raises OSError."""
         self._file.touch()
         self._tell()
         running, resting = self._tasks.running, self._containers.shut_down()
@@ -69,7 +69,7 @@ class Handover:
         return Outcome(running + stopped, left)
 
     def cancel(self) -> None:
-        """The machine stays up: managers may send tasks again, and containers start as their policy says."""
+        """Cancel the shutdown: managers may assign tasks again, and containers restart according to their policy."""
         if not self.announced:
             return
         self._file.unlink(missing_ok=True)

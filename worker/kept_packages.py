@@ -1,9 +1,9 @@
-"""The packages of flota that this node keeps: to install, to go back to, and to give to other machines.
+"""The flota packages that this node keeps for installation, for rollback, and for other machines.
 
     STATE/upgrade/packages/flota_VERSION_ARCHITECTURE.deb
 
-`flota node add` leaves its file here, too. A node that was installed by apt makes its release's package from the
-installed files when it is first asked for it.
+`flota node add` also leaves its package here. A node that was installed by apt rebuilds its release's package from the
+installed files on the first request.
 """
 
 import asyncio
@@ -18,28 +18,28 @@ from flota.base.package_files import CHUNK_SIZE, MAX_SIZE, BadPackage, describe,
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.upgrades_pb2 import Package, PackagePart
 
-# Beside the package of the running release.
+# The number of packages kept in addition to that of the running release.
 _MAX_OTHERS = 2
-# Room for the installation, in sizes of the file: it is unpacked beside the running release.
+# The free space that an installation needs, as a multiple of the package size. It unpacks next to the running release.
 _ROOM_FACTOR = 8
 
 
 class KeptPackages:
-    """One per worker."""
+    """The store of kept packages, one per worker."""
 
     def __init__(self, directory: Path, running: str) -> None:
         self._directory = directory
         self._running = running
         self._packing = asyncio.Lock()
-        # By name, size and time of change: hashing a file takes a moment.
+        # Cached by name, size and mtime, because hashing a file is slow.
         self._described: dict[tuple[str, int, int], Package] = {}
 
     def path(self, package: Package) -> Path:
-        """Where the package is, if it is kept."""
+        """Return the path at which the package is kept."""
         return self._directory / file_name(package)
 
     async def all(self) -> list[Package]:
-        """The kept packages, the one that arrived last first; damaged files are left out."""
+        """Return the kept packages, newest first. Corrupt files are skipped."""
         return await asyncio.to_thread(self._read_all)
 
     def _read_all(self) -> list[Package]:
@@ -59,7 +59,7 @@ class KeptPackages:
         return next((package for package in await self.all() if package.version == version), None)
 
     async def get(self, version: str, architecture: str) -> Package:
-        """The same, made if it is the running release's. Raises NotFound, FailedPrecondition."""
+        """Like `find`, but builds the running release's package if needed. Raises NotFound, FailedPrecondition."""
         async with self._packing:
             if version == self._running and await self.find(version) is None:
                 target = self.path(Package(version=version, architecture=architecture))
@@ -80,7 +80,7 @@ class KeptPackages:
                 yield PackagePart(data=data)
 
     async def receive(self, announced: Package, parts: AsyncIterator[PackagePart]) -> None:
-        """Keep a package if it arrives as announced. Raises InvalidArgument, FailedPrecondition; nothing stays then."""
+        """Store a package that matches `announced`. Raises InvalidArgument or FailedPrecondition, and keeps nothing."""
         if not 0 < announced.size <= MAX_SIZE:
             raise InvalidArgument.of("package size", announced.size, f"1 to {MAX_SIZE} bytes are allowed")
         try:
@@ -102,7 +102,7 @@ class KeptPackages:
             raise FailedPrecondition(f"cannot write the package to {self._directory}: {error.strerror}") from None
 
     def remove_drafts(self) -> None:
-        """Remove what a killed worker left half written."""
+        """Remove the partial files that a killed worker left behind."""
         for scratch in self._directory.glob(".*"):
             shutil.rmtree(scratch, ignore_errors=True)
 

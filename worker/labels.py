@@ -4,5 +4,5 @@ from collections.abc import Mapping
 
 
 def has_labels(labels: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
-    """Whether all that are wanted are there; an empty value accepts any."""
+    """Whether `labels` contains all `wanted` labels. An empty wanted value matches any value."""
     return all(key in labels and value in ("", labels[key]) for key, value in wanted.items())

@@ -1,6 +1,6 @@
-"""Reports the load of measured services to the leader: their tasks' CPU use, and requests through the front door.
+"""Reports the load of measured services to the leader: their tasks' CPU use, and requests through the reverse proxy.
 
-A node without such tasks or routes does nothing. A report that fails is not repeated: the next one says more.
+A node without such tasks or routes sends nothing. A failed report is not retried, because the next one supersedes it.
 """
 
 import asyncio
@@ -18,12 +18,12 @@ from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.tasks_pb2 import TaskStats
 
 _log = structlog.get_logger("load")
-# Seconds between reports unless the leader asks for more, and the time limit of one.
+# In seconds: the minimum interval between reports (the leader may ask for a longer one), and a report's timeout.
 _INTERVAL, _LIMIT = 2.0, 5.0
 
 
 class LoadReporter:
-    """Takes assignments; `run` it with each session's channel."""
+    """Sends load reports. Pass it the assignments, and call `run` with each session's channel."""
 
     def __init__(self, traffic: Traffic, usage: Callable[[Sequence[str]], Mapping[str, TaskStats]]) -> None:
         """`usage` reads the statistics of running containers, and blocks."""
@@ -66,7 +66,7 @@ class LoadReporter:
             for task_id in times.keys() & before.keys():
                 report.cpus[task_id] = max(0, times[task_id] - before[task_id]) / 1e9 / report.seconds
             before, since = times, now
-            # The first report without requests tells the leader that they have ceased.
+            # One empty report is sent to notify the leader that the requests have stopped.
             is_news, had_requests = bool(report.requests or report.cpus or had_requests), bool(report.requests)
             if not is_news:
                 continue
@@ -76,6 +76,6 @@ class LoadReporter:
                 _log.debug("cannot report load to the managers", reason=error.details())
 
     async def _cpu_times(self) -> dict[str, int]:
-        """Nanoseconds, by task."""
+        """Return each measured task's total CPU time in nanoseconds."""
         stats = await asyncio.to_thread(self._usage, sorted(self._tasks)) if self._tasks else {}
         return {task_id: one.cpu.total for task_id, one in stats.items()}

@@ -1,7 +1,8 @@
-"""What a worker does without being told by managers: it keeps connections away from tasks that are dead.
+"""Failure detection that works without managers: the worker keeps connections away from dead tasks.
 
-Its own tasks it has seen end or turn unhealthy; those of other nodes it probes (overlay/liveness). For a task that
-crashed it finds out whether a manager will replace it, or whether its controller has to (tasks/restarting.py).
+The worker sees its own tasks exit or become unhealthy, and probes the tasks of other nodes (overlay/liveness). For a
+crashed task, it determines whether a manager will replace the task or its controller must restart it
+(tasks/restarting.py).
 """
 
 import asyncio
@@ -21,16 +22,16 @@ from flota.worker.saved_networks import SavedNetworks
 from flota.worker.tasks.state_machine import is_over
 
 _log = structlog.get_logger("worker")
-# Seconds between checks of a session that does not answer.
+# Seconds between checks of an unresponsive session.
 _POLL_INTERVAL = 0.25
-# Seconds that a new worker waits for the managers before it uses the networks that the last one saved.
+# Seconds that a new worker waits for the managers before it uses the networks that the previous worker saved.
 _FIRST_WAIT = 2.0
 
 
 class Autonomy:
-    """Once per membership: give it the assignments and the statuses of this node's tasks, and `run` it.
+    """Local failure detection, one instance per membership. Pass it assignments and task statuses, and call `run`.
 
-    `network` and `door` get the assignments from it.
+    It forwards the assignments to the network and the reverse proxy.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Autonomy:
         self._avoided: set[str] = set()
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
-        """The managers' assignments."""
+        """Apply the managers' assignments."""
         self._has_assignments = True
         self._saved.discard()
         self._readiness.apply(changes, complete)
@@ -63,34 +64,34 @@ class Autonomy:
         try:
             self._network.apply(changes, complete)
         finally:
-            # Saved networks have no certificates: until the managers answer, the front door keeps its configuration.
+            # Saved networks have no certificates, so the reverse proxy keeps its configuration until managers respond.
             if self._has_assignments:
                 self._door(changes, complete)
 
     def avoids(self, place: Place) -> bool:
-        """Whether connections avoid a task because it does not answer."""
+        """Whether connections avoid a task because it fails probes."""
         return self._readiness.is_avoided(place)
 
     def save(self) -> None:
-        """Save the networks for the next worker, unless that is done."""
+        """Save the networks for the next worker, unless they are already saved."""
         if self._has_assignments and not self._saved.exists:
             self._saved.save(self._readiness.uncorrected(self._network.view().model.assignments()))
 
     def observed(self, task_id: str, status: TaskStatus) -> None:
-        """The status of a task of this node."""
+        """Record the status of a local task."""
         unready = status.container.unhealthy and not is_over(status.state)
         self._readiness.set_down(task_id, unready or is_over(status.state))
         (self._network.probes.unready.add if unready else self._network.probes.unready.discard)(task_id)
 
     def forget(self, task_id: str) -> None:
-        """A task of this node is removed."""
+        """Forget a local task that has been removed."""
         self._readiness.set_down(task_id, False)
 
     async def managers_take_over(self, task_id: str, status: TaskStatus, timeout_seconds: float) -> bool:
-        """Whether a manager answers within `timeout_seconds` after a task has crashed, and so takes care of it.
+        """Whether a manager is reachable within `timeout_seconds` after a task has crashed, and will thus replace it.
 
-        Asks by repeating the `status` from before the crash. Had the end itself been sent without an answer, the
-        managers might be starting a successor elsewhere while this node restarts the task.
+        The check resends the `status` from before the crash. If the crash itself were reported and the response lost,
+        the managers might start a replacement task while this node restarts the original.
         """
         self._readiness.set_down(task_id, True)
         self._reporter.put(task_id, status)
@@ -104,7 +105,7 @@ class Autonomy:
             await cancel(answer)
 
     async def run(self) -> None:
-        """Probe, until cancelled."""
+        """Probe tasks until cancelled."""
         await asyncio.sleep(_FIRST_WAIT)
         if not self._has_assignments and (saved := self._saved.load()):
             _log.warning("no manager answers: using the networks as the last worker knew them")
@@ -123,7 +124,7 @@ class Autonomy:
         await self._network.data_path.run(self._readiness.ready, self._has_session)
 
     async def _probe(self) -> None:
-        # This node's tasks are probed too: if they do not answer either, the silence of others means nothing.
+        # Local tasks are probed too: if they also fail, the failures of remote tasks prove nothing.
         peers = {
             network_id: tasks
             for network_id, tasks in self._readiness.ready.items()

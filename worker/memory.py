@@ -1,7 +1,8 @@
 """Keeps one container's memory use from harming the node and the other containers.
 
-Once a second it limits all containers to the node's memory without the system's reserve, protects their reservations,
-and ranks them for the kernel's OOM killer by what they use now (runtime/oom_order.py). It never kills anything itself.
+Once a second it limits all containers together to the node's memory minus the system reserve, protects their
+reservations, and ranks them for the kernel's OOM killer by current usage (runtime/oom_order.py). It never kills
+anything itself.
 """
 
 import asyncio
@@ -20,22 +21,22 @@ from flota.worker.runtime.memory_groups import MemoryGroups
 
 _log = structlog.get_logger("memory")
 _INTERVAL = 1.0
-# The part of all containers' memory by which one must exceed its reservation to be named as a cause.
+# A container is named as the cause only if it exceeds its reservation by this fraction of the containers' total limit.
 _NOTABLE_SHARE = 0.05
 
 
 class MemoryGuard:
-    """One for a worker."""
+    """Maintains the containers' memory limits and OOM scores, one instance per worker."""
 
     def __init__(
         self, groups: MemoryGroups, running: Callable[[], Sequence[Task]], is_manager: Callable[[], bool]
     ) -> None:
-        """`running` gives the tasks and standalone containers that have processes."""
+        """`running` returns the tasks and standalone containers that have processes."""
         self._groups = groups
         self._running = running
         self._is_manager = is_manager
         self._is_limited = True
-        # The score that all processes of a container were found to have.
+        # Container ID → the OOM score that all its processes were last found to have.
         self._scores: dict[str, int] = {}
 
     async def run(self) -> None:
@@ -45,7 +46,7 @@ class MemoryGuard:
             await asyncio.sleep(_INTERVAL)
 
     def adjust(self, tasks: Sequence[Task], *, is_manager: bool) -> None:
-        """One round. Blocks; raises OSError."""
+        """Update the OOM scores, the total limit and the protection once. Blocks. Raises OSError."""
         self._rank(tasks)
         total = total_memory()
         limit = total - system_reserve(total, is_manager=is_manager)
@@ -55,7 +56,7 @@ class MemoryGuard:
         self._groups.protect_all(min(limit, sum(map(_reserved, tasks))))
 
     def largest_user(self) -> str:
-        """For users: the container that is furthest above its reservation; empty if none is far above."""
+        """Describe the container that is furthest above its reservation, for users; empty if none is far above."""
         uses = [(self._groups.used(task.id), task) for task in self._running()]
         used, task = max(uses, key=lambda one: one[0] - _reserved(one[1]), default=(0, Task()))
         name = task_name(task).removesuffix(f".{task.id}")
@@ -74,8 +75,8 @@ class MemoryGuard:
             outgrown = bool(reserved) and self._groups.exceeds(task.id, reserved)
             is_only_writer = any(writers[name] == 1 for name in volumes[task.id])
             score = oom_order.score(task.spec, exceeds=outgrown or not reserved, is_only_writer=is_only_writer)
-            # A process that forks meanwhile passes the old score on, so repeat until none is left with it. And runc
-            # gives each command that it runs in a container the score that the container started with.
+            # A process that forks meanwhile passes on the old score, so repeat until no process has it. Also, runc
+            # gives each exec the score that the container started with.
             is_settled = known.get(task.id) == score and not outgrown
             if is_settled or not self._groups.set_oom_score(task.id, score):
                 self._scores[task.id] = score
@@ -86,7 +87,7 @@ def _reserved(task: Task) -> int:
 
 
 def _volumes_of(task: Task) -> set[tuple[str, str, int]]:
-    """The volumes that it writes to. A template in a name stands for one volume of each service, or of each slot."""
+    """Return the volumes that the task writes to. A templated name means one volume per service or per slot."""
     if not task.spec.container.mounts:
         return set()
     return {

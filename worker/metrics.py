@@ -34,7 +34,7 @@ HEALTH_CHECKS_FAILED = Counter("engine_daemon_health_checks_failed", "Health che
 
 
 class TaskStates(Collector):
-    """Tasks on this node by state, counted when asked."""
+    """Counts this node's tasks by state at each scrape."""
 
     def __init__(self, by_state: Callable[[], Mapping[str, int]]) -> None:
         self._by_state = by_state
@@ -48,7 +48,7 @@ class TaskStates(Collector):
 
 
 def register(*collectors: Collector) -> Callable[[], None]:
-    """Expose these too; returns a function that ends it."""
+    """Register the collectors, and return a function that unregisters them."""
     for collector in collectors:
         REGISTRY.register(collector)
 

@@ -1,6 +1,6 @@
-"""Whiteouts (character devices 0/0) and opaque directories, with which a layer of overlayfs hides what is below it.
+"""Whiteouts (character devices 0/0) and opaque directories, with which an overlayfs layer hides lower files.
 
-See the kernel's filesystems/overlayfs.rst. `find_below` follows them without a mount.
+See the kernel's filesystems/overlayfs.rst. `find_below` interprets them without a mount.
 """
 
 import os
@@ -11,8 +11,9 @@ OPAQUE = "trusted.overlay.opaque"
 
 
 def find_below(layers: Sequence[int], path: str, opaque: Collection[str]) -> tuple[int, str] | None:
-    """Find `path` in unpacked layers (descriptors, the highest first): a directory, opened for the caller to close, and
-    a name in it. `opaque` directories of the layer above them hide everything below.
+    """Find `path` in unpacked layers (descriptors, topmost first). Returns its parent's descriptor and its name.
+
+    The caller must close the descriptor. `opaque` lists the directories of the layer above, which hide lower files.
     """
     *folders, base = path.split("/")
     if any("/".join(folders[:count]) in opaque for count in range(len(folders) + 1)) or path in opaque:
@@ -42,7 +43,7 @@ def find_below(layers: Sequence[int], path: str, opaque: Collection[str]) -> tup
 
 
 def is_opaque(directory: int) -> bool:
-    """Of an open directory."""
+    """Whether the open directory is marked as opaque."""
     try:
         return os.getxattr(directory, OPAQUE) == b"y"
     except OSError:
@@ -50,5 +51,5 @@ def is_opaque(directory: int) -> bool:
 
 
 def is_whiteout(status: os.stat_result) -> bool:
-    """Whether it stands for nothing."""
+    """Whether the file is a whiteout, which marks a deleted file."""
     return stat.S_ISCHR(status.st_mode) and status.st_rdev == 0

@@ -4,6 +4,6 @@ from pathlib import Path
 
 
 def directory(path: Path) -> None:
-    """Make it, if it is not there. Raises OSError."""
+    """Create the directory if necessary, and set its mode to 0700. Raises OSError."""
     path.mkdir(parents=True, exist_ok=True, mode=0o700)
     path.chmod(0o700)

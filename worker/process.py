@@ -1,11 +1,10 @@
 """Assembles the worker process: images, runtime, overlay, containers and tasks, and the local socket.
 
-    start    all of that, once; what earlier workers left is taken up
-    become   a member of a cluster (cluster_components.py), or a machine without one: then the cluster's tasks end, and
-    so do
-             containers on its networks; all others run on
+    start    starts these components once, and adopts the containers of earlier workers
+    become   joins a cluster (cluster_components.py) or leaves it
 
-Stopping happens in reverse order and touches no container.
+Leaving stops the cluster's tasks and the containers on its networks, while all other containers keep running. The
+worker stops its components in reverse order, and leaves all containers running.
 """
 
 import asyncio
@@ -156,16 +155,16 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, LogCalls, AgentServicer):
         return ListLocalTasksResponse(tasks=self._worker.tasks(), containers=self._worker.containers())
 
     async def WatchSession(self, request: WatchSessionRequest, context: Any) -> AsyncIterator[SessionMessage]:
-        """The managers' messages, the last one first. Runs until the caller cancels; silent while in no cluster."""
+        """Stream the latest session message and each new one until cancelled. Sends nothing outside a cluster."""
         async for message in self._worker.session_messages.all():
             yield message
 
     async def RemoveAllTasks(self, request: RemoveAllTasksRequest, context: Any) -> RemoveAllTasksResponse:
-        """Answers when nothing is left of any task, except those that hang. Raises FailedPrecondition."""
+        """Return when all tasks are removed, except hung ones. Raises FailedPrecondition."""
         return RemoveAllTasksResponse(tasks=await self._worker.remove_all(request.kill, request.force))
 
     async def HandOver(self, request: HandOverRequest, context: Any) -> HandOverResponse:
-        """Answers when no program runs on this machine, or at once when that is taken back."""
+        """Drain the node and return when no container runs. With `cancel`, undo the drain and return at once."""
         if request.cancel:
             self._worker.handover.cancel()
             return HandOverResponse()
@@ -175,10 +174,10 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, LogCalls, AgentServicer):
 
 
 class Worker:
-    """One worker: `start` it, have it `become` something else when the daemon says so, and close the stack."""
+    """The worker process. Call `start`, call `become` for each new configuration, and close the stack to stop."""
 
     def __init__(self, config: WorkerConfig) -> None:
-        """Raises ValueError for a configuration that makes no sense, OSError."""
+        """Raises ValueError for an invalid configuration, and OSError."""
         self.config = config
         state, run = Path(config.state_directory), Path(config.run_directory)
         rules = Rules(config.image_max_age_seconds, config.image_disk_high, config.image_disk_low)
@@ -192,7 +191,7 @@ class Worker:
             users=config.users if config.HasField("users") else None,
         )
         self._description = describe(config, None)
-        # The same for all tasks, whatever the node belongs to.
+        # All tasks share this object, which is updated when the node joins or leaves a cluster.
         self._node = NodeFacts(config.node_id, self._description.hostname, self._description.platform)
         self._network = Network(
             run, config.data_path_address or NO_ENDPOINT, config.data_path_port or VXLAN_PORT, config.node_id
@@ -225,16 +224,16 @@ class Worker:
         self._index = ContainerIndex(self._tasks, self._containers)
         self.disk_survey = Survey(state, self._runtime, self._index.all, self.log_archive)
         self.handover = Handover(run, self._tasks, self._containers, self._is_connected, self._refresh_description)
-        # While the machine is a member of a cluster.
+        # Set while the machine is a member of a cluster.
         self._enrolment: Enrolment | None = None
         self._runtime.volumes.service_users = self._volume_users
         self._copies = Copies(self._runtime.volumes, self._tasks.only_reads)
         self._snapshots = Snapshots(self._runtime, self._tasks.only_reads)
 
     async def start(self, stack: AsyncExitStack) -> None:
-        """Start with this configuration; `stack` ends it.
+        """Start all components, and register their cleanup on `stack`.
 
-        Raises RuntimeUnavailable, OverlayError, OSError, ValueError (damaged images).
+        Raises RuntimeUnavailable, OverlayError, OSError, ValueError (corrupt image index).
         """
         await self._images.start()
         stack.push_async_callback(self._images.stop)
@@ -260,7 +259,9 @@ class Worker:
         )
 
     async def become(self, config: WorkerConfig) -> None:
-        """The machine has joined a cluster, or left one. Raises OverlayError, OSError, ValueError."""
+        """Apply a new configuration after the machine joined or left a cluster. Raises OverlayError, OSError,
+        ValueError.
+        """
         await self._end_enrolment()
         self.config = config
         self._node.id = config.node_id
@@ -271,7 +272,7 @@ class Worker:
         await self._settle()
 
     async def _settle(self) -> None:
-        """Start the membership of the configured cluster, or remove everything that belongs to one."""
+        """Start the membership in the configured cluster, or remove all cluster state if there is none."""
         if not self.config.identity_directory:
             await self._forget_cluster()
             return
@@ -295,7 +296,7 @@ class Worker:
         await enrolment.start()
 
     async def _announce_restart(self) -> None:
-        """The worker stops: tell the managers that its tasks run on, unless the machine shuts down."""
+        """Notify the managers that the worker is stopping but its tasks keep running, unless the machine shuts down."""
         if self._enrolment is not None and self._tasks.running and not self.handover.announced:
             await self._enrolment.session.announce_restart()
 
@@ -305,7 +306,7 @@ class Worker:
             await enrolment.stop()
 
     async def _forget_cluster(self) -> None:
-        """The machine is in no cluster (any longer): take away what is here of one."""
+        """Remove all tasks, networks and state of a cluster, because the machine is not a member."""
         self.session_messages.forget()
         self._images.ask_for_needs(no_needs)
         self._node.labels = {}
@@ -344,7 +345,7 @@ class Worker:
             _log.info("adopted running containers", containers=len(found), tasks=len(remembered))
 
     async def _serve(self, stack: AsyncExitStack) -> None:
-        """Serve this machine's daemon, and managers once there are any."""
+        """Start the services for this machine's daemon and for the managers."""
         state = Path(self.config.state_directory)
         server = local_server(Path(self.config.socket))
         builder = Builder(state / "builds", self._images, self._runtime, self._bridges)
@@ -410,7 +411,7 @@ class Worker:
         stack.push_async_callback(container_calls.stop)
         stack.push_async_callback(server.stop, _GRACE)
 
-    # What its parts ask and tell.
+    # Callbacks for the components.
 
     def _running(self) -> list[Task]:
         return [task for task in self._index.all() if self._runtime.runs(task.id)]
@@ -432,7 +433,7 @@ class Worker:
         self._index.changed()
 
     async def _managers_take_over(self, task_id: str, status: TaskStatus, timeout_seconds: float) -> bool:
-        # Without an enrolment the worker is still starting: it knows neither networks nor secrets for a restart.
+        # Without an enrolment the worker is still starting, and lacks the networks and secrets for a restart.
         return self._enrolment is None or await self._enrolment.autonomy.managers_take_over(
             task_id, status, timeout_seconds
         )
@@ -478,17 +479,17 @@ class Worker:
         await self.log_archive.add(task, status, self._runtime.log_file(task.id))
 
     def logs(self) -> Iterator[TaskLog]:
-        """Where this node's tasks have their logs."""
+        """Yield the log of each task on this node."""
         for task in self._tasks.all():
             status = self._tasks.status(task.id)
             ended = status is not None and is_over(status.state)
             path, archive_path = self._runtime.log_file(task.id), self.log_archive.path_of(task.id)
             yield TaskLog(task.id, task.service_id, path, ended, origin=Origin.of(task), archive_path=archive_path)
 
-    # What the Agent service answers.
+    # Implementation of the Agent service's calls.
 
     def status(self) -> AgentStatusResponse:
-        """How this worker is."""
+        """Return the worker's status."""
         enrolment = self._enrolment
         session = enrolment.session if enrolment is not None else None
         return AgentStatusResponse(
@@ -503,7 +504,7 @@ class Worker:
         )
 
     def tasks(self) -> list[Task]:
-        """This machine's tasks as they run, without templates, with what is observed of them and no credentials."""
+        """Return this machine's tasks with templates expanded, their observed status, and no registry credentials."""
         shown = []
         for task in self._tasks.all():
             copy = as_it_runs(task, self._node)
@@ -514,7 +515,7 @@ class Worker:
         return shown
 
     def containers(self) -> dict[str, LocalContainer]:
-        """What is known here of the containers of `tasks`, by the task's id."""
+        """Return local details of the tasks' containers, by task ID."""
         return {
             task.id: LocalContainer(
                 image_id=self._tasks.image_id(task.id),
@@ -526,12 +527,12 @@ class Worker:
         }
 
     async def remove_all(self, kill: bool, force: bool = False) -> int:
-        """Leave the cluster and end all tasks."""
+        """Leave the cluster and remove all tasks."""
         if self._enrolment is not None:
             session = self._enrolment.session
-            # Successors start as soon as the session ends, and may mount the same share.
+            # Replacement tasks start as soon as the session ends, and may mount the same network share.
             if not kill and (stuck := await self._tasks.end_writers()) and not force:
-                # A new session brings the assignments that were skipped meanwhile.
+                # Reconnect, because a new session resends the assignments that were skipped meanwhile.
                 await self._end_enrolment()
                 await self._settle()
                 raise FailedPrecondition(

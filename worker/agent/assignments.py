@@ -12,14 +12,14 @@ class Gap(Exception):
 
 @dataclass(frozen=True)
 class Assigned:
-    """Changes to take over. `complete`: whatever is not among them is not wanted any longer."""
+    """Assignment changes to apply. If `complete` is set, they replace all earlier assignments."""
 
     changes: Sequence[AssignmentChange]
     complete: bool
 
 
 class Assembly:
-    """One stream, from its first message on."""
+    """Assembles the messages of one assignment stream."""
 
     def __init__(self) -> None:
         self._at: int | None = None

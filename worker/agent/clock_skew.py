@@ -3,14 +3,14 @@
 from flota.base import conditions
 from flota.base.conditions import Code
 
-# Seconds of difference that do no harm to certificates, schedules or the order of log lines.
+# The largest clock skew, in seconds, that is harmless to certificates, schedules and the order of log lines.
 MAX_SKEW = 2.0
 
 
 def skew(sent_at: float, leader_time: float, received_at: float) -> float:
-    """How many seconds this node's clock is ahead of the leader's, at least; negative if it is behind.
+    """Return a lower bound on the seconds by which this node's clock is ahead of the leader's; negative if behind.
 
-    The leader read its clock between `sent_at` and `received_at`, so a slow answer never looks like a difference.
+    The leader read its clock between `sent_at` and `received_at`, so a slow response is never mistaken for skew.
     """
     return min(max(leader_time, sent_at), received_at) - leader_time
 

@@ -33,9 +33,9 @@ class Description:
         gauge: Gauge | None = None,
         outdated: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`gauge` measures how full the machine is, and is part of what `make` describes. Raises what `make` does.
+        """`make` builds the description, which includes the resource pressures of `gauge`. Propagates `make`'s errors.
 
-        `outdated` is asked with each heartbeat whether something else has changed.
+        `outdated` is called at each heartbeat and returns whether anything else has changed.
         """
         self._outdated = outdated
         self._make = make
@@ -46,7 +46,7 @@ class Description:
         self.images = HeldImages()
 
     def usage(self) -> NodeUsage:
-        """How full the machine is now; what it is short of is news of the machine."""
+        """Measure resource usage, and refresh the description if the resource pressures have changed."""
         if self._gauge is None:
             return NodeUsage()
         usage = self._gauge.poll()
@@ -55,26 +55,28 @@ class Description:
         return usage
 
     def fresh(self) -> NodeDescription:
-        """For a new session: the machine's links and routes may have changed since the last heartbeat."""
+        """Return an up-to-date description for a new session: links and routes may have changed since the last
+        heartbeat.
+        """
         if self._outdated():
             self.refresh()
         return self.current
 
     def refresh(self) -> None:
-        """Describe the machine again, and wake those who wait for changes."""
+        """Rebuild the description, and wake the callers of `changed` if it differs."""
         now = self._make()
         if now != self.current:
             self.current = now
             self._changes.notify()
 
     def hold(self, images: HeldImages) -> None:
-        """What other nodes can get from this one."""
+        """Set the images that other nodes can pull from this node."""
         if images != self.images:
             self.images = images
             self._changes.notify()
 
     def refresh_soon(self) -> None:
-        """The same in a moment, once for all that happens until then."""
+        """Schedule a debounced `refresh`."""
         if self._refresh_timer is None:
             self._refresh_timer = asyncio.get_running_loop().call_later(_MOMENT, self._refresh_now)
 
@@ -83,7 +85,7 @@ class Description:
         self.refresh()
 
     async def changed(self, known: NodeDescription, images: HeldImages | None = None) -> None:
-        """Until there is another one than `known`, or other `images`."""
+        """Wait until the description differs from `known`, or the images differ from `images`."""
         await self._changes.wait_for(lambda: self.current != known or images not in (None, self.images))
 
 
@@ -107,9 +109,9 @@ def describe(
     closed_published_ports: Mapping[str, int] | None = None,
     removed_volumes: Iterable[RemovedVolume] = (),
 ) -> NodeDescription:
-    """The machine as it is now. Raises ValueError for a generic resource that cannot be read.
+    """Build the node's current description. Raises ValueError for an invalid generic resource.
 
-    `devices` are resources that were found; what a person says of a kind counts instead.
+    `devices` are auto-detected resources. A configured resource overrides detected ones of the same kind.
     """
     generic = generic_resources(config.generic_resources)
     said = {one.kind for one in generic}
@@ -158,7 +160,7 @@ def total_memory() -> int:
 
 @cache
 def hardware_id(uuid_file: Path) -> str:
-    """A digest, as only root may read the UUID; empty on a machine without one."""
+    """Return a digest of the machine's UUID, or "" if it has none. The UUID is hashed because only root may read it."""
     try:
         return hashlib.sha256(uuid_file.read_bytes()).hexdigest()[:16]
     except OSError:
@@ -166,7 +168,7 @@ def hardware_id(uuid_file: Path) -> str:
 
 
 def generic_resources(words: Iterable[str]) -> list[GenericResource]:
-    """ "gpu=2" is a count, "gpu=UUID1" a thing with a name. Raises ValueError."""
+    """Parse generic resources: "gpu=2" is a count, "gpu=UUID1" a named resource. Raises ValueError."""
     result: dict[tuple[str, str], GenericResource] = {}
     for word in words:
         kind, _, value = (part.strip() for part in word.partition("="))

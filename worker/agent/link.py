@@ -1,9 +1,9 @@
-"""One connection to a manager with the node's current certificate, and all that uses it: a session and companions.
+"""One connection to a manager with the node's current certificate. It carries a session and its companions.
 
-A connection presents the same certificate for as long as it lasts, and managers refuse an old one after the root was
-rotated: then the session continues over another link. A session can also fail on a working connection, when a busy
-manager answers too late. In both cases the link without a session is retired: its companions start nothing new, and
-what they have started (a user's `exec`) continues until it ends, or the connection breaks.
+A connection presents the same certificate for its whole lifetime, and managers reject an old certificate after a root
+rotation. The session then moves to a new link. A session can also fail on a working connection, when a busy manager
+responds too late. In both cases the old link is retired: its companions accept no new work, and calls in progress (a
+user's `exec`) continue until they finish or the connection breaks.
 """
 
 import asyncio
@@ -19,21 +19,21 @@ from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
 from flota.worker.agent.session import Session, first_of
 
 _DECIDED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
-# For a connection beside one that works.
+# Timeout in seconds for opening a second connection while the first still works.
 _CONNECT_LIMIT = 10.0
-# Seconds by which each manager is tried before the next one, so that a healthy swarm has one handshake for each node.
+# Seconds between connection attempts to successive managers, so that a healthy swarm needs one handshake per node.
 _HEAD_START = 0.1
 _BULK_IDLE_SECONDS = 60
 
-# Something else that needs the channel, such as the publisher of logs. It runs until cancelled; once the event is set
-# another channel takes this one's place: then it begins nothing new, and returns when what it has begun is over.
+# Another user of the channel, such as the log publisher. It runs until cancelled. The event is set when the link is
+# retired: the companion then accepts no new work, and returns when its calls in progress have finished.
 Companion = Callable[[grpc.aio.Channel, asyncio.Event], Awaitable[None]]
 # A companion that also gets a channel for bulk data, which would delay the session's heartbeats on their connection.
 BulkCompanion = Callable[[grpc.aio.Channel, asyncio.Event, grpc.aio.Channel], Awaitable[None]]
 
 
 class Link:
-    """`open` it, `serve` in a task of its own, and `close` it, whatever happened."""
+    """A connection to a manager. Call `open`, run `serve` in a separate task, and always call `close`."""
 
     def __init__(
         self,
@@ -45,9 +45,9 @@ class Link:
     ) -> None:
         self.address = address
         self._channel = node_channel(identity, address)
-        # It connects only when it is used.
+        # The bulk channel connects on first use.
         self._bulk_channel = node_channel(identity, address, _BULK_IDLE_SECONDS)
-        # The certificate that it presents.
+        # The certificate that this connection presents.
         self.certificate_pem = identity.certificate_pem
         self.session = session(self._channel)
         self._companions = list(companions)
@@ -55,11 +55,11 @@ class Link:
             self._companions.append(lambda channel, retired: bulk_companion(channel, retired, self._bulk_channel))
         self._retired = asyncio.Event()
         self._session_task: asyncio.Task[None] | None = None
-        # What ended the session.
+        # The error that ended the session.
         self.lost: FlotaError | None = None
 
     async def connect(self) -> None:
-        """Until there is a connection. Raises DeadlineExceeded."""
+        """Wait until the channel is connected. Raises DeadlineExceeded."""
         try:
             async with asyncio.timeout(_CONNECT_LIMIT):
                 await self._channel.channel_ready()
@@ -67,7 +67,7 @@ class Link:
             raise DeadlineExceeded(f"no new connection to this manager within {_CONNECT_LIMIT:g} s") from None
 
     async def try_to_connect(self, limit: float) -> bool | None:
-        """True when there is a connection; False when there will be none, and `open` says why; None after `limit`."""
+        """Return True if connected, False if connecting failed (`open` raises why), None after `limit` seconds."""
         try:
             async with asyncio.timeout(limit):
                 while (state := self._channel.get_state(try_to_connect=True)) not in _DECIDED:
@@ -81,7 +81,7 @@ class Link:
         await self.session.open(resume)
 
     async def serve(self) -> None:
-        """Serve until the session ends, and from then on what was begun. Raises only what is a defect."""
+        """Serve until the session has ended and calls in progress have finished. Raises only on internal errors."""
         try:
             async with TaskGroup() as group:
                 self._session_task = group.create_task(self._keep_session(), name="session")
@@ -95,17 +95,17 @@ class Link:
             await self.close()
 
     async def until_lost(self) -> None:
-        """Until the session has ended: `lost` says why."""
+        """Wait until the session has ended. `lost` holds the reason."""
         await self._retired.wait()
 
     def retire(self) -> None:
-        """Another link has the session."""
+        """Stop this link's session, because another link has taken it over."""
         self._retired.set()
         if self._session_task is not None:
             self._session_task.cancel()
 
     async def close(self) -> None:
-        """End everything that is left."""
+        """Close both channels, which cancels all remaining calls."""
         await asyncio.gather(self._channel.close(), self._bulk_channel.close())
 
     async def _keep_session(self) -> None:
@@ -119,9 +119,10 @@ class Link:
 async def first_connected(
     addresses: Sequence[str], make: Callable[[str], Link], limit: float, unreachable: Callable[[str], None]
 ) -> Link:
-    """Connect to all managers at once (as RFC 8305 does with a host's addresses); the link that is there first.
+    """Connect to all managers concurrently (like RFC 8305, Happy Eyeballs), and return the first link that connects.
 
-    If there is none, one that was refused, whose `open` says why. Raises Unavailable if none answers within `limit`.
+    If none connects, return a refused link, whose `open` raises the reason. Raises Unavailable if no manager responds
+    within `limit`.
     """
     waiting, links = list(addresses), list[Link]()
     trying: dict[asyncio.Task[bool | None], Link] = {}

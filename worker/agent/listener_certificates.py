@@ -17,12 +17,12 @@ from flota.base.conditions import Code
 from flota.rpc.auth import x509_facts
 
 _log = structlog.get_logger("agent")
-# Seconds between checks: usually, and before the first one or while a certificate is about to expire.
+# Seconds between checks. The short interval applies before the first check and while a certificate is about to expire.
 _INTERVAL, _SHORT_INTERVAL = 600.0, 30.0
 _TIMEOUT = 10.0
 _MIN_LIFETIME_LEFT = 0.05
 
-# A listener's name for users → its host and port.
+# A listener's display name → its host and port.
 Listeners = Mapping[str, tuple[str, int]]
 
 

@@ -15,8 +15,8 @@ from flota.v1.types_pb2 import Peer
 _FIRST_WAIT = 0.1
 _MAX_WAIT = 2.0
 _GROWTH = 1.5
-# Seconds for a connection at first, and when all managers took too long again and again. A machine that is gone refuses
-# nothing.
+# Initial and maximum connection timeout in seconds. The timeout doubles whenever all managers have failed. It is needed
+# because a machine that is down does not refuse connections.
 _SHORTEST_CONNECTING, _MAX_CONNECTING = 0.5, 8.0
 # Heartbeat timeout in seconds. A leader that is unreachable for this long has been replaced, or is about to be.
 _MIN_TIMEOUT = 1.0
@@ -27,7 +27,7 @@ class Managers:
     """The managers of the cluster, as last reported."""
 
     def __init__(self, addresses: Iterable[str], rng: Random, last_resort: Iterable[str] = ()) -> None:
-        """`addresses` (host:port) are what there is to begin with, `last_resort` what is never forgotten."""
+        """`addresses` (host:port) are the initial managers. The `last_resort` addresses are never dropped."""
         self._rng = rng
         self._line = list(dict.fromkeys(addresses))
         rng.shuffle(self._line)
@@ -35,11 +35,11 @@ class Managers:
         self._connecting = _SHORTEST_CONNECTING
         self._good = ""
         self._last_resort = list(dict.fromkeys(last_resort))
-        # Since the last success, or since all had failed.
+        # Addresses that have failed since the last success, or since the last time that all had failed.
         self._failed: set[str] = set()
 
     def update(self, peers: Iterable[Peer]) -> None:
-        """A manager sent the list of managers. An empty list is ignored: at least its sender is one."""
+        """Replace the list of managers. An empty list is ignored, because at least its sender is a manager."""
         told = list(dict.fromkeys(peer.address for peer in peers if peer.address))
         if not told:
             return
@@ -48,11 +48,11 @@ class Managers:
         self._line = [address for address in self._line if address in told or address == self._good] + new
 
     def known(self) -> list[str]:
-        """All of them, in an order that failures do not change."""
+        """Return the addresses of all known managers, sorted."""
         return sorted(self._line or self._last_resort)
 
     def candidates(self) -> list[str]:
-        """Those to try now, all at once, the most promising first; empty when none is known."""
+        """Return the addresses to try concurrently, best candidate first; empty if no manager is known."""
         everybody = [*self._line, *self._last_resort]
         if self._failed.issuperset(everybody):
             if self._failed:
@@ -62,25 +62,25 @@ class Managers:
 
     @property
     def connecting(self) -> float:
-        """Seconds for a connection."""
+        """The connection timeout in seconds."""
         return self._connecting if len(self._line) > 1 else _MAX_CONNECTING
 
     def unreachable(self, address: str) -> None:
-        """It is not tried again until all others have failed."""
+        """Skip this address until all others have failed."""
         if address in self._line:
             self._line.remove(address)
             self._line.append(address)
         self._failed.add(address)
 
     def failed(self, address: str) -> float:
-        """It could not be reached, or knows no leader. Seconds to wait before the next try."""
+        """Record that a manager is unreachable or has no leader. Returns the backoff in seconds."""
         self.unreachable(address)
         wait = self._wait
         self._wait = min(_MAX_WAIT, wait * _GROWTH)
         return wait * self._rng.uniform(0.5, 1.0)
 
     def succeeded(self, address: str) -> None:
-        """A session came about."""
+        """Record that a session was opened, and reset the backoff."""
         self._wait = _FIRST_WAIT
         self._connecting = _SHORTEST_CONNECTING
         self._good = address
@@ -88,11 +88,11 @@ class Managers:
 
 
 class Timeouts:
-    """How long a manager may take to answer a heartbeat.
+    """The adaptive heartbeat timeout.
 
-    Short, for a leader that lost power is only noticed by its silence. But one that was merely slow, and goes on with
-    the same session, is given twice as long from then on: a cluster whose nodes all come back at once keeps its leader
-    slow.
+    It starts short, because only a timeout detects a leader that has lost power. It doubles when the same session is
+    resumed after a timeout, which shows that the leader was merely slow. A leader stays slow while all nodes reconnect
+    at once.
     """
 
     def __init__(self) -> None:
@@ -101,11 +101,13 @@ class Timeouts:
         self._has_timed_out = False
 
     def timed_out(self) -> None:
-        """An answer did not come in time."""
+        """Record a heartbeat timeout."""
         self._has_timed_out = True
 
     def opened(self, session_id: str) -> None:
-        """There is a session: the one from before, or another leader's."""
+        """Adjust the timeout when a session opens: reset it for a new session, double it for one resumed after a
+        timeout.
+        """
         if session_id != self._session:
             self.seconds = _MIN_TIMEOUT
         elif self._has_timed_out:

@@ -1,14 +1,14 @@
 """This node's membership in a cluster: always one session, with any manager that answers and the newest certificate.
 
-    connect to all managers ──► session with the first ──► it fails ──► wait a little ──► connect to the others
+    connect to all managers ──► session with the first ──► it fails ──► back off ──► connect to the others
                                    │ assigned
                                    └──► overlay, secrets and configs, tasks: in this order, as a task needs the others
 
-When the node's certificate was replaced the session goes on over another connection (link.py), before the first one
-ends: calls to this node and log streams are not interrupted. Nor are calls in progress when a session fails.
+When the node's certificate is replaced, the session moves to a new connection (link.py) before the old one closes, so
+calls to this node and log streams are not interrupted. Calls in progress also survive a failed session.
 
-While no manager answers everything stays as it is: containers keep running, DNS works, status changes are stored and
-reported later. Only managers who say that the node is no longer one of the cluster end its tasks.
+While no manager is reachable, containers keep running, DNS works, and status changes are stored and reported later.
+Tasks are stopped only if the managers report that the node has been removed from the cluster.
 """
 
 import asyncio
@@ -56,15 +56,15 @@ from flota.worker.agent.session import Session
 
 _log = structlog.get_logger("agent")
 
-# A refusal to open sessions so often is meant for a while.
+# Backoff in seconds after a manager has rate-limited this node's sessions.
 _LONG_WAIT = 3.0
 # The number of consecutive managers that must reject this node as unknown before it leaves the cluster.
 _REMOVED_AFTER = 3
-# Seconds between checks of this node's certificate, and between tries to connect with a new one.
+# Seconds between checks of this node's certificate, and between attempts to connect with a new one.
 _POLL_INTERVAL = 1.0
-# Seconds after the end of a link at which its cancelled calls have finished.
+# Seconds from closing a link to garbage collection. By then its cancelled calls have finished.
 _COLLECT_AFTER = 1.0
-# Seconds in which a worker that stops tries to tell a manager, and between two tries.
+# Timeout and retry interval, in seconds, for announcing a worker restart to a manager.
 _ANNOUNCE_LIMIT, _ANNOUNCE_PAUSE = 3.0, 0.05
 
 
@@ -72,28 +72,28 @@ class Taker(Protocol):
     """A component that applies assignments: overlay, payloads, tasks."""
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
-        """`complete`: there is nothing else."""
+        """Apply the changes. If `complete` is set, they replace all earlier assignments."""
         ...
 
 
 class SessionMessages:
-    """The last session message of a manager, and a wait for the next one."""
+    """Holds the latest session message, and lets subscribers wait for the next."""
 
     def __init__(self) -> None:
         self.last: SessionMessage | None = None
         self._changes = Notifier()
 
     def publish(self, message: SessionMessage) -> None:
-        """There is a new one."""
+        """Store a new message and wake the subscribers."""
         self.last = message
         self._changes.notify()
 
     def forget(self) -> None:
-        """It was said to a member of a cluster, which this machine is no longer."""
+        """Drop the latest message, because the node has left the cluster."""
         self.last = None
 
     async def all(self) -> AsyncIterator[SessionMessage]:
-        """The last one, and then each new one; runs until cancelled."""
+        """Yield the latest message and then each new one, until cancelled."""
         seen: SessionMessage | None = None
         while True:
             if self.last is None or self.last is seen:
@@ -104,7 +104,7 @@ class SessionMessages:
 
 
 class Membership:
-    """`run` it as long as the node is a member. `takers` get assignments in their order."""
+    """Maintains the node's session. Call `run` while the node is a member. `takers` get assignments in order."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class Membership:
         bulk_companion: BulkCompanion | None = None,
         in_force: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`in_force` waits until what the takers were told last is so."""
+        """`in_force` waits until the latest assignments have taken effect."""
         self._identity = identity
         self._managers = managers
         self._description = description
@@ -147,12 +147,12 @@ class Membership:
 
     @property
     def error(self) -> str:
-        """Why there is no session; empty when there is one, and before the first try."""
+        """The reason why there is no session; empty while connected and before the first attempt."""
         return "" if self._connected else self._error
 
     @property
     def removed(self) -> bool:
-        """Whether managers say that this node is not of the cluster any longer."""
+        """Whether the managers report that this node has been removed from the cluster."""
         return self._refusals >= _REMOVED_AFTER
 
     async def run(self) -> None:
@@ -167,7 +167,7 @@ class Membership:
     async def _keep_sessions(self) -> None:
         while not self._left.is_set():
             if self._announcing:
-                # The announcement ends the session, and a new one would take it back.
+                # The announcement ends the session, and opening a new session would revoke the announcement.
                 await asyncio.sleep(_ANNOUNCE_PAUSE)
                 continue
             try:
@@ -182,7 +182,7 @@ class Membership:
                     await self._left.wait()
 
     async def leave(self) -> None:
-        """Tell the manager, if there is a session, and open no further one."""
+        """End the session, if one is open, and stop reconnecting."""
         self._left.set()
         if self._session is not None and self._connected:
             try:
@@ -191,9 +191,9 @@ class Membership:
                 _log.info("leaving without ending the session", reason=str(error))
 
     async def announce_restart(self) -> None:
-        """Tell the managers that the worker stops while its containers run on, and open no further session.
+        """Notify the managers that the worker is stopping while its containers keep running, and stop reconnecting.
 
-        A session that is just being opened, because the leader has changed, is waited for briefly.
+        Waits briefly for a session that is still being opened after a leader change.
         """
         try:
             async with asyncio.timeout(_ANNOUNCE_LIMIT):
@@ -216,7 +216,9 @@ class Membership:
         self._left.set()
 
     async def registry_auth(self, task_id: str) -> str:
-        """Credentials for the registry of a task's image, from managers' helpers; empty when there are none."""
+        """Return registry credentials for a task's image from the managers' credential helpers, or "" if there are
+        none.
+        """
         if self._session is None or not self._connected:
             return ""
         try:
@@ -226,7 +228,7 @@ class Membership:
             return ""
 
     async def needed_images(self, references: list[str]) -> list[str] | None:
-        """Those that services use or can be rolled back to; None if no manager says."""
+        """Return the references that services use or can be rolled back to; None if no manager responds."""
         try:
             return await self._now().needed_images(references)
         except FlotaError as error:
@@ -234,7 +236,7 @@ class Membership:
             return None
 
     async def image_users(self, references: list[str]) -> str:
-        """The services that use one of the references now, in words; empty if none does, or no manager says."""
+        """Describe the services that use any of the references; empty if none does or no manager responds."""
         try:
             return await self._now().image_users(references)
         except FlotaError as error:
@@ -242,27 +244,27 @@ class Membership:
             return ""
 
     async def volume_users(self, names: list[str]) -> dict[str, list[str]]:
-        """The services that name each of these volumes. Raises FlotaError."""
+        """Return the services that mount each of these volumes. Raises FlotaError."""
         return await self._now().volume_users(names)
 
     async def image_holders(self, request: GetImageHoldersRequest) -> GetImageHoldersResponse:
-        """Which nodes have an image. Raises FlotaError."""
+        """Return the nodes that have an image. Raises FlotaError."""
         return await self._now().image_holders(request)
 
     async def claim_layer(self, request: ClaimLayerRequest) -> ClaimLayerResponse:
-        """Which nodes to ask for a layer. Raises FlotaError."""
+        """Return the nodes to fetch a layer from. Raises FlotaError."""
         return await self._now().claim_layer(request)
 
     async def image_access(self, request: GetImageAccessRequest) -> bool:
-        """Whether another node may have an image of this one. Raises FlotaError."""
+        """Whether another node may pull an image from this node. Raises FlotaError."""
         return await self._now().image_access(request)
 
     async def attach_network(self, request: AttachNetworkRequest) -> str:
-        """A place on a network for a container of this node: its task's id. Raises FlotaError."""
+        """Request a network attachment for a standalone container, and return its task ID. Raises FlotaError."""
         return await self._now().attach_network(request)
 
     async def check_node(self) -> CheckNodeResponse:
-        """The leader's check of this node's networks. Raises FlotaError."""
+        """Have the leader check this node's networks. Raises FlotaError."""
         return await self._now().check_node()
 
     def _now(self) -> Session:
@@ -271,7 +273,7 @@ class Membership:
         return self._session
 
     def on_message(self, message: SessionMessage) -> None:
-        """A manager sent a session message."""
+        """Handle a session message from a manager."""
         if not self._connected:
             self._connected = True
             self._refusals = 0
@@ -285,7 +287,7 @@ class Membership:
         self._words.publish(message)
 
     def assigned(self, assigned: Assigned) -> None:
-        """What the node shall have."""
+        """Pass new assignments to each component."""
         for taker in self._takers:
             subject = f"applying assignments ({type(taker).__name__})"
             try:
@@ -299,7 +301,7 @@ class Membership:
                     conditions.clear(Code.COMPONENT_FAILING, subject)
 
     async def in_force(self) -> None:
-        """Returns when what was assigned last is what the node does."""
+        """Wait until the latest assignments have taken effect."""
         if self._in_force is not None:
             await self._in_force()
 
@@ -362,7 +364,7 @@ class Membership:
             _log.error("calls on a former connection failed with an internal error", defect=repr(defect))
 
     async def _until_replaced(self, link: Link, serving: asyncio.Task[None]) -> None:
-        """Until the certificate that the link shows is not this node's any longer. Raises what ends the session."""
+        """Wait until the node has a newer certificate than the link presents. Raises if the session fails."""
         reported_root = self._identity.root_pem
         while self._identity.certificate_pem == link.certificate_pem:
             with suppress(TimeoutError):
@@ -370,7 +372,7 @@ class Membership:
                     await _first(link.until_lost(), serving)
             if link.lost is not None:
                 raise link.lost
-            # The daemon takes the files away when the node leaves.
+            # The daemon deletes the identity files when the node leaves.
             with suppress(FileNotFoundError):
                 self._identity.reload()
             if self._identity.root_pem != reported_root and self._identity.certificate_pem == link.certificate_pem:
@@ -379,15 +381,14 @@ class Membership:
                 self._description.refresh()
 
     async def _succeed(self, address: str, link: Link, serving: asyncio.Task[None]) -> Link:
-        """Another link to the same manager that shows the newest certificate and has the session.
+        """Move the session to a new link to the same manager, with the newest certificate, and return that link.
 
-        Raises what ends the session before there is one.
+        Raises the session's error if it fails first.
         """
         while True:
             successor = self._link(address)
             try:
-                # Managers learn of the certificate from the connection that presents it: from then on they may refuse
-                # the former one.
+                # Managers learn of the new certificate from this connection, and may then reject the old one.
                 await _first(successor.connect(), serving)
                 self._description.refresh()
                 await successor.open(link.session.id)
@@ -404,7 +405,7 @@ class Membership:
             await asyncio.sleep(_POLL_INTERVAL)
 
     def _after(self, address: str, error: FlotaError) -> float:
-        """A session is over or did not come about; seconds until the next try."""
+        """Record a failed session or connection attempt, and return the backoff in seconds."""
         had_session, self._connected = self._connected, False
         metrics.SESSION.set(0)
         metrics.SESSIONS.labels(type(error).__name__).inc()
@@ -417,7 +418,8 @@ class Membership:
         if isinstance(error, NotFound | PermissionDenied):
             self._refuse(error)
         if isinstance(error, AlreadyExists):
-            # Another try would succeed as soon as the original restarts. The daemon takes this machine out.
+            # This machine is a clone, so a retry would succeed as soon as the original restarts. The daemon makes the
+            # clone leave the cluster.
             self._left.set()
             self._words.publish(SessionMessage(clone_reason=str(error)))
         wait = self._managers.failed(address)
@@ -440,7 +442,7 @@ class Membership:
 
 
 async def _first(waiting: Coroutine[Any, Any, None], serving: asyncio.Task[None]) -> None:
-    """Wait for something while a link is served. Raises what `serving` raises."""
+    """Await `waiting`, or return early if `serving` finishes. Propagates the errors of both."""
     task = asyncio.create_task(waiting)
     try:
         await asyncio.wait((task, serving), return_when=asyncio.FIRST_COMPLETED)

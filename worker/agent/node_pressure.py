@@ -1,7 +1,7 @@
 """The machine's resource usage, and the resources that are running out (pressures).
 
-A pressure begins when little is left and ends when there is clearly more again (hysteresis), so that a node at the
-threshold does not change with each heartbeat. What is measured is cheap: a few files of /proc and one statvfs.
+A pressure clears at a higher threshold than the one that triggers it (hysteresis), so that a node at the threshold does
+not flap with each heartbeat. Measuring is cheap: a few files of /proc and one statvfs.
 """
 
 import os
@@ -15,7 +15,8 @@ from flota.v1.types_pb2 import NodePressure
 
 DISK, MEMORY = NodePressure.NODE_PRESSURE_DISK, NodePressure.NODE_PRESSURE_MEMORY
 PIDS = NodePressure.NODE_PRESSURE_PIDS
-# A pressure begins below this share of all, or this much if that is less (bytes); it ends at half as much again.
+# A pressure begins when free capacity drops below this fraction of the total, or below the byte limit if that is
+# smaller. It clears at `RELIEF` times the threshold.
 _SHARE = 0.05
 _DISK_ENOUGH = 1 << 30
 _MEMORY_ENOUGH = 256 << 20
@@ -34,7 +35,7 @@ class Gauge:
         proc: Path = Path("/proc"),
         containers_memory: Callable[[], tuple[int, int]] = lambda: (0, 0),
     ) -> None:
-        """`directory`: on the file system that matters. `containers_memory`: what is left of their limit, and it."""
+        """`directory` selects the file system. `containers_memory` returns (available, limit) for all containers."""
         self._containers_memory = containers_memory
         self._directory = directory
         self._containers = containers
@@ -43,7 +44,7 @@ class Gauge:
         self.pressures: tuple[NodePressure.ValueType, ...] = ()
 
     def poll(self) -> NodeUsage:
-        """Measure. What cannot be read is 0, and no pressure."""
+        """Measure resource usage. A value that cannot be read is 0 and causes no pressure."""
         usage = NodeUsage(containers=self._containers())
         usage.measured_at.FromNanoseconds(wall_time_ns())
         usage.cpu = self._busy()
@@ -93,7 +94,7 @@ def disk_thresholds(total_bytes: int, total_inodes: int) -> tuple[int, int]:
 def pressures_of(
     usage: NodeUsage, before: Sequence["NodePressure.ValueType"], containers_memory: tuple[int, int] = (0, 0)
 ) -> "tuple[NodePressure.ValueType, ...]":
-    """What is short, given what was short `before`."""
+    """Return the resources under pressure. `before` is the previous result, for hysteresis."""
 
     def short(kind: "NodePressure.ValueType", left: int, limit: float) -> bool:
         return left < (limit * RELIEF if kind in before else limit)

@@ -1,10 +1,11 @@
-"""The queue of task statuses for the managers: the newest of each task, until it is acknowledged.
+"""The queue of task statuses for the managers. It keeps the newest status of each task until it is acknowledged.
 
-Statuses that matter to others (running, ended, problem) are sent at once, many together while a call is on its way.
-Only the last of several tasks that start does not wait for the answer to earlier reports: managers answer when they
-have stored them, and while many tasks start they wait for more.
-The states before RUNNING only show progress to users: one that lasts no second is never sent, so that a start
-costs the managers one write and not five. Sent again until acknowledged, also over the next session.
+Statuses that other components depend on (running, terminated, error) are sent immediately, and batched while a call is
+in flight. The last of several task starts is sent without waiting for that call: managers respond only after storing a
+report, and they delay the write to batch more while many tasks are starting.
+
+The states before RUNNING only show progress to users. Such a state is sent only if it lasts a second, so that a start
+costs the managers one write instead of five. Unacknowledged statuses are resent, even in the next session.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ _log = structlog.get_logger("agent")
 Update = UpdateTaskStatusRequest.Update
 Send = Callable[[list[Update]], Awaitable[None]]
 
-# Seconds between calls, and for which a status must last that is only for information.
+# In seconds: the pause between calls, and how long an informational status must last before it is sent.
 GAP = 0.02
 TIMEOUT = 1.0
 _AT_ONCE = 1000
@@ -36,12 +37,12 @@ class _Waiting:
     status: TaskStatus
     due: float
     matters: bool
-    # Whether it is in a call that is on its way.
+    # Whether the status is part of a call in flight.
     is_sent: bool = False
 
 
 class Reporter:
-    """`put` statuses at any time; `run` while there is a session."""
+    """Sends task statuses. Call `put` at any time, and keep `run` running while there is a session."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, _Waiting] = {}
@@ -57,13 +58,13 @@ class Reporter:
         due = self._time() + (0.0 if matters else TIMEOUT)
         before = self._waiting.get(task_id)
         if before is not None and not matters:
-            # Frequent changes are sent only from time to time.
+            # Keep the earlier deadline, so that frequent changes do not postpone the report forever.
             due = min(due, before.due)
         self._waiting[task_id] = _Waiting(status, due, matters)
         self._wake.set()
 
     async def delivered(self, task_id: str) -> None:
-        """Wait until a manager has answered the task's newest status."""
+        """Wait until a manager has acknowledged the task's newest status."""
         while task_id in self._waiting:
             await self._answers.wait()
 
@@ -71,7 +72,9 @@ class Reporter:
         return len(self._waiting)
 
     async def run(self, send: Send) -> None:
-        """Runs until cancelled. Raises what `send` raises, but drops a status that managers never accept."""
+        """Send statuses until cancelled. Propagates errors from `send`, but drops statuses that are permanently
+        rejected.
+        """
         for one in self._waiting.values():
             one.is_sent = False
         try:
@@ -81,7 +84,7 @@ class Reporter:
             raise failures.exceptions[0] from None
 
     async def _send_what_is_due(self, send: Send, calls: TaskGroup) -> None:
-        """At most two calls are on their way."""
+        """Send due statuses, with at most two calls in flight."""
         newest: asyncio.Task[None] | None = None
         while True:
             await self._until_due()
@@ -95,7 +98,7 @@ class Reporter:
             while not newest.done() and not self._is_last_start():
                 self._wake.clear()
                 await self._wake.wait()
-            # After the last start there is nothing more to collect.
+            # After the last task start there is nothing more to batch.
             await asyncio.sleep(sent_at + GAP - self._time() if self._is_last_start() else GAP)
 
     async def _report(self, send: Send, some: dict[str, _Waiting]) -> None:
@@ -111,7 +114,7 @@ class Reporter:
         self._answers.notify()
 
     def _is_last_start(self) -> bool:
-        """Whether there is news of a task that runs now, and no other is about to."""
+        """Whether an unsent status reports a running task, and no other task is still starting."""
         new = [one for one in self._waiting.values() if not one.is_sent]
         return any(one.status.state == TaskState.TASK_STATE_RUNNING for one in new) and all(one.matters for one in new)
 

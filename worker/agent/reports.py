@@ -1,7 +1,7 @@
-"""A worker's reports to its manager: messages of one stream, or for managers of older releases one call each.
+"""A worker's reports to its manager: sent on one stream, or as unary calls to managers of older releases.
 
-Either way each report is answered, with the same errors. The stream also works with a busy manager: it handles
-thousands of messages a second when it handles ten calls.
+Either way, each report gets a response and the errors are the same. The stream also works with a busy manager, which
+can handle thousands of stream messages a second but only about ten calls.
 """
 
 import asyncio
@@ -27,16 +27,16 @@ SESSION_ENDED = "the manager ended the session"
 
 
 class ReportStream:
-    """`run` it; `ask` at any time."""
+    """Matches responses to reports on one stream. Keep `run` running, and call `ask` at any time."""
 
     def __init__(self, call: Any) -> None:
-        """`call` is what Reports of a stub gives."""
+        """`call` is the result of the stub's `Reports` method."""
         self._call = call
         self._number = 0
         self._asked: dict[int, asyncio.Future[ReportAnswer]] = {}
         # gRPC sends one message at a time.
         self._turn = asyncio.Lock()
-        # Why there are no answers any longer.
+        # The error that closed the stream.
         self._ended: FlotaError | None = None
 
     async def run(self) -> None:
@@ -57,7 +57,7 @@ class ReportStream:
                     asked.set_exception(self._ended)
 
     async def ask(self, report: WorkerReport, limit: float) -> ReportAnswer:
-        """Send a report; the answer comes within `limit` seconds. Raises FlotaError."""
+        """Send a report and wait up to `limit` seconds for the response. Raises FlotaError."""
         if self._ended is not None:
             raise self._ended
         self._number += 1
@@ -73,7 +73,7 @@ class ReportStream:
         finally:
             del self._asked[report.number]
             if not asked.cancel() and not asked.cancelled():
-                # Looked at, also when something else ended the wait.
+                # Mark the exception as retrieved, even if something else interrupted the wait.
                 asked.exception()
         if answer.code:
             raise error_of(answer.code, answer.message)
@@ -89,10 +89,10 @@ class ReportStream:
 
 
 class Reports:
-    """Everything that is said in one session. `run` it."""
+    """Sends the reports of one session. Keep `run` running."""
 
     def __init__(self, stub: "DispatcherAsyncStub", *, takes_stream: bool) -> None:
-        """`takes_stream`: what the session's first message says."""
+        """`takes_stream`: whether the session's first message announced support for the report stream."""
         self._stub = stub
         self._stream = ReportStream(stub.Reports()) if takes_stream else None
 
@@ -102,26 +102,26 @@ class Reports:
             try:
                 await self._stream.run()
             except Unsupported:
-                # A manager of an older release is between us and the leader.
+                # A manager of an older release is forwarding this node's calls to the leader.
                 self._stream = None
 
     async def heartbeat(self, request: HeartbeatRequest, limit: float) -> HeartbeatResponse:
-        """Raises FlotaError, as the others do."""
+        """Send a heartbeat. Raises FlotaError, like the other report methods."""
         answer = await self._ask(WorkerReport(heartbeat=request), limit)
         return answer.heartbeat if answer else await reply(self._stub.Heartbeat(request, timeout=limit))
 
     async def update(self, request: UpdateTaskStatusRequest, limit: float) -> None:
-        """Returns when the managers have it."""
+        """Send task statuses, and wait until the managers have stored them."""
         if not await self._ask(WorkerReport(status=request), limit):
             await reply(self._stub.UpdateTaskStatus(request, timeout=limit))
 
     async def confirm(self, request: ConfirmAssignmentsRequest, limit: float) -> None:
-        """The assignments have been applied."""
+        """Confirm that the assignments have been applied."""
         if not await self._ask(WorkerReport(confirmation=request), limit):
             await reply(self._stub.ConfirmAssignments(request, timeout=limit))
 
     async def _ask(self, report: WorkerReport, limit: float) -> ReportAnswer | None:
-        """None: it has to be a call."""
+        """Send a report on the stream. Returns None if the caller must fall back to a unary call."""
         if self._stream is None:
             return None
         try:

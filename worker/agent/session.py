@@ -1,8 +1,8 @@
-"""One session with one manager: heartbeats and reports out (reports.py), assignments in, all over one channel
-(link.py), until one of them fails.
+"""One session with one manager. It sends heartbeats and reports (reports.py) and receives assignments, all over one
+channel (link.py).
 
-Any failure ends the session, and the error determines what to do next (proto/flota/v1/dispatcher.proto); this module
-does not decide that, nor does it interpret assignments.
+Any failure ends the session, and the error determines the next step (proto/flota/v1/dispatcher.proto). This module
+neither takes that decision nor interprets assignments.
 """
 
 import asyncio
@@ -51,13 +51,13 @@ from flota.worker.agent.reports import SESSION_ENDED, Reports
 
 _log = structlog.get_logger("agent")
 
-# Timeouts in seconds: for a manager's first message, for a report's commit, and for the goodbye.
+# Timeouts in seconds: for a manager's first response, a network check, a report's commit, and ending the session.
 _FIRST_WORD_LIMIT = 5.0
 _CHECK_LIMIT = 120.0
 _REPORT_LIMIT = 10.0
 _GOODBYE_LIMIT = 2.0
 _GAP_PAUSE = 0.1
-# Part of the time a manager gives for the next heartbeat.
+# The next heartbeat is sent after this fraction of the heartbeat period.
 _EARLY = 0.9
 _HELPER_LIMIT = 40.0
 _NEWS_PAUSE = 0.1
@@ -67,20 +67,20 @@ class Listener(Protocol):
     """Receives a manager's messages."""
 
     def on_message(self, message: SessionMessage) -> None:
-        """About the cluster and this node in it."""
+        """Handle a session message, which describes the cluster and this node."""
         ...
 
     def assigned(self, assigned: Assigned) -> None:
-        """What the node shall have."""
+        """Apply new assignments."""
         ...
 
     async def in_force(self) -> None:
-        """Returns when what was assigned last is what names, forwarding and balance do."""
+        """Wait until DNS, forwarding and load balancing reflect the latest assignments."""
         ...
 
 
 class Session:
-    """`open` it, then `serve`; `id` is there once a manager has answered."""
+    """A session with a manager. Call `open`, then `serve`. `id` is set once the manager has responded."""
 
     def __init__(
         self,
@@ -120,7 +120,7 @@ class Session:
         self._listener.on_message(first)
 
     async def serve(self) -> None:
-        """Do what an open session is for; returns only by raising a FlotaError."""
+        """Exchange heartbeats, assignments and reports until the session fails with a FlotaError."""
         try:
             async with TaskGroup() as group:
                 group.create_task(self._listen(self._words), name="session: messages")
@@ -135,11 +135,11 @@ class Session:
             self._call.cancel()
 
     async def goodbye(self) -> None:
-        """The node leaves: its tasks may go elsewhere at once. Raises FlotaError."""
+        """End the session because the node is leaving, so its tasks can be rescheduled at once. Raises FlotaError."""
         await reply(self._stub.EndSession(EndSessionRequest(session_id=self.id), timeout=_GOODBYE_LIMIT))
 
     async def announce_restart(self) -> None:
-        """The worker stops, and its containers run on. Raises FlotaError."""
+        """Announce that the worker is stopping while its containers keep running. Raises FlotaError."""
         await reply(self._stub.AnnounceRestart(AnnounceRestartRequest(session_id=self.id), timeout=_GOODBYE_LIMIT))
 
     async def registry_auth(self, task_id: str) -> str:
@@ -148,39 +148,39 @@ class Session:
         return (await reply(self._stub.GetRegistryAuth(request, timeout=_HELPER_LIMIT))).registry_auth
 
     async def needed_images(self, references: list[str]) -> list[str]:
-        """Those that services use or can be rolled back to. Raises FlotaError."""
+        """Return the references that services use or can be rolled back to. Raises FlotaError."""
         request = GetNeededImagesRequest(references=references)
         return list((await reply(self._stub.GetNeededImages(request, timeout=_FIRST_WORD_LIMIT))).references)
 
     async def image_users(self, references: list[str]) -> str:
-        """The services that use one of the references now, in words. Raises FlotaError."""
+        """Describe the services that currently use any of the references. Raises FlotaError."""
         request = GetNeededImagesRequest(references=references, for_users=True)
         return str((await reply(self._stub.GetNeededImages(request, timeout=_FIRST_WORD_LIMIT))).users)
 
     async def volume_users(self, names: list[str]) -> dict[str, list[str]]:
-        """The services that name each of these volumes. Raises FlotaError."""
+        """Return the services that mount each of these volumes. Raises FlotaError."""
         answer = await reply(self._stub.GetVolumeUsers(GetVolumeUsersRequest(names=names), timeout=_FIRST_WORD_LIMIT))
         return {name: list(users.services) for name, users in answer.users.items()}
 
     async def image_holders(self, request: GetImageHoldersRequest) -> GetImageHoldersResponse:
-        """Which nodes have an image. Raises FlotaError."""
+        """Return the nodes that have an image. Raises FlotaError."""
         return await reply(self._stub.GetImageHolders(request, timeout=_FIRST_WORD_LIMIT))
 
     async def claim_layer(self, request: ClaimLayerRequest) -> ClaimLayerResponse:
-        """Which nodes to ask for a layer. Raises FlotaError."""
+        """Return the nodes to fetch a layer from. Raises FlotaError."""
         return await reply(self._stub.ClaimLayer(request, timeout=_FIRST_WORD_LIMIT))
 
     async def image_access(self, request: GetImageAccessRequest) -> bool:
-        """Whether another node may have an image of this one. Raises FlotaError."""
+        """Whether another node may pull an image from this node. Raises FlotaError."""
         return (await reply(self._stub.GetImageAccess(request, timeout=_FIRST_WORD_LIMIT))).allowed
 
     async def attach_network(self, request: AttachNetworkRequest) -> str:
-        """A place on a network for a container of this node: its task's id. Raises FlotaError."""
+        """Request a network attachment for a standalone container, and return its task ID. Raises FlotaError."""
         request.session_id = self.id
         return (await reply(self._stub.AttachNetwork(request, timeout=_REPORT_LIMIT))).task_id
 
     async def check_node(self) -> CheckNodeResponse:
-        """The leader's check of this node's networks. Raises FlotaError."""
+        """Have the leader check this node's networks. Raises FlotaError."""
         return await reply(NetworkChecksStub(self._channel).CheckNode(CheckNodeRequest(), timeout=_CHECK_LIMIT))
 
     async def _listen(self, words: AsyncIterator[SessionMessage]) -> None:
@@ -188,9 +188,9 @@ class Session:
             self._listener.on_message(message)
 
     async def _heartbeat(self, described: NodeDescription) -> None:
-        """Heartbeats; one is sent at once when there is news of the machine, of which managers know `described`."""
+        """Send heartbeats periodically, and early if the description differs from `described`, the one last sent."""
         limit = self._timeout
-        # This manager may have begun to lead just now.
+        # The manager may have just become leader, so assume that it knows none of this node's images.
         held = HeldImages()
         while True:
             request = HeartbeatRequest(session_id=self.id, usage=self._description.usage())
@@ -207,7 +207,7 @@ class Session:
             described, held = now, images
             period = answer.period.seconds + answer.period.nanos / 1e9
             limit = max(self._timeout, period)
-            # Not quicker than that, however much happens here.
+            # Rate-limit the heartbeats that changes trigger.
             await asyncio.sleep(min(_NEWS_PAUSE, period * _EARLY))
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, period * _EARLY - _NEWS_PAUSE)):
@@ -246,7 +246,7 @@ class Session:
 
 
 def first_of(failures: BaseExceptionGroup[BaseException]) -> BaseException:
-    """The failure that ended all the others; a defect goes before what managers say."""
+    """Return the failure that cancelled the other tasks. An internal error takes precedence over a FlotaError."""
     flat: list[BaseException] = []
     for one in failures.exceptions:
         flat.append(first_of(one) if isinstance(one, BaseExceptionGroup) else one)

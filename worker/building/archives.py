@@ -1,7 +1,7 @@
 """Extracts tars, plain or compressed: build contexts, and the archives of ADD.
 
-Unlike in a layer, no name has a special meaning. A thread that is chrooted into the directory extracts, so no name or
-link reaches outside. Everything here blocks.
+Unlike in a layer, no file name has a special meaning. Extraction runs in a thread that is chrooted into the directory,
+so no name or link can escape it. All functions block.
 """
 
 import os
@@ -25,15 +25,15 @@ _LAST_SECOND = 1 << 32
 
 
 class BadArchive(ValueError):
-    """The message is for users."""
+    """The archive cannot be extracted. The message is for users."""
 
 
 class TooLarge(ValueError):
-    """The message is for users."""
+    """The archive exceeds the size limit. The message is for users."""
 
 
 class _Forward:
-    """The plain content of a file, for tarfile, which seeks only forward here."""
+    """A file's decompressed content as a stream for tarfile. It can only seek forward."""
 
     def __init__(self, file: BinaryIO, largest: int) -> None:
         self._source = plain(Extent(file))
@@ -64,7 +64,7 @@ def _check_size(size: int, largest: int) -> None:
 
 
 def is_archive(file: BinaryIO) -> bool:
-    """Whether it begins like a tar, whatever its name is."""
+    """Whether the file's content starts like a tar archive, regardless of its name."""
     try:
         return BoundedTar(fileobj=_Forward(file, 1 << 30)).next() is not None
     except (tarfile.TarError, Damaged, ValueError):
@@ -72,11 +72,11 @@ def is_archive(file: BinaryIO) -> bool:
 
 
 def extract(file: BinaryIO, directory: Path, owner: tuple[int, int] | None, largest: int) -> None:
-    """Extract over what the directory has. `owner` replaces the archive's. Raises BadArchive, TooLarge, OSError."""
+    """Extract into `directory`, over existing files. `owner` sets ownership. Raises BadArchive, TooLarge, OSError."""
 
     def work(source: _Forward) -> None:
         with confined(directory):
-            # For parents that the archive has no entries for; all others get their modes afterwards.
+            # The umask applies to parent directories that the archive does not list. Other entries get a chmod later.
             os.umask(0o022)
             archive = BoundedTar(fileobj=source, encoding="utf-8", errors="surrogateescape")
             times, size = {}, 0

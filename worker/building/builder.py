@@ -1,4 +1,4 @@
-"""Runs the builds of this node: checks a request, receives its contexts, has it executed, and stores the image.
+"""Runs this node's builds: validates a request, receives its contexts, executes the build, and stores the image.
 
 STATE/builds/build-ID/   a running build: its contexts
              cache/      cache mounts (cache_mounts.py); the cached steps are in the image store
@@ -128,7 +128,7 @@ class Builder:
         self._groups: WeakValueDictionary[str, Group] = WeakValueDictionary()
 
     async def start(self) -> None:
-        """Delete, in the background, what interrupted builds and earlier releases left. Raises OSError."""
+        """Delete the leftovers of interrupted builds and earlier releases in the background. Raises OSError."""
         private_directories.directory(self._directory)
         private_directories.directory(self._cache)
         self._images.collect_too(self._mounts)
@@ -140,7 +140,7 @@ class Builder:
             await in_thread(_delete, path)
 
     async def stop(self) -> None:
-        """End running builds."""
+        """Cancel running builds."""
         await cancel(*self._builds)
         if self._cleaning is not None:
             await asyncio.wait([self._cleaning])
@@ -158,16 +158,18 @@ class Builder:
         return self._images.steps_own_size + await self._mounts.size()
 
     async def prune_cache(self) -> int:
-        """Remove the cache but for what running builds use; the bytes freed. Raises ResourceExhausted, Internal."""
+        """Remove cache entries that no running build uses, and return the bytes freed. Raises ResourceExhausted,
+        Internal.
+        """
         with as_api_errors():
             return await self._mounts.remove(self._mounts.last_uses()) + await self._images.prune_steps()
 
     async def build(
         self, spec: BuildSpec, requests: AsyncIterator[BuildImageRequest]
     ) -> AsyncGenerator[BuildImageMessage, None]:
-        """Yields the build's output and questions, then the image. Closing the generator ends the build.
+        """Yield the build's output and questions, then the image. Closing the generator cancels the build.
 
-        Raises InvalidArgument, FailedPrecondition (an instruction fails), and what ImageStore.provide does.
+        Raises InvalidArgument, FailedPrecondition (an instruction fails), and the errors of ImageStore.provide.
         """
         client = Client(spec.options, requests)
         building = asyncio.create_task(self._build(spec, client), name="a build")
@@ -203,7 +205,7 @@ class Builder:
             await to_the_end(_end(build, sent))
 
     async def _with_room(self, client: Client, work: Callable[[], Awaitable[T]]) -> T:
-        """Do `work`; if it finds the disk full, once more after removing all that can be removed."""
+        """Run `work`. If the disk is full, free as much space as possible and retry once."""
         try:
             return await work()
         except (OSError, ResourceExhausted) as error:
@@ -228,7 +230,7 @@ class Builder:
             await client.say(_NO_CHECKS)
         await executor.request_known_files()
         try:
-            # Steps that were finished stay, and are not repeated.
+            # A retry does not repeat finished steps.
             draft = await self._with_room(client, lambda: executor.result(stages.target))
         except DockerfileError as error:
             raise FailedPrecondition(f"the build failed: {_printable(error)}") from None
@@ -250,7 +252,7 @@ async def _end(build: Build, sent: contexts.Contexts) -> None:
 
 
 def _delete(path: Path) -> None:
-    """What cannot be deleted now is tried again at the next start."""
+    """Delete a path, ignoring errors: the next worker start retries."""
     with suppress(OSError):
         if path.is_dir():
             mounts.delete(path)
@@ -265,7 +267,7 @@ def _make_place(place: Path) -> None:
 
 
 def _make_skeleton(directory: Path) -> None:
-    """The lowest layer of RUN: the mount points that every container has, so that they get into no image."""
+    """Create the lowest layer for RUN. It holds the standard mount points, so that they do not end up in the image."""
     for name in (".", "dev", "etc", "proc", "sys"):
         (directory / name).mkdir()
         (directory / name).chmod(0o755)
@@ -274,5 +276,5 @@ def _make_skeleton(directory: Path) -> None:
 
 
 def _printable(error: Exception) -> str:
-    """A Dockerfile may have bytes that are not UTF-8."""
+    """Return the error's text as valid UTF-8. A Dockerfile may contain invalid bytes."""
     return str(error).encode(errors="replace").decode()

@@ -25,12 +25,12 @@ _Fill = Callable[[Path], Awaitable[None]]
 
 
 def key_of(*identity: object) -> str:
-    """The same for mounts that share their directory."""
+    """Return the cache key. Mounts with the same key share a directory."""
     return hashlib.sha256(ascii(identity).encode()).hexdigest()[:32]
 
 
 class CacheMounts:
-    """All that are in `directory`. Methods raise OSError."""
+    """The cache mounts in `directory`. Methods raise OSError."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -56,7 +56,7 @@ class CacheMounts:
 
     @asynccontextmanager
     async def use(self, key: str, sharing: str, fill: _Fill | None = None) -> AsyncGenerator[Path, None]:
-        """The directory, for as long as the block lasts. `fill` prepares a new one."""
+        """Provide the mount's directory for the duration of the block. `fill` initializes a new directory."""
         names = (f"{key}-{number}" for number in count())
         name = next(one for one in names if sharing != "private" or not self._users[one])
         place = self._directory / name
@@ -99,7 +99,7 @@ class CacheMounts:
         return found
 
     async def size(self, name: str = "") -> int:
-        """Bytes of one, or of all."""
+        """Return the size in bytes of the named mount, or of all mounts."""
         return await asyncio.to_thread(total_size, self._directory / name)
 
     async def remove(self, names: Collection[str]) -> int:

@@ -35,7 +35,7 @@ class BuildCalls(EventSource):
     async def BuildImage(
         self, requests: AsyncIterator[BuildImageRequest], context: Any
     ) -> AsyncIterator[BuildImageMessage]:
-        """Raises InvalidArgument, Unsupported, FailedPrecondition (an instruction fails), and what pulling does."""
+        """Raises InvalidArgument, Unsupported, FailedPrecondition (an instruction fails), and image pull errors."""
         parts = aiter(requests)
         first = await anext(parts, None)
         if first is None or not first.HasField("options"):
@@ -51,5 +51,5 @@ class BuildCalls(EventSource):
         return await self.builder.cache_status()
 
     async def PruneBuildCache(self, request: PruneBuildCacheRequest, context: Any) -> PruneBuildCacheResponse:
-        """What running builds use stays."""
+        """Remove the build cache, except for entries that running builds use."""
         return PruneBuildCacheResponse(reclaimed_bytes=await self.builder.prune_cache())

@@ -1,4 +1,4 @@
-"""A build's client, as the build sees it: it gets the output, and has secrets, SSH agents and credentials."""
+"""The client of a build. It receives the output, and provides secrets, SSH agents and credentials."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest, BuildQuestion
 
-# Messages that wait for a slow client; then the build waits, too.
+# Size of the outgoing queue. When a slow client lets it fill up, the build blocks.
 _AHEAD = 16
 
 
 class Client:
-    """`messages` has what is to be sent to the client."""
+    """The connection to a build's client. `messages` is the outgoing queue."""
 
     def __init__(self, options: BuildImageRequest.Options, requests: AsyncIterator[BuildImageRequest]) -> None:
         self.options = options
@@ -21,12 +21,12 @@ class Client:
         self._within_line = False
 
     async def write(self, output: bytes) -> None:
-        """Output of a command."""
+        """Send a command's output."""
         self._within_line = not output.endswith(b"\n")
         await self.messages.put(BuildImageMessage(output=output))
 
     async def say(self, line: str) -> None:
-        """A line of the builder's own."""
+        """Send a status line from the builder."""
         await self.write(b"\n" * self._within_line + line.encode(errors="replace") + b"\n")
 
     def check_node_network(self, what: str) -> None:
@@ -35,19 +35,19 @@ class Client:
             raise ValueError(f"{what} uses the node's network, which needs the role admin")
 
     async def secret(self, name: str) -> bytes | None:
-        """None if the client has none of that name. Raises FailedPrecondition, as the following do."""
+        """Return a secret, or None if the client lacks it. Raises FailedPrecondition, like the methods below."""
         if name in self.options.secrets:
             return self.options.secrets[name]
         return await self._ask(BuildQuestion.KIND_SECRET, name)
 
     async def ssh_agent(self, name: str) -> str:
-        """The path of its socket on this node; empty if there is none."""
+        """Return the path of the SSH agent's socket on this node; empty if there is no such agent."""
         return (
             self.options.ssh_agents.get(name) or (await self._ask(BuildQuestion.KIND_SSH_AGENT, name) or b"").decode()
         )
 
     async def credentials(self, registry: str) -> str:
-        """As X-Registry-Auth has them; empty if there are none."""
+        """Return a registry's credentials in X-Registry-Auth format; empty if there are none."""
         given = self.options.registry_auths.get(registry)
         return given or (await self._ask(BuildQuestion.KIND_CREDENTIALS, registry) or b"").decode()
 

@@ -35,7 +35,7 @@ _COMMENT = "flota build"
 
 
 def timestamp(seconds: float) -> str:
-    """As images have it."""
+    """Format a Unix time as in image configurations (RFC 3339, UTC)."""
     return datetime.fromtimestamp(seconds, UTC).isoformat().replace("+00:00", "Z")
 
 
@@ -48,26 +48,27 @@ class Draft:
     about: dict[str, Any]
     config: dict[str, Any]
     history: list[dict[str, Any]]
-    # When its last layer was made. Other instructions get this time, too, so that a cached build has the same id.
+    # The creation time of the last layer. Other instructions reuse it, so that a cached build gets the same image ID.
     created: str
-    # ENV and ARG: of two with one name the later counts.
+    # ENV and ARG values. A later definition overrides an earlier one of the same name.
     variables: dict[str, str] = field(default_factory=dict)
     arguments: tuple[str, ...] = ()
     escape: str = "\\"
     has_own_cmd: bool = False
-    # When its last step really ran. As part of the next key it repeats all steps after one that ran again: the layer
-    # alone does not show that, for a step may write only to a cache mount, or be changed just to end the cache.
+    # When the last step actually ran. This is part of the next step's cache key, so rerunning a step invalidates all
+    # later steps. The layer alone is not enough: a step may write only to a cache mount, or be edited just to bust the
+    # cache.
     last_run: float = 0.0
 
     @classmethod
     def empty(cls, platform: MachinePlatform) -> "Draft":
-        """FROM scratch."""
+        """Return the draft for `FROM scratch`."""
         document = {"architecture": platform.architecture, "os": platform.os, "config": {"WorkingDir": "/"}}
         return cls.of(Snapshot(), json.dumps(document).encode())
 
     @classmethod
     def of(cls, snapshot: Snapshot, configuration: bytes) -> "Draft":
-        """FROM an image."""
+        """Return the draft for `FROM` an image."""
         document = from_json(configuration)
         config = {key: value for key, value in (document.get("config") or {}).items() if value is not None}
         for key in ("Shell", "OnBuild"):
@@ -79,7 +80,7 @@ class Draft:
         history = document.get("history")
         history = [one for one in history if isinstance(one, dict)] if isinstance(history, list) else []
         if sum(not one.get("empty_layer") for one in history) != len(snapshot.layers):
-            # The history is optional, but one that exists has an entry for each layer.
+            # The history is optional, but if present it must have an entry for each layer.
             history = [{"created": created} for _ in snapshot.layers]
         draft = cls(snapshot, {key: document[key] for key in _INHERITED if key in document}, config, history, created)
         draft.variables = dict(one.partition("=")[::2] for one in config.get("Env", ()))
@@ -88,7 +89,9 @@ class Draft:
         return draft
 
     def child(self, escape: str) -> tuple["Draft", list[str]]:
-        """The beginning of a stage that is made from this image, and the ONBUILD instructions to do there."""
+        """Return the initial draft of a stage based on this image, and the ONBUILD instructions that the stage must
+        run.
+        """
         config = deepcopy(self.config)
         copy = replace(self, about=dict(self.about), config=config, history=list(self.history), escape=escape)
         copy.variables = self.variables | dict(one.partition("=")[::2] for one in config["Env"])
@@ -106,7 +109,7 @@ class Draft:
         return str(self.config.get("User", ""))
 
     def expand(self, text: str) -> str:
-        """With the variables of this moment."""
+        """Substitute the current variables in `text`."""
         return words.expand(text, self.variables, self.escape)
 
     def in_shell(self, command: str) -> list[str]:
@@ -130,7 +133,7 @@ class Draft:
         return json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
 
     def declare(self, one: Instruction, given: Mapping[str, str], outer: Mapping[str, str]) -> None:
-        """ARG. `given` are the build's arguments, `outer` those declared before the first stage."""
+        """Apply ARG. `given` are the build's arguments, `outer` the arguments declared before the first stage."""
         said = []
         for word in words.split(one.text, self.escape):
             name, equals, default = word.partition("=")
@@ -142,11 +145,11 @@ class Draft:
         self.record(f"ARG {' '.join(said)}")
 
     def apply(self, one: Instruction) -> None:
-        """Any other instruction that changes no file."""
+        """Apply an instruction, other than ARG, that changes only metadata."""
         config, said = self.config, one.text
         match one.keyword:
             case "ENV" | "LABEL":
-                # All see the variables from before the instruction.
+                # Every pair is expanded with the variables from before this instruction.
                 given = [(self.expand(key), self.expand(value)) for key, value in pairs(one, self.escape)]
                 for key, value in given:
                     if not key:

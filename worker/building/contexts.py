@@ -27,10 +27,11 @@ from flota.worker.runtime import mounts
 from flota.worker.runtime.rootfs_paths import resolve
 
 MAIN = ""
-# Most bytes of a context, both compressed and decompressed.
+# Maximum size of a context in bytes, both compressed and decompressed.
 LARGEST_CONTEXT = 8 << 30
 _DEFAULT_FILE = "Dockerfile"
-# Kept files are not synced, and a power loss may empty them. So a worker uses only those that it has written itself.
+# Cached context files are not fsynced, so a power loss may truncate them. A worker process therefore reuses only the
+# files that it wrote itself.
 _THIS_PROCESS = secrets.token_hex()
 
 
@@ -72,7 +73,7 @@ class Contexts:
             raise InvalidArgument.of("build context", missing[0], "its files were not sent")
 
     async def request(self, name: str, paths: Collection[str]) -> None:
-        """Get those paths of a context that the client has not sent yet. Also raises FailedPrecondition."""
+        """Request the paths of a context that the client has not sent yet. Also raises FailedPrecondition."""
         if self._failure is not None:
             # The rest of the failed transfer is still in the stream.
             raise self._failure
@@ -99,18 +100,18 @@ class Contexts:
             await in_thread(kept.keep, self.directories[name])
 
     async def close(self) -> None:
-        """Release the kept files for the next build, without those that this one did not have."""
+        """Release the cached context files for the next build, after removing the ones that this build did not use."""
         async with self._in_use:
             for kept in self._kept.values():
                 with suppress(OSError):
                     await in_thread(kept.remove_unused)
 
     async def _kept_files(self, name: str) -> KeptFiles | None:
-        """They are stored as a cache mount is, so that they are counted, collected and pruned with those."""
+        """Open a context's cached files. They live in a cache mount, so they are measured and pruned like one."""
         options = self._client.options
         if options.context_key and name not in self._kept:
             key = key_of("context", _THIS_PROCESS, options.confined_to, options.context_key, name)
-            # On a full disk the build keeps nothing.
+            # If the disk is full, the build caches no files.
             with suppress(OSError):
                 directory = await self._in_use.enter_async_context(self._cache.use(key, "private"))
                 self._kept[name] = await in_thread(KeptFiles, directory)
@@ -148,7 +149,7 @@ class Contexts:
 
 
 async def fetch(address: str, place: Path, client: Client) -> Path:
-    """A context from a Git repository, an archive or a single file, below the new directory `place`.
+    """Fetch a context from a Git repository, an archive or a single file into the new directory `place`.
 
     Raises ValueError, OSError.
     """
@@ -190,7 +191,7 @@ def _unpack(file: BinaryIO, directory: Path, largest: int) -> None:
 
 
 def take_dockerfile(options: BuildImageRequest.Options, context: Path) -> str:
-    """The Dockerfile's text. If it is in the context, what its .dockerignore excludes is deleted from there.
+    """Return the Dockerfile's text. If it is in the context, also delete the files that its .dockerignore excludes.
 
     Clients send these two files even if they are excluded. Blocks. Raises InvalidArgument, OSError.
     """

@@ -1,7 +1,7 @@
 """Writes the sources of COPY and ADD into a root file system, by BuildKit's rules.
 
-Links in the root are resolved within it; nothing may run in it meanwhile. Everything here blocks, and raises ValueError
-(for users) or OSError.
+Symlinks are resolved within the root, and no process may run in the root during a copy. All functions block, and raise
+ValueError (for users) or OSError.
 """
 
 import os
@@ -25,7 +25,7 @@ _MAX_SENDFILE = 1 << 30
 
 
 def owner_in(root: Path, wanted: str) -> Owner | None:
-    """USER[:GROUP] as numbers; None for an empty text. A number alone is the group's, too."""
+    """Resolve USER[:GROUP] to (uid, gid); None for an empty string. A numeric user without a group is also the gid."""
     if not wanted:
         return None
     user, _, group = wanted.partition(":")
@@ -41,7 +41,7 @@ def owner_in(root: Path, wanted: str) -> Owner | None:
 
 
 def make_directories(root: Path, name: str, owner: Owner | None, mode: int = 0o755, time: int | None = None) -> Path:
-    """Make a directory and its missing parents; its path on this node. `time` is theirs, in seconds."""
+    """Create a directory and its missing parents, with `time` (seconds) as their mtime. Returns the host path."""
     path = resolve(root, name)
     missing = [one for one in (path, *path.parents) if not os.path.lexists(one)]
     for one in reversed(missing):
@@ -88,7 +88,7 @@ class Copier:
         self._directory_mode = 0o755 if fixed is None else fixed & 0o777
 
     def copy(self, sources: Iterable[Source], destination: str) -> None:
-        """`destination` is absolute; with a final slash it is a directory. Of a directory the content is copied."""
+        """Copy to `destination` (absolute), a directory if it ends in a slash. A directory's content is copied."""
         for source in sources:
             kind = source.entries[0].status.st_mode
             if stat.S_ISDIR(kind):
@@ -99,7 +99,7 @@ class Copier:
                 if target.is_dir():
                     target /= source.name
                 else:
-                    # A link may have led elsewhere.
+                    # The destination may be a symlink into a directory that does not exist yet.
                     self._directory(self._name(target.parent))
                 self._copy_file(source, source.entries[0], str(target), {})
 
@@ -118,7 +118,7 @@ class Copier:
         return True
 
     def _copy_content(self, source: Source, top: str) -> None:
-        # Paths are texts here: for a small file, pathlib costs as much as the copy.
+        # Paths are strings here: for a small file, pathlib costs as much as the copy.
         directories = {"": top}
         times = {top: source.entries[0].status.st_mtime_ns}
         linked: dict[tuple[int, int], str] = {}
@@ -129,7 +129,7 @@ class Copier:
                 self._copy_file(source, entry, target, linked)
                 continue
             if os.path.islink(target):
-                # Such as /bin, which leads to /usr/bin.
+                # For example /bin, a symlink to /usr/bin.
                 directories[entry.name] = str(self._directory(self._name(target)))
                 continue
             exists = os.path.exists(target)

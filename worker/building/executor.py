@@ -27,7 +27,7 @@ from flota.worker.images.store import ImageStore
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.workspace import Tree
 
-# Characters of an instruction in an error.
+# Maximum number of characters of an instruction that an error quotes.
 _QUOTED = 100
 
 
@@ -52,7 +52,7 @@ class Executor:
         self._bases: dict[str, Draft] = {}
 
     def check(self) -> None:
-        """Refuse, before anything runs, what cannot be done in the stages that are needed. Raises DockerfileError."""
+        """Validate the required stages before anything runs. Raises DockerfileError."""
         stages = self._stages
         epoch = self._client.options.arguments.get("SOURCE_DATE_EPOCH", stages.globals.get("SOURCE_DATE_EPOCH", ""))
         if epoch and not re.fullmatch(r"[0-9]{1,11}", epoch):
@@ -80,7 +80,8 @@ class Executor:
                 raise ValueError(f"--platform={asked} is not supported: this node builds for {self._platform}")
 
     async def request_known_files(self) -> None:
-        """Get the files of all instructions without variables at once, so that the build sees them at one time.
+        """Request the files of all instructions without variables together, so that the build sees a consistent
+        snapshot.
 
         Raises FlotaError, OSError.
         """
@@ -107,7 +108,7 @@ class Executor:
             await self._sent.request(context, [path for name, path in paths if name == context])
 
     async def result(self, last: Stage) -> Draft:
-        """Build a stage and those that it needs. Raises DockerfileError, FlotaError, OSError (the disk is full)."""
+        """Build a stage and its dependencies. Raises DockerfileError, FlotaError, OSError (the disk is full)."""
         if last.index not in self._done:
             for stage in self._stages.needed(last):
                 if stage.index not in self._done:
@@ -115,7 +116,7 @@ class Executor:
         return self._done[last.index]
 
     def prefix(self, stage: Stage) -> str:
-        """Of the stage's lines in the output."""
+        """Return the prefix of the stage's output lines."""
         count = self._stages.target.index + 1
         return f"[{stage.index + 1}/{count}] " if count > 1 else ""
 
@@ -182,7 +183,7 @@ class Executor:
         return Origin.of((await self._base(named)).snapshot)
 
     async def _directory(self, name: str) -> Path | None:
-        """The files of a build context that is no image."""
+        """Return the directory of a named build context, fetching it if it is remote; None if the name is an image."""
         name = context_name(name)
         address = self._addresses.get(name, "")
         if name not in self._directories and remote.is_remote(address):
@@ -191,7 +192,7 @@ class Executor:
         return self._directories.get(name)
 
     async def _base(self, name: str) -> Draft:
-        """An image or a build context. A name is resolved once in a build."""
+        """Resolve an image or a build context to a draft. Each name is resolved only once per build."""
         image = self._addresses.get(context_name(name), name).removeprefix(IMAGE_CONTEXT)
         if SCRATCH in (name, image):
             return Draft.empty(self._platform)

@@ -1,4 +1,4 @@
-"""COPY, ADD and WORKDIR: the worker itself writes their files. Functions raise ValueError (for users) and OSError."""
+"""COPY, ADD and WORKDIR, which the worker runs without a container. Functions raise ValueError (for users), OSError."""
 
 import os
 from dataclasses import dataclass, replace
@@ -28,14 +28,14 @@ class _Copy:
     excludes: list[str]
     parents: bool
     link: bool
-    # "true", "false", or empty: only local archives.
+    # Whether to unpack archives: "true", "false", or empty to unpack only local ones.
     unpack: str
     checksum: str
     keep_git_dir: bool
 
 
 async def workdir(build: Build, draft: Draft, one: Instruction) -> None:
-    """WORKDIR: missing directories belong to the current user."""
+    """Execute WORKDIR. Newly created directories belong to the current user."""
     path = draft.config["WorkingDir"] = absolute(draft.expand(one.text), draft.directory)
     key = build.key(draft, "WORKDIR", path, draft.user, build.epoch)
     async with build.group.turn(key):
@@ -48,10 +48,10 @@ async def workdir(build: Build, draft: Draft, one: Instruction) -> None:
 
 
 async def copy(build: Build, draft: Draft, one: Instruction, origins: Origins) -> None:
-    """COPY or ADD."""
+    """Execute COPY or ADD."""
     wanted = _read(draft, one)
     origin = origins[one.flag("from")]
-    # Keys that need no look at the files: layers and checksums stand for their content.
+    # A layer ID or a checksum identifies the content, so this key can be computed without reading the files.
     is_fixed = origin.id or (wanted.checksum and not remote.is_git(wanted.paths[0]))
     quick = [build.key(draft, "COPY", wanted, origin.id)] if is_fixed else []
     if not quick or not await build.cached(draft, quick[0]):
@@ -117,7 +117,7 @@ async def _select(build: Build, space: Workspace, wanted: _Copy, root: Path) -> 
 
 
 def inline_file(space: Workspace, name: str, content: str, mode: int) -> Path:
-    """A new directory with a heredoc as its only file."""
+    """Create a directory that contains only the heredoc, and return its path."""
     if "/" in name or name in ("", ".", ".."):
         raise ValueError(f"the heredoc {name!r} needs a name that a file can have")
     place = space.directory()

@@ -1,7 +1,7 @@
-"""Keeps the files of a build context until the next build, so that the client sends only those that have changed.
+"""Keeps the files of a build context until the next build, so that the client sends only changed files.
 
-Each kept file is a hard link, named by its fingerprint. A build's context has only what its client has sent or named
-in that build, so a file that the client has deleted cannot come back. Everything here blocks.
+Each kept file is a hard link named after its fingerprint. A build's context contains only the files that its client
+sent or listed in that build, so a file that the client has deleted cannot reappear. All functions block.
 """
 
 import os
@@ -18,7 +18,7 @@ from flota.v1.local_pb2 import BuildImageRequest
 from flota.worker.images.attributes import set_time
 from flota.worker.images.chroot_thread import confined
 
-# Their fingerprints fit into one message. Further files are sent in every build.
+# The fingerprints of this many files fit into one message. Files beyond the limit are sent in every build.
 MAX_KEPT_FILES = 200_000
 
 
@@ -51,7 +51,7 @@ class KeptFiles:
                 try:
                     os.link(source, path, src_dir_fd=kept, follow_symlinks=False)
                 except FileExistsError:
-                    # An earlier request of this build had the file too.
+                    # An earlier request of this build already delivered the file.
                     os.unlink(path)
                     os.link(source, path, src_dir_fd=kept, follow_symlinks=False)
                 set_time(path, file.modified * 10**9)
@@ -62,8 +62,8 @@ class KeptFiles:
         return size
 
     def keep(self, context: Path) -> None:
-        """Keep the files of a context that are not kept yet, as far as that is possible."""
-        # A file that is not kept is only sent again.
+        """Keep the new files of a context (best effort)."""
+        # Errors are harmless: a file that is not kept is sent again in the next build.
         with suppress(OSError):
             for path, name, status in islice(_new_files(context), max(0, MAX_KEPT_FILES - len(self.fingerprints))):
                 if (found := fingerprint(path, name, status)) not in self.fingerprints:
@@ -78,7 +78,7 @@ class KeptFiles:
 
 
 def _new_files(context: Path) -> Iterator[tuple[str, str, os.stat_result]]:
-    """Yield path, name and status of each regular file with one link; the others are kept, or hard links."""
+    """Yield path, name and stat of each regular file with one link. Files with more are already kept, or hard links."""
     folders = [""]
     while folders:
         folder = folders.pop()

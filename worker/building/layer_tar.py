@@ -25,7 +25,7 @@ _TYPES = {
 
 
 def write_layer(upper: Path, file: BinaryIO) -> str:
-    """Returns the tar's digest. Nothing may change `upper` meanwhile. Blocks. Raises ValueError, OSError."""
+    """Write the tar and return its digest. `upper` must not change meanwhile. Blocks. Raises ValueError, OSError."""
     digest = hashlib.sha256()
     for part in _parts(upper):
         digest.update(part)
@@ -35,7 +35,7 @@ def write_layer(upper: Path, file: BinaryIO) -> str:
 
 
 def _parts(upper: Path) -> Iterator[bytes]:
-    # The first name of each file with several.
+    # Inode → first name, for files with hard links.
     linked: dict[int, str] = {}
     waiting = sorted(os.listdir(upper), reverse=True)
     while waiting:

@@ -1,6 +1,6 @@
-"""Fetches what ADD and build contexts name by an address: files over HTTP, and Git repositories.
+"""Fetches the remote sources of ADD and remote build contexts: files over HTTP, and Git repositories.
 
-The worker fetches them, on the node's network and with its proxies. Functions raise ValueError, for users.
+The worker fetches them over the node's network, with the node's proxies. Functions raise ValueError, for users.
 """
 
 import asyncio
@@ -25,31 +25,31 @@ _GIT = re.compile(r"(?:git|ssh)://|[\w.-]+@[\w.-]+:|https?://[^#?]*\.git(?:[#?]|
 _CHECKSUM = re.compile(r"sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]{128}")
 _GIT_OPTIONS = ("ref", "branch", "tag", "subdir", "checksum", "commit", "keep-git-dir", "submodules")
 _CHUNK = 1 << 20
-# Seconds: without a byte from a server, and for one command of git.
+# Timeouts in seconds: for an idle HTTP connection, and for one git command.
 _IDLE_TIMEOUT, _GIT_LIMIT = 120.0, 3600.0
 
 Git = Callable[..., Awaitable[str]]
 
 
 def is_git(source: str) -> bool:
-    """Whether it is the address of a Git repository."""
+    """Whether `source` is the URL of a Git repository."""
     return _GIT.match(source) is not None
 
 
 def is_remote(source: str) -> bool:
-    """Whether it is an address, and no path."""
+    """Whether `source` is a URL rather than a path."""
     return is_git(source) or source.startswith(("http://", "https://"))
 
 
 def shown(address: str) -> str:
-    """Without a password."""
+    """Return the URL with its password redacted."""
     return re.sub(r"(?<=://)([^/:@\s]*):[^/@\s]*@", r"\1:xxxxx@", address)
 
 
 async def download(url: str, directory: Path, checksum: str, client: Client) -> str:
-    """Fetch a file into the directory; its name there. It has the mode 600, and the server's time."""
+    """Download a file into `directory` and return its name. It gets mode 600 and the server's modification time."""
     client.check_node_network(f"fetching {shown(url)} outside RUN")
-    # Few builds need it, and it takes several MB.
+    # Imported lazily: few builds need aiohttp, and it takes several MB of memory.
     import aiohttp
 
     if checksum and not _CHECKSUM.fullmatch(checksum):
@@ -89,7 +89,7 @@ async def download(url: str, directory: Path, checksum: str, client: Client) -> 
 
 
 async def clone(address: str, directory: Path, checksum: str, client: Client, *, keep_git_dir: bool = False) -> Path:
-    """Check out URL[#REF[:DIRECTORY]] into the empty `directory`; the wanted directory in it."""
+    """Check out URL[#REF[:DIRECTORY]] into the empty `directory`, and return the requested subdirectory."""
     client.check_node_network(f"fetching {shown(address)} outside RUN")
     if shutil.which("git") is None:
         raise ValueError("Git repositories need git on the node: apt-get install git")
@@ -116,7 +116,7 @@ async def clone(address: str, directory: Path, checksum: str, client: Client, *,
     await git("remote", "set-url", "--", "origin", shown(url))
     (directory / ".git/FETCH_HEAD").unlink()
     if _switch(given, "keep-git-dir", default=keep_git_dir):
-        # An index without the files' times and inodes, so that the same commit comes from the cache.
+        # Rebuild the index without file times and inodes, so that the same commit hits the build cache.
         (directory / ".git/index").unlink(missing_ok=True)
         await git("read-tree", "HEAD")
     else:
@@ -139,7 +139,7 @@ async def _check_out(git: Git, url: str, ref: str) -> None:
     is_sha256 = any(len(commit) == 64 for commit, _ in listed)
     await git("init", "--quiet", *["--object-format=sha256"] * is_sha256)
     await git("remote", "add", "--", "origin", url)
-    # As in BuildKit, a branch goes before a tag of its name, and .git has the ref, which `git describe` needs.
+    # As in BuildKit, a branch wins over a tag of the same name, and the ref is stored in .git for `git describe`.
     names = {name for _, name in listed if name.startswith("refs/")}
     wanted = next((f"{one}:{one}" for one in (ref, f"refs/heads/{ref}", f"refs/tags/{ref}") if one in names), ref)
     await _shallow(git, ["fetch", "--quiet", "--no-tags", "--update-head-ok"], "--", "origin", wanted)
@@ -147,7 +147,7 @@ async def _check_out(git: Git, url: str, ref: str) -> None:
 
 
 async def _shallow(git: Git, command: list[str], *arguments: str) -> None:
-    """Without history, if the server can do that: one that only serves files cannot."""
+    """Run a git command with --depth=1, or without it if the server (dumb HTTP) does not support shallow clones."""
     try:
         await git(*command, "--depth=1", *arguments)
     except ValueError as error:
@@ -157,7 +157,7 @@ async def _shallow(git: Git, command: list[str], *arguments: str) -> None:
 
 
 async def _git(url: str, directory: Path, client: Client) -> Git:
-    """Runs git in the directory, without the node's own configuration and keys."""
+    """Return a function that runs git in `directory`, without the node's own git configuration and SSH keys."""
     environment = {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")} | {
         "PATH": os.environ.get("PATH", os.defpath),
         "GIT_CONFIG_NOSYSTEM": "1",
@@ -165,7 +165,7 @@ async def _git(url: str, directory: Path, client: Client) -> Git:
         "GIT_CEILING_DIRECTORIES": str(directory.parent),
         "GIT_TERMINAL_PROMPT": "0",
         "GIT_ALLOW_PROTOCOL": "http:https:git:ssh",
-        # As in BuildKit, which takes the key that the server shows.
+        # As in BuildKit, any host key is accepted.
         "GIT_SSH_COMMAND": "ssh -F /dev/null -o BatchMode=yes -o IdentityFile=none -o StrictHostKeyChecking=no "
         "-o UserKnownHostsFile=/dev/null",
     }
@@ -177,7 +177,7 @@ async def _git(url: str, directory: Path, client: Client) -> Git:
         environment["GIT_CONFIG_VALUE_0"] = f"Authorization: {header}"
 
     async def run(*arguments: str) -> str:
-        # Modes of files do not depend on the daemon's umask, and no reflog records the time.
+        # Make file modes independent of the daemon's umask, and disable the reflog, which records times.
         script = 'umask 022; exec git -c core.logAllRefUpdates=false "$@"'
         command = ["sh", "-c", script, "git", "-C", str(directory), *arguments]
         done = await processes.run(command, env=environment, limit=_GIT_LIMIT)

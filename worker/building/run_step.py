@@ -31,10 +31,10 @@ from flota.worker.runtime.workspace import Tree, Workspace
 NETWORKS = {"": BRIDGE, "default": BRIDGE, "host": HOST, "none": NONE}
 # Programs in Dockerfiles recognize BuildKit's names.
 _HOSTNAME, _SCRIPTS, _AGENTS = "buildkitsandbox", "/dev/pipes", "/run/buildkit/ssh_agent"
-# Arguments that RUN gets without an ARG; they are in no key and no history.
+# Build arguments that RUN gets without an ARG. They are excluded from cache keys and from the history.
 _PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")
 _CHUNK = 32 << 10
-# Free bytes below which a command's failure is put down to the disk.
+# If fewer bytes are free, a command's failure is attributed to a full disk.
 _NO_ROOM = 1 << 20
 # The exit status after SIGKILL, which the kernel sends when memory runs out.
 _KILLED = 137
@@ -56,7 +56,7 @@ class _Run:
 
 
 def check(one: Instruction) -> None:
-    """Refuse what flota cannot run."""
+    """Reject RUN flags that flota does not support."""
     if "device" in one.flags:
         raise ValueError("--device is not supported")
     if one.flag("security", "sandbox") != "sandbox":
@@ -66,14 +66,14 @@ def check(one: Instruction) -> None:
 
 
 async def run(build: Build, draft: Draft, one: Instruction, origins: Origins, settings: ContainerSpec) -> None:
-    """`settings` are the build's own for all its containers."""
+    """Execute RUN. `settings` apply to all containers of the build."""
     wanted = await _read(build, draft, one)
     origins = await in_thread(_with_seed_ids, origins, wanted.mounts)
-    # A cached step pins its mounts too, because a later step may read what it left there.
+    # A cached step pins its mounts too, because a later step may read data that this step wrote to them.
     for cache in _cache_keys(build, wanted, origins).values():
         build.pin_cache_mount(cache)
     bound = [(mount, origins[mount.origin]) for mount in wanted.mounts if mount.type == "bind"]
-    # As in BuildKit, what secrets, agents and cache mounts hold is no part of the key.
+    # As in BuildKit, the contents of secrets, SSH agents and cache mounts are not part of the key.
     seeds = [origins[mount.origin].id for mount in wanted.mounts if mount.type == "cache" and mount.origin]
     described = ("RUN", wanted, seeds, settings.SerializeToString(deterministic=True))
     is_fixed = all(origin.id for _, origin in bound)
@@ -92,7 +92,7 @@ async def run(build: Build, draft: Draft, one: Instruction, origins: Origins, se
 
 
 def _with_seed_ids(origins: Origins, mounts: list[RunMount]) -> Origins:
-    """A directory that fills a cache mount gets an id, as stages have: with other files it fills another cache."""
+    """Give each directory that seeds a cache mount a content ID, so that different files seed a different cache."""
     found = dict(origins)
     for name in {mount.origin for mount in mounts if mount.type == "cache" and mount.origin}:
         if (directory := origins[name].tree.directory) is not None:
@@ -186,9 +186,9 @@ async def _execute(
         spec = task.spec.container
         spec.CopyFrom(settings)
         spec.hostname = wanted.hostname
-        # A name alone unsets it: only other containers have that variable by default.
+        # A bare name unsets the variable. Containers get HOSTNAME by default, but build containers must not.
         spec.env.extend(["HOSTNAME"] * ("HOSTNAME" not in variables))
-        # Texts of a Dockerfile need not be UTF-8, which those of a spec must.
+        # Passed as image configuration: Dockerfile strings need not be valid UTF-8, but strings in a spec must be.
         image = ImageConfig(
             env=tuple(f"{name}={value}" for name, value in variables.items()),
             cmd=tuple(wanted.command),
@@ -228,7 +228,7 @@ async def _caches(
     """Return the directories of the cache mounts, which are in use until the stack is closed."""
     keys = _cache_keys(build, wanted, origins)
     found = {}
-    # In one order for all builds, so that no two wait for each other's locks.
+    # All builds lock in the same order, to avoid deadlocks.
     for key, mount in sorted({key: mount for mount, key in keys.items()}.items()):
 
         async def fill(directory: Path, mount: RunMount = mount) -> None:
@@ -249,7 +249,7 @@ async def _caches(
 
 @asynccontextmanager
 async def forwarded_agent(agent: str, directory: Path, mount: RunMount) -> AsyncIterator[Path]:
-    """A socket with the mount's owner and mode, which leads to an SSH agent."""
+    """Provide a socket, with the mount's owner and mode, that forwards to an SSH agent."""
     conversations: set[asyncio.Task[None]] = set()
 
     async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -1,7 +1,7 @@
-"""Selects the files that COPY, ADD or a bind mount reads, and makes a digest of them for the cache.
+"""Selects the files that COPY, ADD or a bind mount reads, and computes their digest for the cache.
 
-The copy is made from the same selection, so it cannot read what the digest does not cover. Nothing may change the trees
-meanwhile. Everything here blocks, and raises ValueError (for users) or OSError.
+The copy uses the same selection, so it cannot read files that the digest does not cover. The trees must not change
+meanwhile. All functions block, and raise ValueError (for users) or OSError.
 """
 
 import hashlib
@@ -20,7 +20,7 @@ from flota.worker.runtime.rootfs_paths import resolve
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A file below a source; `name` is relative to that. `only_parent`: it is selected for something in it."""
+    """A file within a source, with its relative `name`. `only_parent`: selected only as the parent of another entry."""
 
     name: str
     status: os.stat_result
@@ -29,16 +29,16 @@ class Entry:
 
 @dataclass(frozen=True)
 class Source:
-    """A file or directory at `path` of this node. `entries` has itself first, named "", and parents before children."""
+    """A file or directory at host path `path`. `entries` starts with itself (named ""); parents precede children."""
 
     name: str
     path: Path
     entries: list[Entry]
-    # If it is an archive, its content is wanted.
+    # Whether to extract the source if it is an archive.
     unpack: bool = False
 
     def path_of(self, entry: Entry) -> str:
-        """On this node."""
+        """Return the entry's host path."""
         return f"{self.path}/{entry.name}" if entry.name else str(self.path)
 
 
@@ -50,18 +50,18 @@ def absolute(path: str, directory: str = "/") -> str:
 def select(
     root: Path, pattern: str, excludes: Sequence[str] = (), *, parents: bool = False, unpack: bool = False
 ) -> list[Source]:
-    """What a source of COPY names in `root`. Wildcards may match nothing."""
+    """Return the sources in `root` that a COPY pattern matches. Wildcards may match nothing."""
     excluded = Patterns(excludes)
     wanted = ""
     if parents:
-        # The directories after /./ are kept; without that, all.
+        # Keep the directories after /./, or all directories if the pattern has no /./.
         pattern, wanted = pattern.split("/./", 1) if "/./" in pattern else ("/", pattern)
         wanted = absolute(wanted).lstrip("/")
         if not has_wildcards(whole := absolute(wanted, absolute(pattern))):
             _find(root, whole)
     if not has_wildcards(pattern):
         return [source(root, pattern, excluded, wanted, unpack=unpack)]
-    # Of a directory the content is copied, so the patterns apply to that, and not to its name.
+    # A directory's content is copied, so exclusions apply to the content and not to the directory's name.
     matches = (
         one
         for one in _matches(root, absolute(pattern))
@@ -73,7 +73,7 @@ def select(
 def source(
     root: Path, name: str, excluded: Patterns | None = None, wanted: str = "", *, unpack: bool = False
 ) -> Source:
-    """One file or directory; a link is followed. Of a directory only what the pattern `wanted` matches, if given."""
+    """Return one file or directory as a source, following symlinks. The pattern `wanted` filters a directory."""
     path = _find(root, absolute(name))
     entries = [Entry("", path.lstat())]
     if path.is_dir():
@@ -89,7 +89,7 @@ def _find(root: Path, name: str) -> Path:
 
 
 def _matches(root: Path, pattern: str) -> list[str]:
-    """As in BuildKit, no link to a directory is entered from the first wildcard on."""
+    """Expand wildcards. As in BuildKit, symlinks to directories are not followed from the first wildcard on."""
     parts = pattern.strip("/").split("/")
     fixed = list(takewhile(lambda part: not has_wildcards(part), parts))
     top = "/" + "/".join(fixed)
@@ -133,7 +133,7 @@ def _walk(top: Path, excluded: Patterns, wanted: str) -> Iterator[Entry]:
 
 
 def digest_of(sources: Iterable[Source]) -> str:
-    """Covers names, types, modes, owners, extended attributes, links and contents; not times, as in Docker."""
+    """Hash names, types, modes, owners, extended attributes, links and contents. As in Docker, times are ignored."""
     digest = hashlib.sha256()
     for one in sources:
         digest.update(ascii((one.name, one.unpack, len(one.entries))).encode())
@@ -145,7 +145,7 @@ def digest_of(sources: Iterable[Source]) -> str:
                 content = os.readlink(path)
             elif stat.S_ISREG(status.st_mode):
                 content = content_digest(path).hex()
-                # Only links within the source count: a context's files also have a link among the kept files.
+                # Only hard links within the source count: a context's files are also linked into the kept-files cache.
                 if status.st_nlink > 1:
                     first = linked.setdefault((status.st_dev, status.st_ino), entry.name)
                     first = "" if first == entry.name else first

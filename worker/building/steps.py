@@ -1,7 +1,7 @@
-"""What the instructions that make a layer have in common: the build they belong to, and the cache.
+"""Shared state of the instructions that create a layer: the build they belong to, and the cache.
 
-A step's key is a digest of the layers below it, of the step before it, and of everything that it reads. Each kind of
-step describes itself with the very values that it then works with.
+A step's key is a digest of the layers below it, the previous step, and all its inputs. Each kind of step computes its
+key from the same values that it executes with.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from flota.worker.runtime import mounts
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.runtime.workspace import Tree, Workspace
 
-# Raise it when the same step would make another layer than before.
+# Increment when a change to flota makes the same step produce a different layer.
 _KEY_VERSION = 3
 # The names of all layers must fit into the options of one mount.
 _MAX_LAYERS = 250
@@ -42,37 +42,37 @@ class Networks(Protocol):
     """The node's networks."""
 
     async def attach(self, task: Task) -> Sandbox:
-        """Make a container's network namespace."""
+        """Create a container's network namespace."""
 
     async def detach(self, task_id: str) -> None:
-        """Remove it."""
+        """Remove a container's network namespace."""
 
 
 @dataclass(frozen=True)
 class Origin:
-    """Files that a step reads. `id` stands for all of them if they are layers; empty for a directory."""
+    """Files that a step reads. `id` identifies their content if they are layers; it is empty for a directory."""
 
     tree: Tree
     id: str = ""
 
     @classmethod
     def of(cls, snapshot: Snapshot) -> "Origin":
-        """A stage or an image."""
+        """Return the origin for a stage or an image."""
         return cls(Tree(snapshot.directories), snapshot.id)
 
 
-# By the name in `from`; the empty name is the main context.
+# Keyed by the value of `--from`. The empty name is the main context.
 Origins = Mapping[str, Origin]
 
 
 async def in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Run blocking work to its end, also if the build is cancelled: its files are deleted only afterwards."""
+    """Run blocking work to completion even if the build is cancelled, so that its files are deleted only afterwards."""
     return await to_the_end(asyncio.to_thread(function, *args, **kwargs))
 
 
 @dataclass
 class Build:
-    """One build's means. `place` is its directory."""
+    """The state and dependencies of one build. `place` is its directory."""
 
     place: Path
     client: Client
@@ -80,7 +80,7 @@ class Build:
     runtime: Runtime
     networks: Networks
     cache_mounts: CacheMounts
-    # Frees disk space if it is short.
+    # Frees disk space if the disk is nearly full.
     make_room: Callable[[], Awaitable[None]]
     group: Group
     # SOURCE_DATE_EPOCH.
@@ -92,13 +92,13 @@ class Build:
     # Keys of the cache mounts that stay pinned until `pins` is closed at the end of the build.
     pinned: set[str] = field(default_factory=set)
     pins: ExitStack = field(default_factory=ExitStack)
-    # The key under which the builds of a series record their result of the current instruction; empty without one.
+    # The cache key under which all builds of a series record the current instruction's result; empty without a series.
     position: str = ""
     # How often each instruction has occurred so far.
     seen: Counter[str] = field(default_factory=Counter)
 
     def begin(self, instruction: str) -> None:
-        """Make this the current instruction."""
+        """Set the current instruction."""
         self.seen[instruction] += 1
         if series := self.client.options.series:
             self.position = _digest(self.client.options.confined_to, series, instruction, self.seen[instruction])
@@ -110,13 +110,15 @@ class Build:
             self.pins.enter_context(self.cache_mounts.pinned(key))
 
     def workspace(self) -> AbstractAsyncContextManager[Workspace]:
-        """For one step."""
+        """Return a temporary workspace for one step."""
         return self.runtime.workspace(f"build-{secrets.token_hex(10)}", self.place / "skeleton")
 
     def key(self, draft: Draft, *description: object) -> str:
-        """The key of a step on top of the draft. The description has texts, numbers, lists and data classes only."""
+        """Return the cache key of a step on top of `draft`. `description` may hold strings, numbers, lists,
+        dataclasses.
+        """
         if stack := self.client.options.confined_to:
-            # A layer may be made of secrets and cache mounts, which its key does not cover.
+            # A layer may contain data from secrets and cache mounts, which its key does not cover.
             description = ("of the stack", stack, *description)
         key = _digest(_KEY_VERSION, draft.snapshot.id, draft.last_run, description)
         # A step that is repeated after a revert gets a new key, because other services' images still have the old one.
@@ -125,7 +127,7 @@ class Build:
         return key
 
     async def cached(self, draft: Draft, key: str, also: Sequence[str] = ()) -> bool:
-        """Take a step from the cache, if it is there; then it is known under the keys `also`, too."""
+        """Apply a cached step, and return whether it was found. A hit is also recorded under the keys `also`."""
         # After a revert, the older step would bring back older file times, and `make` would keep the newer program.
         not_before = self.layers.created(self.position)
         found = self.layers.find(key, draft.snapshot, self.group.running, not_before) if self.use_cache else None
@@ -142,7 +144,7 @@ class Build:
         await self.make_room()
         with TemporaryFile(dir=self.place) as tar:
             diff_id = await in_thread(write_layer, changes, tar)
-            # Before the layer is unpacked, so that the disk has two copies at most.
+            # Delete the changes before the layer is unpacked, so that the disk holds at most two copies.
             await in_thread(mounts.delete, changes)
             self._advance(draft, keys, await self.layers.add(draft.snapshot, diff_id, tar), wall_time())
 

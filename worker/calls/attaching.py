@@ -1,8 +1,8 @@
-"""Input and output of a container's own program, through conmon, which has them (`docker attach`).
+"""Attaches to the stdio of a container's main process through conmon (`docker attach`).
 
-conmon listens on the socket `attach` in the container's bundle: messages begin with the stream's number (2 = stdout,
-3 = stderr), what is written to it is the program's input. The size of a terminal goes into the fifo `ctl`, as
-"1 ROWS COLUMNS". Source: conmon's conn_sock.c and ctrl.c (protocol only).
+conmon listens on the socket `attach` in the container's bundle. Each message from it starts with the stream number (2 =
+stdout, 3 = stderr), and data written to it becomes the process's stdin. The terminal size is written to the fifo `ctl`,
+as "1 ROWS COLUMNS". Source: conmon's conn_sock.c and ctrl.c (protocol only).
 """
 
 import asyncio
@@ -35,7 +35,7 @@ _STDOUT, _STDERR = 2, 3
 # conmon's messages have 32 KiB at most.
 _LARGEST = 64 << 10
 _PIECE = 8 << 10
-# More messages than conmon's socket and the program's pipes hold.
+# Exceeds the number of messages that conmon's socket and the process's pipes can buffer.
 _LAST_MESSAGES = 1024
 _ACCEPT_TIMEOUT, _ACCEPT_POLL_INTERVAL = 30.0, 0.005
 
@@ -48,15 +48,15 @@ async def attach(
     requests: AsyncIterator[AttachRequest],
     clients: Clients | None = None,
 ) -> AsyncGenerator[AttachResponse, None]:
-    """Until the program ends or the caller cancels. Raises FailedPrecondition, InvalidArgument.
+    """Relay stdio until the process exits or the caller cancels. Raises FailedPrecondition, InvalidArgument.
 
-    `clients` are those of a one-off task, whose program starts when the first one is attached.
+    `clients` tracks the clients of a one-off task, whose process starts when the first client has attached.
     """
     spec = task.spec.container
     if start.stdin and not spec.open_stdin:
         raise FailedPrecondition("the task's program has no input: its service was not created with --interactive")
     async with AsyncExitStack() as stack:
-        # Asked for now, because the container may be removed before a slow client has read all output.
+        # Start waiting for the exit now: the container may be removed before a slow client has read all output.
         ending = asyncio.create_task(_exit_of(runtime, task.id), name="attach: exit")
         stack.push_async_callback(cancel, ending)
         try:
@@ -92,7 +92,7 @@ async def attach(
         if (exit := await ending) is not None:
             yield AttachResponse(exit=exit)
             if clients is not None and start.stdin:
-                # A gRPC client that writes to an ended stream loses the answers that it has not read yet.
+                # A gRPC client that writes to a closed stream loses the responses that it has not read yet.
                 await listening
 
 
@@ -105,7 +105,10 @@ async def _exit_of(runtime: Runtime, task_id: str) -> ExecExit | None:
 
 
 async def _kill_unless(input_ended: asyncio.Event, runtime: Runtime, task_id: str) -> None:
-    """conmon ends the input when a client goes. The program must not act on half of it, as if that were all."""
+    """Kill the process unless its input was complete.
+
+    conmon closes stdin when a client disconnects, and the process must not mistake partial input for the whole.
+    """
     if not input_ended.is_set():
         await runtime.signal(task_id, signal.SIGKILL)
 
@@ -121,9 +124,9 @@ async def _read_output(connection: socket.socket, output: Pipe[bytes]) -> None:
 
 
 async def _release_monitor(runtime: Runtime, task_id: str, output: Pipe[bytes]) -> None:
-    """Take the rest of the output when the program has ended, whether or not the client reads.
+    """Buffer the remaining output once the process has exited, even if the client does not read.
 
-    conmon reaps the program only after it has written that. Until then the task cannot end, nor one that it debugs.
+    conmon reaps the process only after writing all output. Until then neither this task nor a task it debugs can exit.
     """
     await runtime.until_dead(task_id)
     output.widen(_LAST_MESSAGES)
@@ -135,12 +138,12 @@ async def _end_if_stuck(clients: Clients, output: Pipe[bytes]) -> None:
 
 
 async def _received(connection: socket.socket) -> bytes:
-    """conmon's next message; empty at the end."""
+    """Return conmon's next message; empty at EOF."""
     while True:
         try:
             return await asyncio.get_running_loop().sock_recv(connection, _LARGEST)
         except ConnectionResetError:
-            # It has closed the socket before it had read all input. The kernel says so once, before what it has sent.
+            # conmon closed the socket with unread input. The kernel reports this once, ahead of the remaining output.
             continue
 
 
@@ -175,7 +178,7 @@ async def _listen(
 
 
 def _connect(path: Path) -> socket.socket:
-    """The path may be longer than a socket's address has room for."""
+    """Connect to conmon's socket through /proc, because the path may exceed the length limit of a socket address."""
     directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
@@ -190,7 +193,7 @@ def _connect(path: Path) -> socket.socket:
 
 
 def _connect_accepted(path: Path, monitor: int) -> socket.socket:
-    """Connect, and wait until conmon has accepted: it sends no earlier output, and no greeting. Raises OSError."""
+    """Connect, and wait until conmon has accepted: it sends no greeting and replays no output. Raises OSError."""
     before, deadline = _sockets_of(monitor), time.monotonic() + _ACCEPT_TIMEOUT
     with ExitStack() as stack:
         connection = stack.enter_context(_connect(path))

@@ -20,7 +20,7 @@ _CONNECT_TIMEOUT = 10.0
 async def forward(
     connect: Connect, task: Task, start: ForwardStart, requests: AsyncIterator[ForwardRequest]
 ) -> AsyncGenerator[ForwardResponse, None]:
-    """Until the connection ends or the caller cancels. Raises InvalidArgument, FailedPrecondition."""
+    """Relay data until the connection closes or the caller cancels. Raises InvalidArgument, FailedPrecondition."""
     if not 1 <= start.port <= 0xFFFF:
         raise InvalidArgument.of("port", start.port, "1 to 65535 is needed")
     started = ForwardResponse(started=ForwardStarted(task_name=task_name(task)))
@@ -35,16 +35,16 @@ async def forward(
         async with aclosing(relay.parts()) as parts:
             async for part in parts:
                 yield ForwardResponse(part=part)
-        # A gRPC client that writes to an ended stream loses the answers that it has not read yet.
+        # A gRPC client that writes to a closed stream loses the responses that it has not read yet.
         await receiving
     finally:
-        # The relay has closed it, unless the caller left before that began.
+        # The relay has already closed the connection, unless the caller disconnected before relaying began.
         reset(connection)
         await cancel(receiving)
 
 
 async def _connect(connect: Connect, task: Task, port: int) -> socket.socket:
-    """A program may listen on loopback only, or on one of its task's addresses only."""
+    """Connect to the task's port. Tries loopback and each task address, because the process may listen on only one."""
     own = (address.partition("/")[0] for attachment in task.networks for address in attachment.addresses)
     reason = ""
     try:

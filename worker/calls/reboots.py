@@ -1,7 +1,7 @@
 """The NodeReboots service: runs this node's reboot command for the leader.
 
-The command comes from the daemon (flota/node/reboot_command.py), and there is no default here. It only has to begin an
-orderly shutdown: flota-handover.service then stops the containers that are left.
+The command comes from the daemon (flota/node/reboot_command.py); this module has no default. The command only has to
+start an orderly shutdown: flota-handover.service then stops the remaining containers.
 """
 
 import asyncio
@@ -20,9 +20,9 @@ from flota.v1.reboots_pb2 import RebootRequest, RebootResponse
 from flota.v1.reboots_pb2_grpc import NodeRebootsServicer
 
 _log = structlog.get_logger("reboot")
-# Debian's and Ubuntu's packages create it when an upgrade takes effect only after a reboot.
+# Debian's and Ubuntu's packages create this file when an upgrade takes effect only after a reboot.
 _FLAG = Path("/run/reboot-required")
-# apt holds the first for a whole upgrade, and dpkg the second.
+# apt holds the first lock for a whole upgrade, and dpkg holds the second.
 _PACKAGE_LOCKS = (Path("/var/lib/dpkg/lock-frontend"), Path("/var/lib/dpkg/lock"))
 _COMMAND_TIMEOUT = 300.0
 
@@ -33,7 +33,7 @@ def is_reboot_required() -> bool:
 
 
 def installs_packages() -> bool:
-    """Whether apt or dpkg is at work. A kernel asks for the reboot before the boot loader knows it."""
+    """Whether apt or dpkg is running. A kernel package requests a reboot before the boot loader has been updated."""
     return any(map(_is_locked, _PACKAGE_LOCKS))
 
 
@@ -44,7 +44,7 @@ def _is_locked(path: Path) -> bool:
         return False
     with file:
         try:
-            # Only a test: taking the lock for a moment could make apt fail.
+            # Only test the lock: taking it even briefly could make apt fail.
             os.lockf(file.fileno(), os.F_TEST, 0)
         except OSError as error:
             return isinstance(error, PermissionError | BlockingIOError)
@@ -52,22 +52,23 @@ def _is_locked(path: Path) -> bool:
 
 
 class RebootServicer(NodeRebootsServicer):
-    """One per worker. `stop` it."""
+    """The NodeReboots servicer, one per worker. Call `stop` on shutdown."""
 
     def __init__(self, command: Sequence[str], boot_id: str, is_shutting_down: Callable[[], bool]) -> None:
         self._command, self._boot_id, self._is_shutting_down = list(command), boot_id, is_shutting_down
         self._request = 0
-        # The command's run for that request, which gives its error. It outlives the call, as the leader may change.
+        # Runs the command for `_request` and returns its error text. It outlives the call, because the leader may
+        # change.
         self._run: asyncio.Task[str] | None = None
 
     async def Reboot(self, request: RebootRequest, context: Any) -> RebootResponse:
-        """Raises FailedPrecondition, or Unavailable if the call is to be repeated."""
+        """Raises FailedPrecondition, or Unavailable if the caller should retry."""
         if not self._command:
             raise FailedPrecondition("its daemon has no reboot command")
         if not request.boot_id or request.boot_id != self._boot_id or self._is_shutting_down():
             return RebootResponse()
         if self._run is None or (self._run.done() and request.request != self._request):
-            # The leader may not know yet.
+            # The leader may not know about the installation yet.
             if installs_packages():
                 raise Unavailable("packages are being installed")
             self._run = asyncio.create_task(self._run_command(), name="the reboot command")
@@ -86,6 +87,6 @@ class RebootServicer(NodeRebootsServicer):
         return done.last_error if done.code > 0 else ""
 
     async def stop(self) -> None:
-        """End the command if it still runs."""
+        """Cancel the command if it is still running."""
         if self._run is not None:
             await cancel(self._run)

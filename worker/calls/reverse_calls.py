@@ -1,9 +1,9 @@
-"""Calls of the leader to this node (proto: NodeCalls): it announces a call, and the node opens a stream for the answer.
+"""Calls from the leader to this node (proto: NodeCalls). The leader announces a call, and the node opens its stream.
 
-    ListenCalls ──► "answer call 7, /flota.v1.Tasks/Exec" ──► Answer ◄──► the servicer that has the method here
+    ListenCalls ──► "answer call 7, /flota.v1.Tasks/Exec" ──► Answer ◄──► the local servicer of that method
 
-The contract defines what managers may call: methods of the given services whose `authorization` names CALLER_MANAGER.
-An error in a call ends that call, never the session on the same channel.
+Managers may call only those methods of the given services whose `authorization` option includes CALLER_MANAGER. An
+error ends only its call, never the session on the same channel.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ _MANAGER = Caller(Kind.CALLER_MANAGER)
 
 
 class ReverseCalls:
-    """One per worker. `run` it with every session's channel."""
+    """Serves the leader's calls, one instance per worker. Call `run` with each session's channel."""
 
     def __init__(self, servicers: Mapping[str, Any]) -> None:
         """`servicers`: a service's full name (flota.v1.Tasks) → its servicer."""
@@ -47,13 +47,13 @@ class ReverseCalls:
         self._open = 0
 
     def __len__(self) -> int:
-        """How many calls are being answered."""
+        """The number of calls in progress."""
         return self._open
 
     async def run(self, channel: grpc.aio.Channel, retired: asyncio.Event, bulk: grpc.aio.Channel) -> None:
-        """Answer the managers behind `channel`, and send users' data over `bulk`; runs until cancelled.
+        """Serve the managers' calls on `channel` until cancelled. User data is sent over `bulk`.
 
-        Once `retired`, until they call over another channel and the calls that came over this one are answered.
+        Once `retired` is set, returns when the managers have switched channels and the calls in progress have finished.
         """
         stub, bulk_stub = NodeCallsStub(channel), NodeCallsStub(bulk)
         backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE)
@@ -65,7 +65,7 @@ class ReverseCalls:
                         over = bulk_stub if call.method in _BULK_METHODS else stub
                         answers.create_task(self._answer(call, over), name=f"call {call.method}")
                 except grpc.aio.AioRpcError as error:
-                    # A running call continues as long as its own stream.
+                    # Calls in progress are unaffected, because each has its own stream.
                     _log.debug("waiting for calls failed, retrying", reason=str(error))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(backoff.next_delay()):
@@ -74,7 +74,7 @@ class ReverseCalls:
     async def _answer(self, call: NodeCall, stub: "NodeCallsAsyncStub") -> None:
         stream: Any = stub.Answer()
         questions: Pipe[bytes] = Pipe()
-        # Never cancelled before the stream: cancelling a read cancels the whole call.
+        # Never cancel this task before the stream: cancelling a read cancels the whole call.
         reading = asyncio.create_task(_read(stream, questions), name=f"requests of {call.method}")
         self._open += 1
         try:
@@ -82,7 +82,7 @@ class ReverseCalls:
             end = await self._served(call.method, stream, questions, reading)
             await stream.write(AnswerMessage(end=end))
             await stream.done_writing()
-            # Until the caller has received everything.
+            # Wait until the caller has received everything.
             questions.close()
             await asyncio.wait((reading,))
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError) as error:
@@ -96,16 +96,16 @@ class ReverseCalls:
     async def _served(
         self, path: str, stream: Any, questions: Pipe[bytes], reading: "asyncio.Task[None]"
     ) -> AnswerMessage.End:
-        """Run the handler; returns its status."""
+        """Run the handler and return its status."""
         serving = asyncio.create_task(self._serve(path, stream, questions), name=f"serving {path}")
         try:
-            # When the caller cancels, the stream ends, and so does the call.
+            # When the caller cancels, the stream closes, which cancels the handler.
             await asyncio.wait((serving, reading), return_when=asyncio.FIRST_COMPLETED)
             if serving.done():
                 serving.result()
             return AnswerMessage.End()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            # The stream has ended, so nobody receives a status.
+            # The stream is closed, so no status can be sent.
             raise
         except Exception as error:  # noqa: BLE001 - one call's problem is not the others'
             if not isinstance(error, FlotaError):
@@ -121,7 +121,7 @@ class ReverseCalls:
         requests = _requests(questions, GetMessageClass(descriptor.input_type))
         argument = requests if rule.client_streams else await anext(requests, None)
         if argument is None:
-            # It was answered over another stream, or the caller has cancelled.
+            # The call was served over another stream, or the caller has cancelled it.
             return
         if not rule.server_streams:
             await _send(stream, await handler(argument, None))
@@ -131,7 +131,7 @@ class ReverseCalls:
                 await _send(stream, answer)
 
     def _method(self, path: str) -> tuple[Any, MethodDescriptor, Any]:
-        """The method's contract, the method, and its servicer. Raises PermissionDenied."""
+        """Return the method's authorization rule, descriptor and handler. Raises PermissionDenied."""
         service, _, name = path.removeprefix("/").rpartition("/")
         rule, servicer = methods().get(path), self._servicers.get(service)
         if rule is None or servicer is None or Kind.CALLER_MANAGER not in rule.callers:
@@ -141,7 +141,7 @@ class ReverseCalls:
 
 
 async def _read(stream: Any, questions: Pipe[bytes]) -> None:
-    """The caller's requests, until it has closed its side."""
+    """Queue the caller's requests until the caller closes the stream."""
     try:
         while isinstance(question := await stream.read(), QuestionMessage):
             if question.WhichOneof("part") == "end":

@@ -44,22 +44,23 @@ from flota.worker.tasks.state_machine import is_over
 
 _INTERVAL = 1.0
 _LEAST_INTERVAL = 0.1
-# Seconds for ps, and what `docker top` asks it for.
+# The timeout for ps in seconds, and the default arguments of `docker top`.
 _PS_LIMIT = 10.0
 _PS_ARGUMENTS = ("-ef",)
-# With options such as `e`, ps prints environments, and so secrets. It can read only those of its own user and group.
+# With options such as `e`, ps prints environments, which contain secrets. An unprivileged ps can read only the
+# environments of its own user and group.
 _UNPRIVILEGED = ("setpriv", "--reuid=65533", "--regid=65532", "--clear-groups")
 
 
 class KnownTasks(Protocol):
-    """worker/tasks."""
+    """The tasks of this node (implemented in worker/tasks)."""
 
     def all(self) -> list[Task]: ...
     def status(self, task_id: str) -> TaskStatus | None: ...
 
 
 class TaskServicer(tasks_pb2_grpc.TasksServicer):
-    """`stop` it with the worker: detached commands are no longer followed."""
+    """The Tasks servicer. Call `stop` when the worker stops."""
 
     def __init__(
         self,
@@ -71,7 +72,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         traffic: Callable[[], Traffic | None] = lambda: None,
         clients: Callable[[str], Clients | None] = lambda task_id: None,
     ) -> None:
-        """`tasks` gives None while the machine is in no cluster; `record_event` gets each event of a container."""
+        """`tasks` returns None while the machine is not in a cluster. `record_event` receives container events."""
         self._connect = connect
         self._clients = clients
         self._record_event = record_event
@@ -82,7 +83,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         self._left: set[asyncio.Task[None]] = set()
 
     async def stop(self) -> None:
-        """Follow commands no longer."""
+        """Stop monitoring the commands whose callers have disconnected."""
         await cancel(*self._left)
 
     # Commands.
@@ -120,7 +121,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
                 yield ExecResponse(exit=ExecExit(code=await command.wait()))
 
     def _record_start(self, task: Task, start: ExecStart) -> dict[str, str]:
-        """Report Docker's two events, create and start; returns their attributes."""
+        """Record Docker's exec_create and exec_start events, and return their attributes."""
         about = {"execID": start.id or secrets.token_hex(32)}
         for action in ("exec_create", "exec_start"):
             self._record_event(f"{action}: {' '.join(start.command)}", task, about)
@@ -130,7 +131,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         self._record_event("exec_die", task, about | {"exitCode": str(await command.wait())})
 
     def _leave(self, command: Command, stack: AsyncExitStack, *, detached: bool) -> None:
-        """The caller has disconnected from the command: end it, or let it run detached."""
+        """Clean up after the caller has disconnected: stop the command, or let it keep running if it is detached."""
 
         async def finish() -> None:
             async with stack:
@@ -172,7 +173,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         await self._runtime.signal(self.named(request.task).id, number)
         return SignalTaskResponse()
 
-    # Looking.
+    # Inspection.
 
     async def Top(self, request: TopRequest, context: Any) -> TopResponse:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""
@@ -180,7 +181,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         return await _top(await self._runtime.members(task.id), list(request.ps_arguments))
 
     async def Stats(self, request: StatsRequest, context: Any) -> AsyncIterator[StatsResponse]:
-        """Raises NotFound, FailedPrecondition (a named task does not run)."""
+        """Raises NotFound, FailedPrecondition (a requested task is not running)."""
         wanted = {self.named(one).id for one in request.tasks}
         interval = request.interval.ToNanoseconds() / 1e9 if request.HasField("interval") else _INTERVAL
         while True:
@@ -199,7 +200,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
             await asyncio.sleep(max(_LEAST_INTERVAL, interval))
 
     def named(self, wanted: str) -> Task:
-        """The running task that is called so. Raises InvalidArgument, NotFound, FailedPrecondition."""
+        """Return the running task with this name or ID. Raises InvalidArgument, NotFound, FailedPrecondition."""
         return running_task(self._known(), wanted)
 
     def _known(self) -> Iterable[tuple[Task, TaskStatus]]:
@@ -213,14 +214,14 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
 
 
 class _ExecSession:
-    """The caller's input for a command."""
+    """Forwards the caller's input to a command."""
 
     def __init__(self, command: Command) -> None:
         self._command = command
         self.detached = False
 
     async def listen(self, requests: AsyncIterator[ExecRequest]) -> None:
-        """Until the caller has no more to say."""
+        """Handle the caller's requests until it closes the stream or detaches."""
         async for request in requests:
             match request.WhichOneof("part"):
                 case "stdin":
@@ -242,7 +243,7 @@ class _ExecSession:
 
 
 def size_of(size: TerminalSize) -> Size | None:
-    """A terminal's size; None when there is none to speak of."""
+    """Convert a terminal size; None if either dimension is 0."""
     rows, columns = min(size.rows, 0xFFFF), min(size.columns, 0xFFFF)
     return Size(rows, columns) if rows and columns else None
 
@@ -289,7 +290,7 @@ def running_task(known: Iterable[tuple[Task, TaskStatus]], wanted: str) -> Task:
 
 
 def runs(status: TaskStatus) -> bool:
-    """Whether the task's program runs, healthy or not yet."""
+    """Whether the task's process is running, even if it is not healthy yet."""
     return status.state >= TaskState.TASK_STATE_STARTING and not is_over(status.state)
 
 
@@ -298,7 +299,7 @@ def _place(task: Task) -> str:
 
 
 async def _top(pids: set[int], arguments: Sequence[str]) -> TopResponse:
-    """Those of `ps arguments` whose PID is one of `pids`. Raises InvalidArgument, FailedPrecondition."""
+    """Run `ps arguments` and return the rows for `pids`. Raises InvalidArgument, FailedPrecondition."""
     # Unless the arguments select processes, ps lists only those of its own user.
     selection = ["--pid", ",".join(map(str, pids))] if pids else []
     command = [*_UNPRIVILEGED, "ps", *arguments, *selection] if arguments else ["ps", *_PS_ARGUMENTS]

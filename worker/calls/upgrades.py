@@ -1,13 +1,13 @@
 """The NodeUpgrades service for this node: reports its release to managers, and installs another one with apt.
 
-The installation restarts the daemon, so systemd runs it (upgrade.sh) as a separate unit. Its state is in files, for the
-next worker:
+The installation restarts the daemon, so systemd runs it (upgrade.sh) as a separate unit. Its state is kept in files,
+where the next worker finds it:
 
-    STATE/upgrade/version    what was asked for last
-                 /log        what apt printed
-                 /outcome    apt's exit status, once it has ended
-                 /lock       held until then
-                 /packages/  package files (kept_packages.py), preferred to apt's of the same version
+    STATE/upgrade/version    the last requested version
+                 /log        apt's output
+                 /outcome    apt's exit status, once it has exited
+                 /lock       held while the installation runs
+                 /packages/  package files (kept_packages.py), preferred over apt's of the same version
 """
 
 import asyncio
@@ -42,7 +42,7 @@ from flota.worker.kept_packages import KeptPackages
 
 _log = structlog.get_logger("upgrade")
 _BY_HAND = "no Debian package installed flota there: upgrade it as it was installed, then run flota setup"
-# Seconds: for apt to look for new packages, for any other command, until an installation holds its lock.
+# Timeouts in seconds: for `apt-get update`, for any other command, and for an installation to take its lock.
 _REFRESH_LIMIT = 120.0
 _LIMIT = 30.0
 _START_LIMIT = 30.0
@@ -50,10 +50,10 @@ _SHOWN_BYTES = 4000
 
 
 class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
-    """One per worker."""
+    """The NodeUpgrades servicer, one per worker."""
 
     def __init__(self, directory: Path, prefix: Path = Path(sys.prefix)) -> None:
-        """`directory` keeps the files above; `prefix` is where the flota that runs is installed."""
+        """`directory` holds the upgrade's state files. `prefix` is the installation directory of the running flota."""
         self._directory = directory
         self._running = running_version(prefix)
         self._packages = KeptPackages(directory / "packages", self._running)
@@ -62,7 +62,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
         self._turn = asyncio.Lock()
 
     async def CheckReleases(self, request: CheckReleasesRequest, context: Any) -> AsyncIterator[NodeRelease]:
-        """This node's."""
+        """Report this node's running release, its last upgrade and the available versions."""
         if not self._running:
             yield NodeRelease(error=_BY_HAND)
             return
@@ -71,13 +71,13 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
         release.packages.extend(await self._packages.all())
         if request.offers:
             try:
-                # Any source of packages that fails may be ours.
+                # Warn if any apt source fails, because it may be flota's repository.
                 await _run("apt-get", "update", "-q", "--error-on=any", limit=_REFRESH_LIMIT)
             except FailedPrecondition as error:
                 release.warning = str(error)
             try:
                 release.available[:] = await _available()
-                # Without a source of ours, apt's choice is what is there.
+                # Without flota's repository, apt's candidate is just the installed version.
                 candidate = await _candidate()
                 release.offered = candidate if candidate in release.available else ""
             except FailedPrecondition as error:
@@ -86,7 +86,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
         yield release
 
     async def BeginUpgrade(self, request: BeginUpgradeRequest, context: Any) -> Upgrade:
-        """Raises InvalidArgument, NotFound (no such release), FailedPrecondition; nothing has changed then."""
+        """Raises InvalidArgument, NotFound (no such release) or FailedPrecondition without changing anything."""
         version = request.version
         if not VERSION.fullmatch(version):
             raise InvalidArgument(f"invalid version {version!r}: a package's version is needed, such as 1.2.0")
@@ -104,7 +104,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
                     f"its package sources have no flota {version}: there is {', '.join(available) or 'none'}"
                 )
             if kept is not None and not await self._unfinished():
-                # The way back, which no repository may have. It is made of the installed files.
+                # Repackage the installed files for a rollback, because no repository may have this version.
                 await self._packages.get(self._running, await self._own_architecture())
             await self._start(version, *([str(self._packages.path(kept))] if kept is not None else []))
         return Upgrade(state=Upgrade.STATE_INSTALLING, version=version)
@@ -118,7 +118,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
             yield part
 
     async def PutPackage(self, request_iterator: AsyncIterator[PackagePart], context: Any) -> Package:
-        """Raises InvalidArgument, FailedPrecondition; nothing has changed then."""
+        """Raises InvalidArgument or FailedPrecondition, in which case nothing has changed."""
         if not self._running:
             raise FailedPrecondition(_BY_HAND)
         package = (await anext(request_iterator, PackagePart())).package
@@ -140,7 +140,11 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
         return self._architecture
 
     async def _unfinished(self) -> str:
-        """After a failure behind the unpacking the daemon runs on, until the next use of apt starts the other one."""
+        """Describe an incomplete installation, or return "" if there is none.
+
+        If an installation fails after unpacking, the old daemon keeps running until the next apt run starts the new
+        one.
+        """
         shown = await _run("dpkg-query", "--show", "--showformat=${Version} ${db:Status-Status}", "flota")
         version, _, state = shown.partition(" ")
         is_complete = state in ("installed", "triggers-pending", "triggers-awaited")
@@ -163,13 +167,13 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
             raise
 
     def _newest(self) -> Upgrade | None:
-        """What was asked for last, and how it stands; None when nothing ever was."""
+        """Return the last requested upgrade and its state; None if none was ever requested."""
         asked = self._directory / "version"
         try:
             upgrade, age = Upgrade(version=asked.read_text()), age_of(asked.stat().st_mtime)
         except OSError:
             return None
-        # In this order: the script makes its log while it holds the lock, and writes the outcome before it lets go.
+        # The order matters: the script creates its log while holding the lock, and writes the outcome before unlocking.
         has_begun = (self._directory / "log").exists()
         goes_on = self._is_locked()
         try:
@@ -200,7 +204,7 @@ async def _available() -> list[str]:
 
 
 async def _candidate() -> str:
-    """What `apt install flota` would install; empty when there is none. A person may have pinned it."""
+    """Return the version that `apt install flota` would install, honouring apt pins; empty if there is none."""
     found = re.search(r"^ *Candidate: ([^(\s]+)", await _run("apt-cache", "policy", "flota"), re.MULTILINE)
     return found[1] if found is not None else ""
 

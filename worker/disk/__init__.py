@@ -1,1 +1,1 @@
-"""What takes the space on this node's disk, and what the node does when little is left."""
+"""Measures this node's disk usage, and frees space when the disk is nearly full."""

@@ -15,7 +15,7 @@ class Measurement:
 
     used: int
     layers: Mapping[str, int]
-    # Layers that were not counted to the end, and may be larger.
+    # Layers whose measurement timed out. They may be larger than reported.
     incomplete: Collection[str] = ()
 
 

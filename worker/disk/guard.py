@@ -1,7 +1,7 @@
-"""Keeps the node's disk from filling up: deletes archived logs, collects caches, evicts a task, or else reports why.
+"""Keeps the node's disk from filling up: deletes archived logs, prunes caches, evicts a task, or reports the cause.
 
-It never deletes volume data or the logs of existing tasks, and never stops a container that has no service. eviction.py
-chooses the task.
+It never deletes volume data or the logs of existing tasks, and never stops a standalone container. eviction.py chooses
+the task to evict.
 """
 
 import asyncio
@@ -27,19 +27,20 @@ from flota.worker.logs.archive import Archive
 from flota.worker.tasks.tasks import Tasks
 
 _log = structlog.get_logger("disk")
-# The free space is read before a writer of this many bytes a second can have used it up, within these seconds.
+# The poll interval is the time that a writer of this many bytes a second needs to use up the free space, clamped to the
+# range below (seconds).
 _FASTEST_WRITER = 2 << 30
 _MIN_POLL, _MAX_POLL = 0.1, 5.0
-# Seconds: for the first attempt to measure the layers; for collecting caches; for an evicted task's files to go.
+# Timeouts in seconds: for the first attempt to measure the layers, for pruning caches, and for an eviction.
 _QUICK_LIMIT = 2.0
 _COLLECT_TIMEOUT = 5.0
 _EVICT_TIMEOUT = 30.0
-# Layers are measured for later comparison after this many seconds, and when a quarter of the free space has gone.
+# A new baseline of layer sizes is measured after this many seconds, or when the free space has shrunk by a quarter.
 _BASELINE_INTERVAL = 600.0
 _BASELINES = 12
 # Seconds after which a disk that stays nearly full is examined again, unless it fills further.
 _RECHECK_INTERVAL = 60.0
-# The problem names what takes at least a tenth of the used space.
+# The reported problem lists each item that takes at least a tenth of the used space.
 _NAMED_SHARE = 10
 
 
@@ -64,7 +65,7 @@ class Space(NamedTuple):
         return Measurement(self.used, sizes, {layer.container_id for layer in layers if layer.incomplete})
 
     def share_of(self, item: DiskItem) -> str:
-        """For users, such as `12MiB of 200MiB`."""
+        """Format an item's share for users, such as `12MiB of 200MiB`."""
         at_least = "at least " if item.incomplete else ""
         if self.unit == "bytes":
             return f"{at_least}{format_size(item.bytes)} of {format_size(self.total)}"
@@ -102,7 +103,7 @@ class DiskGuard:
             await asyncio.sleep(min(max(headroom / _FASTEST_WRITER, _MIN_POLL), _MAX_POLL))
 
     async def _shrink_archive(self) -> tuple[Space, Space]:
-        """The free space, after archived logs have given way. They do so while the node could be under pressure."""
+        """Delete archived logs while the node could be under disk pressure, and return the resulting free space."""
         spaces = self._spaces()
         size, files = (math.ceil(space.reserve * RELIEF) - space.free for space in spaces)
         if max(size, files) <= 0 or not self._shares_disk(self._archive.directory):
@@ -115,7 +116,7 @@ class DiskGuard:
 
     async def _keep_baselines(self, now: float, spaces: Sequence[Space]) -> None:
         for space in spaces:
-            # After space was freed, the difference to a fuller disk would hide what has filled it again.
+            # Drop the baselines of a fuller disk: after space was freed, they would hide what is filling it again.
             kept = self._baselines[space.unit]
             while kept and kept[-1].used > space.used + space.reserve // 2:
                 kept.pop()
@@ -128,7 +129,7 @@ class DiskGuard:
                 self._baselines[space.unit].append(space.measurement(layers))
 
     async def _relieve(self) -> bool:
-        """Free space; False if the node can do nothing more."""
+        """Try to free space. Returns False if nothing more can be done."""
         try:
             async with asyncio.timeout(_COLLECT_TIMEOUT):
                 await self._collect()
@@ -152,7 +153,7 @@ class DiskGuard:
         by_id = {layer.container_id: layer for layer in layers}
         if (task_id := self._victim(by_id.values())) is None:
             return False
-        # Its size may be many seconds old if another layer took long to count.
+        # Measure the layer again: its size may be many seconds old if another layer took long to measure.
         (fresh,) = await self._survey.layers([task_id], _QUICK_LIMIT)
         if not fresh.incomplete:
             by_id[task_id] = fresh
@@ -185,7 +186,9 @@ class DiskGuard:
         return await self._survey.layers(task_ids, seconds) if task_ids else []
 
     def _is_on_this_disk(self, item: DiskItem) -> bool:
-        """An operator may have mounted another disk at STATE/volumes or STATE/tasks."""
+        """Whether the item is on the watched disk. An operator may have mounted another at STATE/volumes or
+        STATE/tasks.
+        """
         directory = "volumes" if item.kind == VOLUME and not item.container_id else "tasks"
         return self._shares_disk(self._state / directory)
 
@@ -219,7 +222,7 @@ class _Due:
 
 
 def causes(items: Iterable[DiskItem], space: Space) -> dict[str, str]:
-    """What takes a large part of the used space, and how much; both in words for users."""
+    """Return the largest consumers of disk space, each with its share, formatted for users."""
     sums: dict[str, DiskItem] = {}
     for item in items:
         total = sums.setdefault(_subject(item), DiskItem())

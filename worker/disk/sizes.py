@@ -1,7 +1,7 @@
-"""The disk space of files, in bytes; and of containers' writable layers, step by step at each scrape.
+"""Measures the disk usage of files in bytes, and that of containers' writable layers incrementally.
 
-Counting a million files takes seconds, for which no scrape should wait: each one continues for a moment where the last
-one stopped, and returns each container's last complete result.
+Counting a million files takes seconds, which is too long for a scrape. Each scrape therefore resumes the count briefly,
+and returns each container's last complete result.
 """
 
 import os
@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-# Seconds that one step may take, and after which a container is counted again.
+# In seconds: the time budget of one poll, and the age at which a container is measured again.
 _MOMENT = 0.05
 _AGE = 60.0
 BLOCK = 512
@@ -20,10 +20,10 @@ _OVERLAY_ROOT = re.compile(rb"^(\d+) \S+ \S+ / / .* - overlay ", re.MULTILINE)
 
 
 class DiskUse:
-    """For one thread."""
+    """Measures writable layers incrementally. Not thread-safe."""
 
     def __init__(self, written: Callable[[str], Path], clock: Callable[[], float] = time.monotonic) -> None:
-        """`written`: where a container's own files are, by its id."""
+        """`written` returns the directory of a container's writable layer, given its ID."""
         self._written = written
         self._clock = clock
         self._known: dict[str, int] = {}
@@ -31,7 +31,7 @@ class DiskUse:
         self._current: tuple[str, Iterator[int], int] | None = None
 
     def poll(self, container_ids: Iterable[str]) -> Mapping[str, int]:
-        """Bytes by id, of those that were counted through."""
+        """Continue measuring, and return the sizes in bytes of the containers that have been fully measured."""
         there = list(container_ids)
         for gone in self._known.keys() - there:
             del self._known[gone], self._counted[gone]
@@ -54,9 +54,9 @@ class DiskUse:
 
 
 def file_sizes(top: Path, skipped: Collection[str] = ()) -> Iterator[int]:
-    """Of everything below `top` on its file system, files with several names once; what goes meanwhile is left out.
+    """Yield the size of each file below `top` on the same file system. Hard links count once.
 
-    The paths in `skipped` are not touched.
+    Files that disappear during the walk are ignored. The paths in `skipped` are not accessed.
     """
     seen: set[int] = set()
     waiting = [os.path.realpath(top)]
@@ -82,7 +82,7 @@ def file_sizes(top: Path, skipped: Collection[str] = ()) -> Iterator[int]:
 
 
 def deleted_sizes(pids: Iterable[int]) -> Iterator[int]:
-    """Of the files that these processes of one container have deleted from its writable layer, and still hold open."""
+    """Yield the sizes of the files that a container's processes deleted from its writable layer but still have open."""
     seen: set[tuple[int, int]] = set()
     for pid in pids:
         process, roots = Path(f"/proc/{pid}"), None

@@ -1,6 +1,6 @@
 """Measures the writable layers, logs and volumes of this node, in a thread and within a time limit.
 
-The trees are walked in turns, so that one with millions of files does not keep the others from being measured.
+The trees are walked round-robin, so that a tree with millions of files does not starve the others.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from flota.worker.runtime import mounts
 from flota.worker.runtime.runtime import Runtime
 
 LAYER, LOG, VOLUME = DiskItem.KIND_LAYER, DiskItem.KIND_LOG, DiskItem.KIND_VOLUME
-# Seconds that a survey of everything may take.
+# Time limit in seconds for a full scan.
 TIME_LIMIT = 20.0
 _FILES_PER_TURN = 500
 
@@ -31,7 +31,7 @@ Walk = tuple[DiskItem, Iterator[int]]
 
 
 class Survey:
-    """`containers` gives the tasks and standalone containers of this node."""
+    """Scans disk usage. `containers` returns the tasks and standalone containers of this node."""
 
     def __init__(
         self, state: Path, runtime: Runtime, containers: Callable[[], Iterable[Task]], archive: Archive
@@ -43,13 +43,13 @@ class Survey:
         return await _in_thread(lambda: [self._layer(DiskItem(), task_id) for task_id in task_ids], seconds)
 
     async def everything(self) -> list[DiskItem]:
-        """All that takes space, except images and the build cache. Raises OSError."""
+        """Measure everything that uses disk space, except images and the build cache. Raises OSError."""
         tasks = {task.id: task for task in self._containers()}
         items = await _in_thread(lambda: [*self._of_containers(tasks), *self._volumes(tasks)], TIME_LIMIT)
         return [*items, *_archived(await self._archive.logs())]
 
     async def usage(self) -> GetDiskUsageResponse:
-        """`everything`, with its sums and the file system's size. Raises OSError."""
+        """Return the items of `everything`, their totals and the file system's size. Raises OSError."""
         items = await self.everything()
         disk = os.statvfs(self._state)
         return GetDiskUsageResponse(
@@ -64,7 +64,7 @@ class Survey:
 
     def _layer(self, item: DiskItem, container_id: str) -> Walk:
         item.kind, item.container_id = LAYER, container_id
-        # Open files first: one that is deleted meanwhile is then missed, not counted twice.
+        # Count deleted open files first: a file that is deleted during the scan is then missed, not counted twice.
         deleted = deleted_sizes(self._runtime.members_now(container_id))
         return item, chain(deleted, file_sizes(self._runtime.upper_directory(container_id)))
 
@@ -92,7 +92,7 @@ class Survey:
 
 
 def measure(walks: Iterable[Walk], is_over: Callable[[], bool]) -> list[DiskItem]:
-    """Add up the sizes of each item until `is_over`; those that are not finished by then are `incomplete`. Blocks."""
+    """Sum the sizes of each item until `is_over` returns True. Unfinished items are marked `incomplete`. Blocks."""
     waiting = deque(walks)
     items = [item for item, _ in waiting]
     while waiting and not is_over():
@@ -140,7 +140,7 @@ def _archived(logs: Iterable[ArchivedLog]) -> Iterable[DiskItem]:
 
 
 def _mounted(top: Path) -> frozenset[str]:
-    """What a volume's driver has mounted is on another disk, or on a server that may hang."""
+    """Return the mount points below `top`. A scan skips them: they are on another disk, or a server that may hang."""
     return frozenset(map(str, mounts.below(Path(os.path.realpath(top)))))
 
 

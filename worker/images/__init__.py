@@ -7,8 +7,8 @@ the mount:
     archives            OCI layout, docker save ──► images for this platform (platforms), offsets of layers (contents)
     importing           a root file system and instructions (changes) ──► an image
     layers              each missing layer, once ──► unpack (chunks, attributes) ──► a directory
-    adding              an image with its layers ──► the index (exporting: the way back, to an archive or a registry)
+    adding              an image with its layers ──► the index (exporting: the reverse, to an archive or a registry)
     index_store         the stored images (index ──► index.json; catalogue: by name, digest, id)
     garbage_collection  reference counts, and removal (gc_policy: automatic)
-    pull_policy         whether this node's copy will do; else sources: a registry or other nodes (pull)
+    pull_policy         whether the local copy suffices; otherwise sources: a registry or other nodes (pull)
 """

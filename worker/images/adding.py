@@ -53,7 +53,7 @@ class Adding:
             return await to_the_end(self._load(file))
 
     async def import_image(self, options: ImportImageRequest.Options, data: AsyncIterator[bytes]) -> Image:
-        """Make an image of one layer from the tar of a root file system, plain or compressed.
+        """Create a single-layer image from the tar of a root file system, plain or compressed.
 
         Raises InvalidArgument, BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
@@ -63,7 +63,7 @@ class Adding:
             return await to_the_end(self._import(wanted, file))
 
     async def commit(self, image_id: str, options: CommitOptions, data: AsyncIterator[bytes]) -> Image:
-        """Make an image with one more layer, from the tar of that layer.
+        """Create an image by adding a layer, given as a tar, to an existing image.
 
         Raises ImageNotFound, InvalidArgument, BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
@@ -74,7 +74,7 @@ class Adding:
             return await to_the_end(self._commit(wanted, file))
 
     async def pulled(self, image: FoundImage) -> str:
-        """Store an image from a registry or another node; its id."""
+        """Store an image from a registry or another node, and return its ID."""
         await self.store(image, pulled=True)
         return image.id
 

@@ -23,7 +23,7 @@ _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 _LARGEST_DOCUMENT = 16 << 20
 _NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 _MANY = ("application/vnd.oci.image.index.v1+json", "application/vnd.docker.distribution.manifest.list.v2+json")
-# Indexes within each other.
+# Maximum nesting depth of indexes.
 DEEPEST = 4
 
 
@@ -35,29 +35,29 @@ class FoundImage:
     config: ImageConfig
     layers: tuple[Callable[[], Readable], ...]
     names: tuple[ImageReference, ...] = ()
-    # Digests of the indexes and manifests that lead to it, its own manifest's last; and that manifest.
+    # Digests of the indexes that lead to the image, followed by its manifest's digest. `manifest` is that manifest.
     digests: tuple[str, ...] = ()
     manifest: bytes = b""
-    # The indexes it was chosen from, outermost first: they prove the other digests.
+    # The indexes from which the image was chosen, outermost first. They prove that it belongs to those digests.
     indexes: tuple[bytes, ...] = ()
-    # The layers that are still being fetched, by number: they can be opened when they are verified.
+    # Layers that are still being fetched, by position. Each can be opened once it is verified.
     arriving: Mapping[int, ArrivingLayer] = field(default_factory=dict)
-    # The numbers of the layers that are read even if the store has them as private ones (layers.py).
+    # Positions of the layers that must be read even if the store already has them as private layers (layers.py).
     unproven: frozenset[int] = frozenset()
 
     @property
     def id(self) -> str:
-        """sha256:… of its configuration."""
+        """The image ID: the digest of its configuration."""
         return digest_of(self.configuration)
 
 
 def digest_of(data: bytes) -> str:
-    """sha256:…"""
+    """Return the digest as "sha256:HEX"."""
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
 def read(contents: Contents, platform: MachinePlatform) -> list[FoundImage]:
-    """All images for this machine. Raises BadImage."""
+    """Return all images in the archive for this platform. Raises BadImage."""
     saved = _document(contents, "manifest.json")
     index = _document(contents, "index.json")
     if index is None and saved is None:
@@ -66,7 +66,7 @@ def read(contents: Contents, platform: MachinePlatform) -> list[FoundImage]:
     named = _saved_images(contents, saved) if saved is not None else []
     if index is None:
         return named
-    # Docker's archives are both at once; the full names are in its own file.
+    # Docker's archives contain both formats, and manifest.json has the full image names.
     names = {image.id: image.names for image in named}
     return [replace(image, names=tuple(dict.fromkeys(image.names + names.get(image.id, ())))) for image in found]
 
@@ -81,11 +81,11 @@ class Manifest:
 
     @property
     def is_index(self) -> bool:
-        """Whether it is an index, which only names manifests."""
+        """Whether this is an index, which only lists other manifests."""
         return self._document.get("mediaType") in _MANY or "manifests" in self._document
 
     def images(self) -> list[Mapping[str, Any]]:
-        """Of an index: its entries."""
+        """Return the entries of an index."""
         return _descriptors(self._document, self.digest)
 
     @property
@@ -103,7 +103,7 @@ class Manifest:
 
     @property
     def sizes(self) -> list[int]:
-        """The sizes of the layers in bytes, where the manifest has them."""
+        """The sizes of the layers in bytes; 0 if the manifest omits a size."""
         layers = _list(self._document, "layers", self.digest)
         return [size if isinstance(size := one.get("size"), int) else 0 for one in layers]
 
@@ -166,12 +166,12 @@ def choose(descriptors: Sequence[Mapping[str, Any]], platform: MachinePlatform, 
 
 
 def is_open_index(descriptor: Mapping[str, Any]) -> bool:
-    """Whether an index's entry is another index, which alone says what platforms it is for."""
+    """Whether an index entry is a nested index that must be read to learn its platforms."""
     return descriptor.get("mediaType") in _MANY and not descriptor.get("platform")
 
 
 def checked_document(contents: Contents, name: str, digest: str) -> bytes:
-    """A small file that must have this digest. Raises BadImage."""
+    """Read a small file and verify its digest. Raises BadImage."""
     data = _file(contents, name)
     if data is None:
         raise BadImage(f"{name} is missing")
@@ -205,7 +205,7 @@ def made(
     digests: tuple[str, ...] = (),
     manifest: bytes = b"",
 ) -> FoundImage:
-    """An image of these parts. Raises BadImage."""
+    """Assemble and validate an image. Raises BadImage."""
     try:
         config = ImageConfig.parse(configuration)
     except ValueError as error:
@@ -231,7 +231,7 @@ def _opener(contents: Contents, name: str) -> Callable[[], Readable]:
 def _grouped(
     descriptors: Sequence[Mapping[str, Any]],
 ) -> list[tuple[tuple[ImageReference, ...], list[Mapping[str, Any]]]]:
-    """Entries with the same names are one image for several platforms; so are unnamed ones that have a platform."""
+    """Group entries by name. A group is one multi-platform image. Unnamed entries with a platform form one group."""
     groups: dict[tuple[ImageReference, ...], list[Mapping[str, Any]]] = {}
     result = []
     for descriptor in descriptors:

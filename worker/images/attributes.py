@@ -10,7 +10,7 @@ _RESERVED = ("trusted.", "user.overlay.")
 
 
 def chown(place: str | int, uid: int, gid: int) -> None:
-    """Clears set-id bits and capabilities, so call it first. Raises OSError, as all functions here do."""
+    """Change the owner. Call it first: it clears set-id bits and capabilities. All functions raise OSError."""
     if isinstance(place, int):
         os.fchown(place, uid, gid)
     else:
@@ -18,7 +18,7 @@ def chown(place: str | int, uid: int, gid: int) -> None:
 
 
 def set_time(place: str | int, time: int) -> None:
-    """In nanoseconds since 1970."""
+    """Set atime and mtime, in nanoseconds since the epoch."""
     if isinstance(place, int):
         os.utime(place, ns=(time, time))
     else:

@@ -1,7 +1,7 @@
-"""The layers of a build, and the cache of its steps. They are layers of the image store: nothing is kept twice.
+"""The layers of a build, and the cache of its steps. Both use the image store's layers, so nothing is stored twice.
 
-A step's record says which layer it made. Its key covers the chain id of the layers below, so it needs none of them to
-stay: whoever asks for it has them.
+A step's record names the layer that the step produced. Its key includes the chain ID of the lower layers, so the record
+need not pin them: any build that looks up the key already has them.
 """
 
 from collections.abc import Iterable, Sequence
@@ -31,17 +31,17 @@ class Snapshot:
 
     @property
     def diff_ids(self) -> tuple[str, ...]:
-        """For an image's configuration."""
+        """The layers' diff IDs, for an image configuration."""
         return tuple(layer.diff_id for layer in self.layers)
 
     @property
     def directories(self) -> tuple[str, ...]:
-        """For a mount."""
+        """The layers' directories, for an overlay mount."""
         return tuple(layer.directory for layer in self.layers)
 
 
 class BuildSteps:
-    """For one build. Every layer that it has seen stays until `close`."""
+    """One build's access to layers and cached steps. Every layer that it uses stays pinned until `close`."""
 
     def __init__(self, index: IndexStore, layers: Layers) -> None:
         self._index = index
@@ -58,14 +58,14 @@ class BuildSteps:
         return snapshot, self._index.configuration(image_id)
 
     def created(self, key: str) -> float:
-        """Return when the step that an earlier build has cached under this key was made; 0 if there is none."""
+        """Return the creation time of the step that an earlier build cached under this key; 0 if there is none."""
         step = self._index.catalogue.index.steps.get(key)
         return step.created if step is not None else 0.0
 
     def find(
         self, key: str, below: Snapshot, running: Iterable["BuildSteps"] = (), not_before: float = 0.0
     ) -> tuple[Snapshot, float] | None:
-        """The result of a cached step, and when it was made. The steps of the `running` builds count as cached."""
+        """Return a cached step's result and creation time. The steps of the `running` builds count as cached."""
         places = (self._used, *(other._used for other in running), self._index.catalogue.index.steps)
         step = next((steps[key] for steps in places if key in steps and steps[key].created >= not_before), None)
         if step is None:
@@ -80,7 +80,7 @@ class BuildSteps:
     async def add(self, below: Snapshot, diff_id: str, tar: BinaryIO) -> Snapshot:
         """Unpack one more layer. Raises BadImage, Unavailable, OSError."""
         diff_ids = (*below.diff_ids, diff_id)
-        # Only the highest layer is opened: the others are there.
+        # Only the top layer is opened, because the lower ones are already stored.
         image = FoundImage(b"", ImageConfig(diff_ids=diff_ids), (lambda: Extent(tar),) * len(diff_ids))
         chain = chain_ids(diff_ids)
         with self._layers.pinned(chain):
@@ -93,7 +93,7 @@ class BuildSteps:
         return Snapshot(chain_id, (*below.layers, self._layers.record(chain_id)))
 
     async def close(self) -> None:
-        """Write the steps into the index, also those of a build that failed, and release the layers."""
+        """Write the steps to the index, even if the build failed, and unpin the layers."""
         with self._pins:
             if not self._used:
                 return

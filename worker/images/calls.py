@@ -105,7 +105,7 @@ class ImageCalls(EventSource):
         return KeepImageResponse()
 
     async def PrefetchImages(self, request: PrefetchImagesRequest, context: Any) -> PrefetchImagesResponse:
-        """Raises like PullImage."""
+        """Raises the same errors as PullImage."""
 
         async def credentials() -> str:
             return request.registry_auth
@@ -204,7 +204,7 @@ class ImageCalls(EventSource):
 async def _meanwhile(
     work: Coroutine[Any, Any, T], messages: "asyncio.Queue[Progress | None]"
 ) -> AsyncIterator["asyncio.Task[T]"]:
-    """Run `work` as a task that ends with the block; `messages` get None when it is done."""
+    """Run `work` as a task that is cancelled when the block exits. None is put into `messages` when it finishes."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda _: messages.put_nowait(None))
     try:

@@ -1,4 +1,4 @@
-"""Looks images up by name:tag, name@digest, id or the beginning of an id. Pure."""
+"""Looks images up by name:tag, name@digest, ID or ID prefix. Pure."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -20,9 +20,9 @@ _ID_DIGITS = 64
 
 @dataclass(frozen=True)
 class StoredImage:
-    """An image that containers can be made from."""
+    """An image from which containers can be created."""
 
-    # sha256:… of its configuration.
+    # The digest of the image's configuration.
     id: str
     config: ImageConfig
     # Directories in the layer store, lowest first.
@@ -33,21 +33,21 @@ class StoredImage:
 
 @dataclass(frozen=True)
 class Match:
-    """The image found, and the name that matched; None = its id."""
+    """A lookup result: the image, and the name that matched (None if it matched by ID)."""
 
     image: StoredImage
     name: ImageReference | None
 
 
 class Catalogue:
-    """Lookup tables over an Index. Every change makes a new one."""
+    """Immutable lookup tables over an Index, rebuilt on every change."""
 
     def __init__(self, index: Index, configs: Mapping[str, ImageConfig]) -> None:
-        """`configs` has at least the images' configurations, by id."""
+        """`configs` maps image IDs to configurations, and must cover every image in `index`."""
         self.index = index
         self._images: dict[str, StoredImage] = {}
         self._by_name: dict[str, str] = {}
-        # Without the repository: a digest names the same content everywhere.
+        # Keyed without the repository, because a digest identifies the same content everywhere.
         self._by_digest: dict[str, str] = {}
         for image_id, record in index.images.items():
             names = sorted(record.tags) + sorted(record.digests)
@@ -73,7 +73,7 @@ class Catalogue:
 
     @cached_property
     def private_layers(self) -> frozenset[str]:
-        """The chain ids of the layers that only private images and cached build steps have."""
+        """The chain IDs of the layers that are used only by private images and cached build steps."""
         public = (record.layers for image_id, record in self.index.images.items() if not self.is_private(image_id))
         return frozenset(self.index.layers).difference(*public)
 
@@ -88,7 +88,7 @@ class Catalogue:
             if found is not None:
                 return Match(self._images[found], name)
             if name.digest in self._images:
-                # Services refer to an image that is in no registry by its id.
+                # Services refer to an image by its ID if no registry has it.
                 return Match(self._images[name.digest], None)
         return Match(self._images[self._by_id(text)], None)
 

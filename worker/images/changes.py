@@ -1,7 +1,7 @@
 """Dockerfile instructions that change an image's configuration (`image import --change`). Pure.
 
-The syntax is that of Docker's Dockerfile reference: exec form (JSON) or shell form, KEY=VALUE with quotes, variables of
-ENV replaced where Docker replaces them.
+The syntax follows Docker's Dockerfile reference: exec form (JSON) or shell form, and KEY=VALUE with quotes. ENV
+variables are substituted wherever Docker substitutes them.
 """
 
 import os.path
@@ -146,7 +146,7 @@ _CHANGES: Mapping[str, Callable[[Config, str], None]] = {
 }
 
 
-# Their values.
+# Parsing of instruction arguments.
 
 
 def _environment(config: Config) -> dict[str, str]:
@@ -182,7 +182,7 @@ def _pairs(text: str, variables: Mapping[str, str]) -> list[tuple[str, str]]:
 
 
 def _line(text: str, variables: Mapping[str, str]) -> str:
-    """One value to the end of the line, without its quotes."""
+    """Parse the rest of the line as a single value, and remove its quotes."""
     return _scan(text, variables, split=False)[0]
 
 

@@ -1,6 +1,6 @@
 """Chroots a single thread into a directory: after unshare(CLONE_FS) it has its own file system root and umask.
 
-Such a thread must not import modules: Python would look for them in that directory, whose content is an image's.
+Such a thread must not import modules, because Python would load them from the image's untrusted files.
 """
 
 import ctypes

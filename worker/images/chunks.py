@@ -1,4 +1,4 @@
-"""Chunks from another thread as a forward-only file: just what tarfile needs, without copying."""
+"""Presents chunks from another thread as a forward-only file, without copying. Implements only what tarfile needs."""
 
 import os
 from queue import Queue
@@ -10,9 +10,9 @@ CHUNK = 1 << 20
 
 
 class ChunkStream:
-    """Chunks from a queue as a file: `seek` and `read` go forwards only, `copy` writes to a descriptor.
+    """A file-like view of a queue of chunks. `seek` and `read` only move forwards, and `copy` writes to a descriptor.
 
-    None in the queue is the end.
+    None in the queue marks EOF.
     """
 
     def __init__(self, chunks: "Queue[bytes | None]", writer: tar_split.Writer | None) -> None:
@@ -46,7 +46,7 @@ class ChunkStream:
         return self.last
 
     def copy(self, target: int, path: str, offset: int, size: int) -> None:
-        """Write the next `size` bytes to the open file `target`; `path` and `offset` say which file and where in it."""
+        """Write the next `size` bytes to descriptor `target`. `path` and `offset` locate them for the tar recipe."""
         if self._writer is not None:
             self._writer.content(path, offset, size)
         while size:
@@ -58,7 +58,7 @@ class ChunkStream:
                 part = part[os.write(target, part) :]
 
     def finish(self) -> None:
-        """Read what follows the last entry. Raises OSError."""
+        """Read the data after the last entry. Raises OSError."""
         while part := self._part(CHUNK):
             if self._writer is not None:
                 self._writer.data(part)
@@ -71,7 +71,7 @@ class ChunkStream:
             pass
 
     def _part(self, size: int) -> memoryview:
-        """Up to `size` bytes of the current chunk; none at the end."""
+        """Return up to `size` bytes of the current chunk; empty at EOF."""
         if self._at == len(self._now) and not self._ended:
             chunk = self._chunks.get()
             self._ended = chunk is None

@@ -18,14 +18,14 @@ from flota.worker.images.json_documents import from_json
 
 @dataclass(frozen=True)
 class CommitOptions:
-    """The caller's options. `changes` are applied to `config` (JSON); if that is empty, to the old image's."""
+    """Options of a commit. `changes` are applied to `config` (JSON), or to the base image's if `config` is empty."""
 
     reference: str = ""
     comment: str = ""
     author: str = ""
     changes: Sequence[str] = ()
     config: bytes = b""
-    # What ran in the container.
+    # The command that ran in the container.
     command: str = ""
 
 
@@ -33,7 +33,7 @@ class Commit:
     """A commit request, validated before any data is received."""
 
     def __init__(self, options: CommitOptions, configuration: bytes) -> None:
-        """`configuration` is the old image's. Raises InvalidArgument."""
+        """`configuration` is the base image's configuration. Raises InvalidArgument."""
         self._options = options
         self._names = (name_of(options.reference),) if options.reference else ()
         self._document: dict[str, Any] = from_json(configuration)
@@ -42,14 +42,14 @@ class Commit:
         self._config = changes.apply(options.changes, config)
 
     def image(self, file: BinaryIO) -> FoundImage:
-        """The image with the plain tar `file` as its highest layer. Blocks."""
+        """Return the new image, with the uncompressed tar `file` as its top layer. Blocks."""
         document, options = self._document, self._options
         now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
         below = list((document.get("rootfs") or {}).get("diff_ids") or ())
         step = {"created": now, "created_by": options.command, "author": options.author, "comment": options.comment}
         document |= {
             "created": now,
-            # As in Docker's older images: derived images are found by it.
+            # As in Docker's older images, this field is used to find derived images.
             "parent": self._parent,
             "author": options.author,
             "comment": options.comment,
@@ -58,7 +58,7 @@ class Commit:
             "history": [*(document.get("history") or ()), {key: value for key, value in step.items() if value}],
         }
         encoded = json.dumps(document).encode()
-        # The layers below are in the store: the container runs on them.
+        # The lower layers are already in the store, because the container runs on them.
         layers = (*(_missing for _ in below), lambda: Extent(file))
         return FoundImage(encoded, ImageConfig.parse(encoded), layers, self._names)
 

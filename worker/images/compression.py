@@ -15,7 +15,7 @@ MAX_MAGIC = 6
 
 
 class Readable(Protocol):
-    """A source of bytes: `read` gives at most `size` of them, none at the end."""
+    """A source of bytes. `read` returns at most `size` bytes, and b"" at EOF."""
 
     def read(self, size: int, /) -> bytes: ...
 
@@ -37,12 +37,12 @@ def plain(source: Readable) -> Readable:
 
 
 def is_compressed(begin: bytes) -> bool:
-    """Whether data with this beginning is in a format that `plain` decompresses."""
+    """Whether data that starts with `begin` is in a format that `plain` decompresses."""
     return begin.startswith(tuple(magic for magic, _ in _FORMATS))
 
 
 class _Whole:
-    """A source, including the beginning that was already read."""
+    """A source with its already consumed prefix put back in front."""
 
     def __init__(self, begin: bytes, rest: Readable) -> None:
         self._begin = begin
@@ -68,7 +68,7 @@ class _Decoder(Protocol):
 
 
 class _Inflate:
-    """zlib-ng's decompressor, over twice as fast as zlib's, with the interface of the others."""
+    """Adapts zlib-ng's decompressor, which is over twice as fast as zlib's, to the `_Decoder` interface."""
 
     def __init__(self) -> None:
         self._zlib = zlib_ng.decompressobj(wbits=31)
@@ -90,9 +90,9 @@ class _Inflate:
 
 
 class _Streams:
-    """One compressed stream after the other, as gzip, xz and bzip2 allow; zeros at the end are padding.
+    """Decompresses concatenated streams, as gzip, xz and bzip2 allow. Trailing zeros are padding.
 
-    With `magic`, so is anything after a stream that does not begin with it: gzip(1) ignores such trailing garbage.
+    If `magic` is given, trailing data that does not start with it is ignored too, as gzip(1) does.
     """
 
     def __init__(self, what: str, source: Readable, decoder: Callable[[], _Decoder], magic: bytes = b"") -> None:
@@ -126,7 +126,7 @@ class _Streams:
 
 
 class _Zstd:
-    """zstd, frame after frame."""
+    """Decompresses consecutive zstd frames."""
 
     def __init__(self, source: Readable) -> None:
         import zstandard

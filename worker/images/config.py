@@ -26,7 +26,7 @@ class ImageConfig:
     volumes: tuple[str, ...] = ()
     stop_signal: str = ""
     healthcheck: HealthConfig | None = None
-    # sha256:… of each layer's uncompressed tar, lowest first.
+    # The digest of each layer's uncompressed tar, lowest first.
     diff_ids: tuple[str, ...] = ()
 
     @classmethod

@@ -10,7 +10,7 @@ from flota.worker.tars import BoundedTar
 
 
 class Contents(Protocol):
-    """Named files."""
+    """A collection of files that can be opened by name."""
 
     def open(self, name: str) -> Readable | None:
         """The file `name`, read from its beginning; None if it does not exist."""
@@ -21,13 +21,13 @@ class Extent:
     """A byte range of an open file, with its own read position."""
 
     def __init__(self, file: BinaryIO, offset: int = 0, size: int | None = None) -> None:
-        """`size`: None = to the end."""
+        """A `size` of None extends the range to the end of the file."""
         self._file = file
         self._at = offset
         self._end = os.fstat(file.fileno()).st_size if size is None else offset + size
 
     def read(self, size: int, /) -> bytes:
-        """At most `size` bytes, none at the end."""
+        """Return at most `size` bytes; empty at the end of the range."""
         data = os.pread(self._file.fileno(), min(size, self._end - self._at), self._at)
         self._at += len(data)
         return data
@@ -52,7 +52,7 @@ class TarContents:
             raise BadImage(f"not a tar archive: {error}") from None
 
     def open(self, name: str) -> Readable | None:
-        """A file, also through links, as in Docker's old archives."""
+        """Open a file, following links, which Docker's old archives use."""
         name = os.path.normpath(name)
         for _ in range(len(self._links) + 1):
             if name not in self._links:

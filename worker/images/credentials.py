@@ -22,7 +22,7 @@ class Credentials:
 
     @property
     def basic(self) -> str:
-        """The value for HTTP basic authentication: base64 of both."""
+        """The value for HTTP basic authentication: base64 of "user:password"."""
         return _basic(self.user, self.password)
 
 
@@ -46,7 +46,7 @@ def credentials(registry_auth: str) -> Credentials | None:
 
 
 def name_and_password(registry_auth: str) -> tuple[str, str]:
-    """The user name and password. Raises InvalidArgument, also for a token."""
+    """Return the user name and password. Raises InvalidArgument if they are missing, even if a token is given."""
     given = _parse(registry_auth)
     user, password = _text(given, "username"), _text(given, "password")
     if not user or not password:

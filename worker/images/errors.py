@@ -32,7 +32,7 @@ class BadLayer(Exception):
 
 
 class Withdrawn(Unavailable):
-    """A layer cannot be read any further while it arrives. `damaged`: what was read of it is wrong."""
+    """An arriving layer can no longer be read. `damaged` means that the data read so far is corrupt."""
 
     def __init__(self, message: str, *, damaged: bool = False) -> None:
         super().__init__(message)
@@ -44,7 +44,7 @@ class ImageInUse(FailedPrecondition):
 
 
 class PullRefused(PermissionDenied):
-    """The registry denies access to the image. The message is for users, `said` is the registry's own."""
+    """The registry denies access to the image. The message is for users, and `said` is the registry's own text."""
 
     def __init__(self, message: str, said: str = "") -> None:
         super().__init__(message)
@@ -73,7 +73,7 @@ class RegistryUnreachable(RegistryUnavailable):
 
 @contextmanager
 def as_api_errors() -> Iterator[None]:
-    """Translate errors of files and archives into those that callers get."""
+    """Translate file and archive errors into API errors."""
     try:
         yield
     except Damaged as error:

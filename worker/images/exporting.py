@@ -1,4 +1,4 @@
-"""Takes images out of the store: into an archive, or to a registry."""
+"""Exports images from the store, to an archive or a registry."""
 
 from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import Executor
@@ -19,7 +19,7 @@ from flota.worker.images.saving import SavedImage
 
 
 class Exporting:
-    """`images` makes the tars of stored layers again."""
+    """Saves and pushes images. `images` recreates the tars of stored layers."""
 
     def __init__(
         self, index: IndexStore, layers: Layers, images: saving.Images, registries: Registries, threads: Executor
@@ -31,7 +31,7 @@ class Exporting:
         self._pusher = Pusher(registries, images, layers.incoming, threads)
 
     async def save(self, references: Sequence[str]) -> AsyncIterator[bytes]:
-        """A tar with these images. Raises ImageNotFound, InvalidArgument (none), FailedPrecondition."""
+        """Stream a tar of these images. Raises ImageNotFound, InvalidArgument (no references), FailedPrecondition."""
         if not references:
             raise InvalidArgument("references are missing: which images?")
         images = self._saved(references)
@@ -42,7 +42,7 @@ class Exporting:
                 yield part
 
     async def push(self, reference: str, auth: str = "", report: Report = ignore) -> str:
-        """Push an image to the registry in its name; its digest there.
+        """Push an image to the registry that its name refers to, and return its manifest digest.
 
         Raises ImageNotFound, FailedPrecondition, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
@@ -81,7 +81,7 @@ class Exporting:
             await self._index.change(index.with_image(image_id, known, {}), image)
 
     def _saved(self, references: Sequence[str]) -> list[SavedImage]:
-        """The images to write; each once, with all the names that were requested."""
+        """Return the images to write, each once, with all of its requested names."""
         names: dict[str, list[ImageReference]] = {}
         for reference in references:
             found = self._index.catalogue.find(reference)

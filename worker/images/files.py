@@ -16,9 +16,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def write_with_reserve(path: Path, text: bytes) -> None:
-    """As `write_durably`, for JSON; if it is not much longer than before, also on a full disk. Raises OSError.
+    """Like `write_durably` for JSON, but also works on a full disk if the file grows only a little. Raises OSError.
 
-    The text then overwrites a spare file, which changes places with the old one: no block is freed for others to take.
+    On a full disk the text overwrites a preallocated spare file, which is then exchanged with the old file. No block is
+    freed in between, so no other writer can take one.
     """
     try:
         write_durably(path, text)
@@ -38,7 +39,7 @@ def write_with_reserve(path: Path, text: bytes) -> None:
 
 
 def reserve(path: Path) -> None:
-    """Set blocks aside for `write_with_reserve`, if the file exists and the disk has them."""
+    """Preallocate the spare file for `write_with_reserve`, if `path` exists and the disk has space."""
     with suppress(OSError):
         size = path.stat().st_size + _SLACK
         with open(os.open(_spare(path), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as file:
@@ -63,7 +64,7 @@ class Blobs:
             write_durably(path, data)
 
     def get(self, digest: str) -> bytes | None:
-        """None when it is missing or damaged."""
+        """Return a blob, or None if it is missing or corrupt."""
         try:
             data = self._path(digest).read_bytes()
         except OSError:
@@ -71,7 +72,7 @@ class Blobs:
         return data if f"sha256:{hashlib.sha256(data).hexdigest()}" == digest else None
 
     def keep_only(self, digests: set[str]) -> None:
-        """Remove all others. Raises OSError."""
+        """Remove all blobs except `digests`. Raises OSError."""
         wanted = {digest.removeprefix("sha256:") for digest in digests}
         if self._directory.is_dir():
             for name in os.listdir(self._directory):

@@ -28,9 +28,9 @@ from flota.worker.images.metrics import COLLECTED
 from flota.worker.images.registry.partial_blobs import KEPT, PartialBlobs
 
 _log = structlog.get_logger("images")
-# Seconds between collections: at most, and at least if `max_age` is short.
+# Maximum and minimum seconds between collections. The interval shrinks if `max_age` is short.
 _COLLECT_EVERY, _COLLECT_LEAST = 60.0, 1.0
-# A step of a build is on the disk in its context, in its working directory, and as a tar or a layer.
+# A build step takes disk space three times: in its context, in its working directory, and as a tar or a layer.
 _COPIES = 3
 _NEEDED = "needed by services or their rollbacks"
 _PERHAPS_NEEDED = "no manager says whether services need them (`flota image rm` removes them anyway)"
@@ -40,40 +40,40 @@ class CacheMounts(Protocol):
     """The directories of `RUN --mount=type=cache`."""
 
     def last_uses(self) -> dict[str, float]:
-        """Of those that no build uses now, by name."""
+        """Return the last use of each mount that no build is using, by name."""
 
     async def size(self, name: str = "") -> int:
-        """Bytes of one, or of all."""
+        """Return the size in bytes of the named mount, or of all mounts."""
 
     async def remove(self, names: Collection[str]) -> int:
-        """Delete those of them that no build uses."""
+        """Delete these mounts, except the ones that a build is using."""
 
 
-# Which of these ids, digests and full names services use or can be rolled back to; None if that is not known.
+# Returns the given IDs, digests and full names that services use or can be rolled back to; None if unknown.
 Needs = Callable[[list[str]], Awaitable[Collection[str] | None]]
-# The services that use one of these ids, digests and full names now, in words; empty if none is known to.
+# Describes the services that currently use any of the given IDs, digests and full names; empty if none is known.
 ServicesOf = Callable[[list[str]], Awaitable[str]]
 
 
 async def no_services(references: list[str]) -> str:
-    """On a node that is in no cluster."""
+    """The `ServicesOf` of a node that is not in a cluster."""
     return ""
 
 
 async def no_needs(references: list[str]) -> Collection[str] | None:
-    """On a node that is in no cluster."""
+    """The `Needs` of a node that is not in a cluster."""
     return ()
 
 
 async def needs_unknown(references: list[str]) -> Collection[str] | None:
-    """While a node has no session with its managers."""
+    """The `Needs` of a node that has no session with its managers."""
     return None
 
 
 class ImageReferences:
-    """Counts references to the images in `index`, and removes images, their layers and partial blobs (`partial_blobs`).
+    """Counts references to the images in `index`, and removes images, their layers and partial downloads.
 
-    All are on the disk of `directory`.
+    `directory` is on the disk that holds them all.
     """
 
     def __init__(self, directory: Path, index: IndexStore, layers: Layers, partial_blobs: PartialBlobs) -> None:
@@ -87,7 +87,7 @@ class ImageReferences:
         self.cache_mounts: CacheMounts | None = None
         self.needs: Needs = no_needs
         self.services_of: ServicesOf = no_services
-        # Bytes of the largest layer that a build has made since this process started, or that is cached.
+        # Size in bytes of the largest layer that is cached, or that a build has created since this process started.
         self._largest_step = 0
 
     async def stop(self) -> None:
@@ -96,13 +96,13 @@ class ImageReferences:
             await asyncio.wait(self._tasks)
 
     def hold(self, user: str, *image_ids: str) -> None:
-        """Let the task `user` reference these images, and no others: they are not removed."""
+        """Set the images that the task `user` references, which protects them from removal."""
         self._users[user] = image_ids
         for image_id in image_ids:
             self._index.note_use(image_id)
 
     def release(self, user: str) -> None:
-        """Drop the task's references. Images whose removal waited for it are deleted."""
+        """Drop the task's references, and delete the images whose removal was deferred for this task."""
         for image_id in self._users.pop(user, ()):
             self._index.note_use(image_id)
             record = self._index.catalogue.index.images.get(image_id)
@@ -119,7 +119,7 @@ class ImageReferences:
         return {image_id for held in self._users.values() for image_id in held}
 
     async def remove(self, text: str, force: bool) -> RemoveImageResponse:
-        """Remove a name, and the image with its last one. Raises ImageNotFound, ImageInUse."""
+        """Remove a name, and the image too if that was its last name. Raises ImageNotFound, ImageInUse."""
         if not force:
             await self._check_no_service(text)
         async with self._index.changing:
@@ -133,7 +133,7 @@ class ImageReferences:
             return RemoveImageResponse(untagged=decided.untagged, deleted=await self._delete([image_id]))
 
     async def _check_no_service(self, text: str) -> None:
-        """Refuse to take from services an image or a name that no registry has. Raises ImageNotFound, ImageInUse."""
+        """Refuse to remove an image or name that services use and no registry has. Raises ImageNotFound, ImageInUse."""
         match = self._index.catalogue.find(text)
         record = self._index.catalogue.index.images[match.image.id]
         if record.is_from_registry(match.image.id):
@@ -153,7 +153,7 @@ class ImageReferences:
                     _log.warning("cannot delete an image", image=image_id, error=str(error))
 
     async def _delete(self, image_ids: Sequence[str], keys: Sequence[str] = ()) -> list[str]:
-        """Delete the images and steps, and the layers that no other has; the ids of the images and layers."""
+        """Delete the images, the steps and the layers that become unused. Returns the IDs of the images and layers."""
         await self._index.change(self._index.catalogue.index.without(image_ids, keys))
         for image_id in image_ids:
             self._index.configs.pop(image_id, None)
@@ -166,9 +166,9 @@ class ImageReferences:
         all: bool,
         only: Collection[str] | None = None,
     ) -> PruneImagesResponse:
-        """Remove images that no task uses and that are `wanted`; those with tags only if `all`.
+        """Remove unused images that match `wanted`. Tagged images are removed only if `all` is set.
 
-        `only` are the ids of images that may be removed; None = any. Those stay that services need and no registry has.
+        `only` restricts the removal to these image IDs. Images that services need and no registry has are kept.
         """
         needed = await self._needed()
         async with self._index.changing:
@@ -210,7 +210,7 @@ class ImageReferences:
                 conditions.report(conditions.Code.COMPONENT_FAILING, "image cleanup", reason(error), ttl=3 * pause)
 
     async def prune_steps(self) -> int:
-        """Forget all cached steps; the bytes freed. Raises OSError."""
+        """Remove all cached build steps, and return the bytes freed. Raises OSError."""
         async with self._index.changing:
             index, before = self._index.catalogue.index, self._index.file_size()
             if not index.steps:
@@ -220,34 +220,34 @@ class ImageReferences:
             return sum(sizes) + max(0, before - self._index.file_size())
 
     async def make_room(self, rules: Rules, *, for_build: bool = False) -> None:
-        """Collect now if the disk is past its high mark, and wait until the space is free.
+        """Collect now if disk usage is above the high threshold, and wait until the space is free.
 
-        `for_build`: also if a step as large as earlier ones would not fit.
+        With `for_build`, also collect if a step as large as earlier ones would not fit.
         """
         index = self._index.catalogue.index
         if for_build:
             sizes = (index.layers[step.layer].size for step in index.steps.values())
             self._largest_step = max(self._largest_step, max(sizes, default=0))
-        # A tenth more for what else is written meanwhile.
+        # Add 10 % for other writes in the meantime.
         expected = self._largest_step * _COPIES * 11 // 10 if for_build else 0
         if self._disk(expected).surplus(rules):
             await self.collect(rules, expected=expected)
             await self._layers.until_deleted()
 
     async def collect(self, rules: Rules, *, urgent: bool = False, expected: int = 0) -> list[str]:
-        """Remove what the policy chooses by these rules; the ids, keys and names.
+        """Remove what the policy selects under `rules`, and return the image IDs, step keys and mount names.
 
-        `urgent`: a task cannot get its image otherwise, so those that services need go, too, if a registry has them.
-        `expected` are bytes that must be free, whatever the marks say.
+        `urgent` means that a task cannot otherwise get its image: images that services need are then removed too, if a
+        registry has them. `expected` is a number of bytes that must be free regardless of the thresholds.
         """
-        # What is being deleted must not be counted as used.
+        # Layers that are being deleted must not count as used space.
         await self._layers.until_deleted()
         disk = await asyncio.to_thread(self._disk, expected)
         if await self._partial_blobs.collect(0 if disk.surplus(rules) else KEPT):
             disk = await asyncio.to_thread(self._disk, expected)
         mounts = await self._unused_mounts(with_sizes=bool(disk.surplus(rules)))
         now = wall_time()
-        # The managers are asked only if an image is at stake.
+        # Query the managers only if an image would be removed.
         at_stake = gc_policy.garbage(self._index.newest(), self._held(), mounts, rules, disk, now).images
         needed = await self._needed() if at_stake else None
         async with self._index.changing:
@@ -282,7 +282,7 @@ class ImageReferences:
         if answer is None:
             return None
         needed = set(answer)
-        # Nobody was asked about those that have come meanwhile.
+        # Images that arrived during the query were not part of it, so they count as needed.
         images = self._index.catalogue.index.images
         return Needed({one for one in images if one not in known or known[one] & needed}, needed.intersection(images))
 
@@ -293,7 +293,7 @@ class ImageReferences:
 
 @dataclass(frozen=True)
 class _Removal:
-    """`record` is the image's new record; None = delete the image. `untagged` are the names it loses."""
+    """`record` is the image's new record, or None to delete the image. `untagged` are the names that it loses."""
 
     record: ImageRecord | None
     untagged: tuple[str, ...]
@@ -302,10 +302,10 @@ class _Removal:
 def decide_removal(
     asked: str, name: ImageReference | None, record: ImageRecord, users: Collection[str], *, force: bool
 ) -> _Removal:
-    """What removing an image, or one of its names, deletes. `name` is the requested one, None = by id.
+    """Decide the effect of removing an image or one of its names. `name` is None for a removal by ID.
 
-    The image is deleted with its last name. One that a task uses can only be removed with force, and stays until the
-    task is gone. Removing by id an image that has names in several repositories needs force, too. Raises ImageInUse.
+    An image is deleted with its last name. An image that a task uses can be removed only with force, and stays until
+    the task is gone. Removal by ID also needs force if the image has names in several repositories. Raises ImageInUse.
     """
     names = record.tags | record.digests
     going = _going(name, record)

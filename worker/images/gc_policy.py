@@ -1,8 +1,8 @@
-"""The one policy by which images and the build cache are removed automatically. Pure.
+"""The policy for removing images and the build cache automatically. Pure.
 
-What has not been used for too long goes, and when the disk is full the least recently used, until enough is free. The
-two thresholds are those of kubelet's image garbage collection. An image that was loaded, imported or committed stays
-while it has a name: it could not be made again.
+Entries that have been unused for too long are removed. On a full disk, the least recently used entries are removed
+until enough space is free. The two thresholds are those of kubelet's image garbage collection. An image that was
+loaded, imported or committed is kept while it has a name, because it could not be recreated.
 """
 
 from collections import Counter, defaultdict
@@ -14,17 +14,17 @@ from flota.worker.images.index import ImageRecord, Index
 
 # Seconds for which an image stays even when the disk is full: a task may be about to use it.
 MOMENT = 120.0
-# With so many newer ones in its repository an image does not get that time: deploys follow each other quickly.
+# Only this many of a repository's most recently used images get that grace period: deploys can be frequent.
 NEWER = 10
-# Seconds for which the last build of a repository stays even when the disk is full: it may wait for its deploy.
+# Seconds for which a repository's last build stays even when the disk is full: it may not be deployed yet.
 LAST_BUILD = 86_400.0
-# Seconds for which cached steps and cache mounts stay without use.
+# Seconds after which unused cached steps and cache mounts are removed.
 CACHE_AGE = 7 * 86_400.0
 
 
 @dataclass(frozen=True)
 class Rules:
-    """`max_age` of images in seconds, `high` and `low` in per cent of the disk; 0 = rule off."""
+    """`max_age` of images in seconds; thresholds `high` and `low` in percent of the disk. 0 disables a rule."""
 
     max_age: float = 0.0
     high: int = 85
@@ -33,14 +33,14 @@ class Rules:
 
 @dataclass(frozen=True)
 class Disk:
-    """The disk that holds the images, in bytes. `expected` is what a build that is under way may add."""
+    """Usage of the disk that holds the images, in bytes. `expected` is the space that a running build may need."""
 
     used: int
     total: int
     expected: int = 0
 
     def surplus(self, rules: Rules) -> int:
-        """Bytes to free."""
+        """Return the number of bytes to free."""
         if not rules.high or not self.total:
             return 0
         is_full = self.used * 100 >= self.total * rules.high
@@ -57,7 +57,7 @@ class CacheMount:
 
 @dataclass
 class Garbage:
-    """Ids of images, keys of steps, names of cache mounts."""
+    """The entries to remove: image IDs, step keys and cache mount names."""
 
     images: list[str] = field(default_factory=list)
     steps: list[str] = field(default_factory=list)
@@ -66,22 +66,24 @@ class Garbage:
 
 @dataclass(frozen=True)
 class Needed:
-    """Ids of the images that services use or can be rolled back to, and those of them that a service calls by its id:
-    no registry answers to that, even after a push."""
+    """IDs of the images that services use or can be rolled back to.
+
+    `by_id` is the subset that a service refers to by ID. No registry can serve such a reference, even after a push.
+    """
 
     images: Collection[str]
     by_id: Collection[str] = ()
 
 
 def choose(index: Index, held: Collection[str], rules: Rules, disk: Disk, now: float) -> list[str]:
-    """Ids of the images that `garbage` has."""
+    """Return the IDs of the images that `garbage` selects."""
     return garbage(index, held, {}, rules, disk, now).images
 
 
 def garbage(
     index: Index, held: Collection[str], mounts: Mapping[str, CacheMount], rules: Rules, disk: Disk, now: float
 ) -> Garbage:
-    """What to remove. `held` are the images that must stay; `now` is in seconds since 1970."""
+    """Select the entries to remove. `held` are the images that must stay, and `now` is a Unix time."""
     found = Garbage()
     users = Counter(chain_id for one in index.images.values() for chain_id in one.layers)
     users.update(one.layer for one in index.steps.values())
@@ -100,7 +102,7 @@ def garbage(
         age = now - used
         layers: Sequence[str] = ()
         if (image := index.images.get(name)) is not None:
-            # A use far in the future was recorded under a wrong clock, and is not a recent one.
+            # A last use far in the future was recorded with a wrong clock, and does not count as recent.
             if (image.pulled and 0 < rules.max_age < age) or (wanted > 0 and abs(age) >= spared[name]):
                 found.images.append(name)
                 layers = image.layers
@@ -113,19 +115,19 @@ def garbage(
                 layers = [index.steps[name].layer]
         users.subtract(layers)
         wanted -= sum(index.layers[chain_id].size for chain_id in layers if not users[chain_id])
-    # A step whose layer stays anyway costs nothing.
+    # Keep a step whose layer is kept anyway, because it takes no extra space.
     steps = ((key, index.steps[key]) for key in found.steps)
     found.steps = [key for key, step in steps if not users[step.layer] or now - step.used > CACHE_AGE]
     return found
 
 
 def _spared(index: Index) -> dict[str, float]:
-    """For how many seconds after its last use each image stays on a full disk."""
+    """Return each image's grace period: the seconds after its last use for which it stays on a full disk."""
     spared = {}
     repositories: dict[str, list[str]] = defaultdict(list)
     for image_id, one in index.images.items():
         names = {ImageReference.parse(name).name for name in one.tags | one.digests}
-        # No task is about to use one whose name a newer image has taken.
+        # An image whose name has moved to a newer image gets no grace period, because no task is about to use it.
         spared[image_id] = 0.0 if names or one.replaced else MOMENT
         for name in names:
             repositories[name].append(image_id)
@@ -139,7 +141,7 @@ def _spared(index: Index) -> dict[str, float]:
 
 
 def irreplaceable(index: Index, needed: Needed | None) -> set[str]:
-    """Those of the `needed` images (None: any may be) that services cannot get from a registry."""
+    """Return the `needed` images that services cannot pull from a registry. If `needed` is None, any may be needed."""
     if needed is None:
         return {one for one, image in index.images.items() if image.built or not image.is_from_registry(one)}
     images = ((one, image) for one, image in index.images.items() if one in needed.images)

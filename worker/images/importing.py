@@ -1,4 +1,4 @@
-"""Makes an image of one layer from a root file system and a few instructions."""
+"""Creates a single-layer image from a root file system and Dockerfile instructions."""
 
 import hashlib
 import json
@@ -56,7 +56,7 @@ def name_of(text: str) -> ImageReference:
 
 
 def digest_of_tar(file: BinaryIO) -> str:
-    """Its SHA-256, as hexadecimal digits. Blocks."""
+    """Return the file's SHA-256 in hexadecimal. Blocks."""
     digest = hashlib.sha256()
     source = Extent(file)
     while part := source.read(_CHUNK):

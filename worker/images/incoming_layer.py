@@ -1,6 +1,6 @@
-"""A layer while it arrives: one task fills its file, and the unpacker and other nodes read along.
+"""A layer that is being downloaded: one task writes its file while the unpacker and other nodes read it.
 
-What they read is not verified before the end, which they reach only once the whole file has matched its digest.
+Readers see unverified data, but reach EOF only after the whole file has matched its digest.
 """
 
 import os
@@ -13,56 +13,59 @@ from flota.worker.images.compression import Readable, plain
 from flota.worker.images.errors import Withdrawn
 from flota.worker.images.registry.partial_blobs import Blob
 
-# Seconds between checks of a file that has not grown. Waking readers at every write would cost more, in smaller pieces.
+# Seconds between polls of a file that has not grown. Waking readers at every write would cost more.
 POLL = 0.05
-# Unverified data may fill the disk with this many times a layer's size, and some bytes more. Real layers stay far
-# below; others are unpacked when they are verified.
+# Before verification, a layer may unpack to this multiple of its size, plus the allowance in bytes. Real layers stay
+# far below the limit. A layer that exceeds it is unpacked after verification.
 _EXPANSION, _ALLOWANCE = 20, 16 << 20
 
 
 class ArrivingLayer:
-    """`packed` is the layer as its manifest names it, of `size` bytes (0 = unknown), and `tar` its plain tar, which may
-    be the same blob. Either may arrive; the caller holds both."""
+    """A layer that is being downloaded, either as `packed` or as `tar`. The caller holds both blobs.
+
+    `packed` is the blob that the manifest names, of `size` bytes (0 = unknown). `tar` is the uncompressed tar, which
+    may be the same blob.
+    """
 
     def __init__(self, packed: Blob, tar: Blob, size: int) -> None:
         self.packed = packed
         self.tar = tar
         self.size = size
-        # The one that is being filled.
+        # The blob that is being written.
         self.blob: Blob | None = None
-        # Nothing more will arrive.
+        # Whether the download has finished or been abandoned.
         self.ended = False
         self._waiting: set[threading.Event] = set()
         self._changes = Notifier()
 
     @property
     def is_verified(self) -> bool:
-        """Whether all of it is here, and has matched its digest."""
+        """Whether the layer is complete and has matched its digest."""
         return self.blob is not None and self.blob.proved
 
     @property
     def largest_tar(self) -> int:
-        """Bytes of its plain tar that are taken on trust."""
+        """The maximum size in bytes of the uncompressed tar that is accepted before verification."""
         return self.size * _EXPANSION + _ALLOWANCE
 
     def fill(self, blob: Blob) -> None:
-        """From now on this blob arrives. Readers of the other one fail."""
+        """Set the blob that is being downloaded. Readers of the other blob fail."""
         self.blob = blob
         self._changes.notify()
 
     def end(self) -> None:
-        """The layer is verified, or given up."""
+        """Mark the download as finished or abandoned, and wake all readers."""
         self.ended = True
         self._changes.notify()
         for event in list(self._waiting):
             event.set()
 
     async def begun(self) -> None:
-        """Wait until it can be read along. Raises Withdrawn."""
+        """Wait until the download has started. Raises Withdrawn."""
         await self._until(lambda: self.blob is not None)
 
     async def verified(self) -> None:
-        """Wait until all of it is here, and has matched its digest. Raises Withdrawn."""
+        """Wait until the layer is complete and has matched its digest. Raises Withdrawn."""
         await self._until(lambda: self.is_verified)
 
     def open(self) -> Readable:
@@ -72,7 +75,7 @@ class ArrivingLayer:
 
     @contextmanager
     def following(self, offset: int = 0) -> Iterator["Follower"]:
-        """Read along from `offset` on, after `begun`."""
+        """Provide a reader of the growing file, starting at `offset`. Call `begun` first."""
         assert self.blob is not None
         follower = Follower(self, self.blob, offset)
         try:
@@ -82,7 +85,7 @@ class ArrivingLayer:
 
     @contextmanager
     def unpacking(self, stop: threading.Event) -> Iterator[Readable]:
-        """The plain tar, for a thread, after `begun`. A read waits for data until `stop` is set. Raises Withdrawn."""
+        """Provide the layer's tar to a thread, after `begun`. Reads block until `stop` is set. Raises Withdrawn."""
         wake = threading.Event()
         self._waiting.add(wake)
         try:
@@ -108,9 +111,12 @@ class Follower:
         self._file: int | None = None
 
     def poll(self, size: int) -> bytes | None:
-        """Up to `size` bytes; none at the verified end, None if more is to come. Blocks. Raises Withdrawn, OSError."""
+        """Return up to `size` bytes, b"" at the verified EOF, or None if no data is ready. Blocks.
+
+        Raises Withdrawn, OSError.
+        """
         blob, layer = self.blob, self._layer
-        # Before the read: what is so by then holds for its result.
+        # Take the state before the read, so that it also holds for the data that the read returns.
         ended, proved, truncations = layer.ended, blob.proved, blob.truncations
         data = self._read(size)
         if data and self._truncations is None:
@@ -141,7 +147,7 @@ class Follower:
 
 
 class _Waiting:
-    """A follower whose reads wait."""
+    """Wraps a Follower so that reads block until data is available."""
 
     def __init__(self, follower: Follower, wake: threading.Event, stop: threading.Event) -> None:
         self._follower = follower
@@ -157,7 +163,7 @@ class _Waiting:
 
 
 class _Bounded:
-    """A layer's tar, as far as it may be unpacked before it is verified."""
+    """A layer's tar, with a limit on how much may be unpacked before verification."""
 
     def __init__(self, layer: ArrivingLayer, tar: Readable) -> None:
         self._layer = layer

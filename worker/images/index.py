@@ -1,6 +1,6 @@
 """The index of the image store: images, their names and layers, in one small file (STATE/images/index.json).
 
-Every change makes a new Index and rewrites the file. Only what the file names is in the store.
+Every change creates a new Index and rewrites the file. Anything that the file does not list is not part of the store.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from flota.worker.images.files import write_with_reserve
 
 _VERSION = 1
 _NO_BYTES = f"sha256:{hashlib.sha256().hexdigest()}"
-# The whole index is written at every change; the least recently used steps make way for more.
+# Limits the index's size, because every change rewrites it. The least recently used steps are evicted first.
 MAX_STEPS = 5000
 
 
@@ -24,52 +24,52 @@ MAX_STEPS = 5000
 class LayerRecord:
     """An unpacked layer, identified by its chain id: its content depends on the layers below it."""
 
-    # Its name in the layers' directory.
+    # The layer's subdirectory in the layer store.
     directory: str
-    # sha256:… of its plain tar.
+    # The digest of the layer's uncompressed tar.
     diff_id: str
-    # Bytes of its files.
+    # Total size of the layer's files in bytes.
     size: int
-    # Boot id of this machine when it was unpacked, until the layer is synced to the disk; then empty.
+    # The machine's boot ID when the layer was unpacked. Cleared once the layer is synced to disk.
     boot: str = ""
-    # Bytes of its plain tar, which recipes/DIRECTORY describes; 0 = an earlier release kept no recipe.
+    # Size of the uncompressed tar, which recipes/DIRECTORY describes. 0 if an earlier release stored no recipe.
     tar_size: int = 0
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
     @property
     def has_recipe(self) -> bool:
-        """Whether its tar can be made again."""
+        """Whether the layer's original tar can be recreated."""
         return bool(self.tar_size) or self.diff_id == _NO_BYTES
 
 
 @dataclass(frozen=True)
 class ImageRecord:
-    """An image. Names are in full."""
+    """A stored image. All names are fully qualified."""
 
     # name:tag
     tags: frozenset[str] = frozenset()
-    # name@sha256:…, of its manifest and of the indexes it was in.
+    # name@sha256:… for the image's manifest and for the indexes that list it.
     digests: frozenset[str] = frozenset()
     # Digest of its manifest, if there was one.
     manifest: str = ""
-    # Digest of the index that it was last chosen from, if there was one and it is stored.
+    # Digest of the index from which the image was last selected, if that index is stored.
     index: str = ""
-    # Digests of the indexes between that one and the manifest, outermost first.
+    # Digests of the nested indexes between `index` and the manifest, outermost first.
     inner_indexes: tuple[str, ...] = ()
     # Chain ids, lowest first.
     layers: tuple[str, ...] = ()
-    # It was removed while a task used it: it is deleted with that task.
+    # The image was removed while a task used it, and is deleted when that task is gone.
     removed: bool = False
-    # It came from a registry and can be pulled again.
+    # The image came from a registry and can be pulled again.
     pulled: bool = False
-    # When it arrived or a task last used it, in seconds since 1970.
+    # When the image was stored or last used by a task (Unix time).
     used: float = 0.0
-    # A newer image has taken its last name.
+    # The image's last name has moved to a newer image.
     replaced: bool = False
-    # When it was last built here, in seconds since 1970; 0 = it was not, or was loaded since.
+    # When the image was last built on this node (Unix time); 0 if it never was, or has been loaded since.
     built: float = 0.0
-    # Tag → when the image was last built, loaded or tagged under it here, in seconds since 1970 (naming.py).
+    # Tag → when the image was last built, loaded or tagged with that tag on this node (Unix time; see naming.py).
     named: Mapping[str, float] = field(default_factory=dict, hash=False)
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
@@ -80,11 +80,11 @@ class ImageRecord:
         return [one for one in (self.index, *self.inner_indexes, self.manifest) if one]
 
     def is_from_registry(self, image_id: str) -> bool:
-        """Whether it was pulled or pushed. An image from another node has its id in place of a registry's digest."""
+        """Whether the image was pulled or pushed. A copy from another node has its ID in place of a registry digest."""
         return self.pulled and any(not name.endswith(image_id) for name in self.digests)
 
     def is_copy(self, image_id: str) -> bool:
-        """Whether it came from another node, where it was built or loaded."""
+        """Whether the image was copied from another node, where it was built or loaded."""
         return self.pulled and not self.built and not self.is_from_registry(image_id)
 
 
@@ -92,7 +92,7 @@ class ImageRecord:
 class StepRecord:
     """A cached step of a build. Times are in seconds since 1970."""
 
-    # The chain id of the layer that it made.
+    # The chain ID of the layer that the step produced.
     layer: str
     created: float
     used: float = 0.0
@@ -112,7 +112,7 @@ class Index:
 
     @classmethod
     def read(cls, path: Path) -> Index:
-        """Empty when there is no such file. Raises Unreadable."""
+        """Read the index; empty if the file does not exist. Raises Unreadable."""
         document = read_json(path, _VERSION)
         if document is None:
             return cls()
@@ -146,7 +146,7 @@ class Index:
                 )
                 for chain_id, one in document["layers"].items()
             }
-            # An earlier release keeps the steps, but not their layers.
+            # An earlier release may have kept a step but deleted its layer.
             steps = {
                 key: StepRecord(one["layer"], one["created"], one["used"], _unknown(one, StepRecord))
                 for key, one in document.get("steps", {}).items()
@@ -171,7 +171,7 @@ class Index:
         write_with_reserve(path, json_text(document, _VERSION, self.rest))
 
     def with_image(self, image_id: str, image: ImageRecord, layers: Mapping[str, LayerRecord]) -> Index:
-        """With the image merged into its record, if there is one; other images lose its tags."""
+        """Return a copy with the image added or merged into its record. Other images lose the tags that it takes."""
         known = self.images.get(image_id, ImageRecord())
         images = {
             other_id: replace(other, tags=other.tags - image.tags, replaced=other.tags <= image.tags)
@@ -197,17 +197,17 @@ class Index:
         return replace(self, images=images, layers={**self.layers, **layers})
 
     def with_record(self, image_id: str, image: ImageRecord) -> Index:
-        """With the image's record replaced."""
+        """Return a copy with the image's record replaced."""
         return replace(self, images={**self.images, image_id: image})
 
     def with_steps(self, steps: Mapping[str, StepRecord], layers: Mapping[str, LayerRecord]) -> Index:
-        """With these steps, which replace those of the same keys, and their layers."""
+        """Return a copy with these steps and their layers. A step replaces an existing one with the same key."""
         merged = {**self.steps, **steps}
         surplus = sorted(merged, key=lambda key: merged[key].used)[:-MAX_STEPS]
         return replace(self, steps=merged, layers={**layers, **self.layers}).without((), surplus)
 
     def without(self, image_ids: Iterable[str], keys: Iterable[str] = ()) -> Index:
-        """Without these images and steps, and the layers that no other has."""
+        """Return a copy without these images and steps, and without the layers that become unused."""
         gone = {*image_ids, *keys}
         images = {image_id: one for image_id, one in self.images.items() if image_id not in gone}
         steps = {key: one for key, one in self.steps.items() if key not in gone}
@@ -216,12 +216,12 @@ class Index:
         return replace(self, images=images, layers=layers, steps=steps)
 
     def on_disk(self, chain_ids: Iterable[str]) -> Index:
-        """With these layers marked as synced to the disk, if they are still in the index."""
+        """Return a copy with these layers marked as synced to disk, if they are still in the index."""
         found = {chain_id: replace(self.layers[chain_id], boot="") for chain_id in chain_ids if chain_id in self.layers}
         return replace(self, layers={**self.layers, **found})
 
     def with_uses(self, used: Mapping[str, float]) -> Index:
-        """With images used at these times."""
+        """Return a copy with these times of last use."""
         later = {one: at for one, at in used.items() if one in self.images and at > self.images[one].used}
         return replace(
             self, images={**self.images, **{one: replace(self.images[one], used=later[one]) for one in later}}

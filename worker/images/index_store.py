@@ -52,7 +52,7 @@ class IndexStore:
         self._blobs = Blobs(directory / "blobs")
         self._layers = layers
         self._threads = threads
-        # Last use of images, in seconds since 1970; only uses that are not yet in the written index.
+        # Image ID → last use (Unix time), for uses that have not been written to the index yet.
         self._used: dict[str, float] = {}
         self._sync_timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -71,7 +71,7 @@ class IndexStore:
         self._used[image_id] = wall_time()
 
     def last_used(self, image_id: str) -> float:
-        """In seconds since 1970."""
+        """Return the image's last use as a Unix time."""
         return max(self.catalogue.index.images[image_id].used, self._used.get(image_id, 0.0))
 
     async def write_uses(self) -> None:
@@ -90,18 +90,18 @@ class IndexStore:
         return self.catalogue.index.with_uses(self._used)
 
     def configuration(self, image_id: str) -> bytes:
-        """The original bytes. Raises Internal."""
+        """Return an image's configuration, byte for byte. Raises Internal."""
         data = self._blobs.get(image_id)
         if data is None:
             raise Internal(f"the configuration of image {image_id} is damaged on this node: pull or load it anew")
         return data
 
     def manifest(self, digest: str) -> bytes:
-        """The original bytes; empty if damaged. Blocks."""
+        """Return a manifest, byte for byte; empty if it is corrupt. Blocks."""
         return self._blobs.get(digest) or b""
 
     def open(self) -> None:
-        """Read the index. Blocks. Raises OSError, ValueError (the index is damaged: no layer is touched then)."""
+        """Read the index. Blocks. Raises OSError, or ValueError for a corrupt index (no layer is touched)."""
         self._directory.mkdir(parents=True, exist_ok=True)
         # Images contain set-user-ID programs, which this machine's users must not be able to run.
         self._directory.chmod(0o700)
@@ -120,7 +120,7 @@ class IndexStore:
         self._blobs.keep_only(usable.blobs())
 
     def _usable(self, index: Index, boot: str) -> Index:
-        """Without images that the machine's last crash damaged."""
+        """Return the index without the images that the machine's last crash corrupted."""
         lost = {chain_id for chain_id, layer in index.layers.items() if not self._layers.is_complete(layer, boot)}
         gone = set()
         for image_id, record in index.images.items():
@@ -134,7 +134,7 @@ class IndexStore:
         return kept.on_disk(chain_id for chain_id, layer in kept.layers.items() if layer.boot != boot)
 
     async def change(self, index: Index, image: FoundImage | None = None) -> None:
-        """Replace the index. Raises OSError; nothing has changed then."""
+        """Replace the index. Raises OSError, in which case nothing has changed."""
         uses, self._used = self._used, {}
         try:
             await to_the_end(self._write_and_publish(index.with_uses(uses), image))
@@ -164,7 +164,7 @@ class IndexStore:
             self._blobs.keep_only(index.blobs())
 
     def schedule_sync(self) -> None:
-        """Schedule the sync of new layers: right after unpacking it would be slow, later it costs next to nothing."""
+        """Schedule a sync of new layers. A sync right after unpacking would be slow, but later it is almost free."""
         if self._sync_timer is None and any(one.boot for one in self.catalogue.index.layers.values()):
             self._sync_timer = asyncio.get_running_loop().call_later(_SYNC_AFTER, self._start_sync)
 

@@ -5,7 +5,7 @@ from typing import Any
 
 
 def from_json(data: bytes | str) -> Any:
-    """The document. Raises ValueError, also for one that is nested too deeply."""
+    """Parse JSON. Raises ValueError, also for a document that is nested too deeply."""
     try:
         return json.loads(data)
     except RecursionError:

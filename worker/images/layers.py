@@ -1,18 +1,19 @@
 """Unpacked layers: each is a directory that overlayfs can mount, shared by all images that have it.
 
-    STATE/images/layers/NAME     complete layers, named in the index
-                /recipes/NAME    how to make a layer's tar again (tar_split.py)
+    STATE/images/layers/NAME     complete layers, listed in the index
+                /recipes/NAME    how to recreate a layer's tar (tar_split.py)
                 /incoming/NAME   being unpacked
 
-A layer is identified by its chain id (OCI image-spec, config.md): the digest of itself and of all layers below it. It
-is moved into place only after its content matched the digest in the image. A directory that the index does not name is
-left over from a crash or a deletion, and is deleted when found. A layer needed by two callers at once is unpacked once.
+A layer is identified by its chain ID (OCI image-spec, config.md), a digest of the layer and all layers below it. It is
+moved into place only after its content has matched the digest in the image. A directory that the index does not list is
+left over from a crash or a deletion, and is deleted. Concurrent callers share one unpacking of a layer.
 
-Layers that are still arriving are unpacked meanwhile, side by side: one waits for those below it only if it needs a
-file of theirs. A failure may be the fault of data that was not verified yet: the layer is unpacked again when it is.
+Layers are unpacked in parallel while they are downloaded. A layer waits for the lower layers only if it needs one of
+their files. If early unpacking fails, unverified data may be the cause, so the layer is unpacked again after
+verification.
 
-Anybody can read an image's layer digests and list them in another image. A registry or an archive must therefore
-supply the content of a private layer, one that was built for a stack, even though the store has it.
+Anybody can read an image's layer digests and list them in another image. A registry or an archive must therefore supply
+the content of a private layer (one that was built for a stack) even if the store already has it.
 """
 
 import asyncio
@@ -45,16 +46,16 @@ from flota.worker.images.unpack import LateLowers, total_size, unpack
 from flota.worker.runtime import processes
 
 _log = structlog.get_logger("images")
-# Layers unpacked at once: more would only wait for the disk and the processors.
+# Maximum number of layers unpacked concurrently. More would only compete for the disk and the CPUs.
 _AT_ONCE = 2
-# Layers unpacked while they arrive; they mostly wait for data. Further ones are unpacked when they are complete.
+# Maximum number of layers unpacked during their download, which mostly wait for data. Others are unpacked afterwards.
 _EARLY = 8
 _DELETION_LIMIT = 3600.0
 # Seconds for which the layers of a failed pull are kept.
 _RETRY_PERIOD = 600.0
 _READ_SIZE = 1 << 20
 
-# The tasks that provide the layers below one, lowest first; each gives its directory's name.
+# The tasks that provide a layer's lower layers, lowest first. Each returns its layer's directory name.
 _Below = Sequence[asyncio.Task[str]]
 _Lowers = Sequence[Path] | LateLowers
 _Tar = AbstractContextManager[Readable]
@@ -96,12 +97,12 @@ class Layers:
         self._unpin_timers: set[asyncio.TimerHandle] = set()
 
     def open(self, records: Mapping[str, LayerRecord], boot: str) -> None:
-        """Make the directories, register these layers and find leftover directories. Blocks. Raises OSError."""
+        """Create the directories, register these layers and find leftover directories. Blocks. Raises OSError."""
         self._boot = boot
         self._records = dict(records)
         known = {place / one.directory for one in records.values() for place in (self.directory, self.recipes)}
         for place in (self.directory, self.recipes, self.incoming):
-            # Other users could run set-user-ID programs there, even outdated ones.
+            # Otherwise other users could run the images' set-user-ID programs, even outdated ones.
             private_directories.directory(place)
             self._to_delete += set(place.iterdir()) - known
 
@@ -110,7 +111,7 @@ class Layers:
         self._delete()
 
     async def stop(self) -> None:
-        """Unpacking ends with Unavailable; deletion continues at the next start."""
+        """Abort unpacking with Unavailable. Pending deletions resume at the next start."""
         self._stopping.set()
         await asyncio.get_running_loop().run_in_executor(None, self._early_threads.shutdown)
         for handle in self._unpin_timers:
@@ -120,16 +121,16 @@ class Layers:
             await asyncio.wait([self._deleting])
 
     def is_complete(self, record: LayerRecord, boot: str) -> bool:
-        """Whether the layer exists and, if the machine went down before it was synced, has all its bytes. Blocks.
+        """Whether the layer exists and, if the machine went down before it was synced, has its full size. Blocks.
 
-        File systems give a file its size when its content is on the disk, not before.
+        The size is a valid check because file systems update a file's size only after writing its content.
         """
         directory = self.directory / record.directory
         return directory.is_dir() and (record.boot in ("", boot) or total_size(directory) == record.size)
 
     @contextmanager
     def pinned(self, chain: Sequence[str]) -> Iterator[None]:
-        """Keep those of these layers that exist for as long as the block lasts."""
+        """Protect these layers from deletion for the duration of the block. They need not exist yet."""
         self._pinned.update(chain)
         try:
             yield
@@ -138,7 +139,7 @@ class Layers:
             self.collect()
 
     def keep_for_retry(self, chain: Sequence[str]) -> None:
-        """Keep those of these layers that exist for a while: the pull is likely to be retried."""
+        """Protect the layers of a failed pull for a while, because the pull is likely to be retried."""
         self._pinned.update(chain)
         handle = asyncio.get_running_loop().call_later(_RETRY_PERIOD, self._unpin, tuple(chain))
         self._unpin_timers.add(handle)
@@ -157,19 +158,19 @@ class Layers:
         self._private.update(chain)
 
     def is_private(self, chain_id: str) -> bool:
-        """Whether the layer is here, but only as part of what was built for a stack or cached by a build."""
+        """Whether the layer is stored, but only as part of a stack's private image or of the build cache."""
         catalogue = self._catalogue()
         return chain_id in (catalogue.private_layers if chain_id in catalogue.index.layers else self._private)
 
     def record(self, chain_id: str) -> LayerRecord:
-        """Of a layer that is used or pinned."""
+        """Return the record of a layer that is in use or pinned."""
         return self._records[chain_id]
 
     @asynccontextmanager
     async def provided(self, image: FoundImage) -> AsyncIterator[dict[str, LayerRecord]]:
-        """The image's layers by chain id, lowest first; missing ones are unpacked.
+        """Provide the image's layers by chain ID, lowest first, and unpack the missing ones.
 
-        When the block ends they are deleted unless the catalogue has them. Raises BadImage, Unavailable, OSError.
+        After the block, layers that are not in the catalogue are deleted. Raises BadImage, Unavailable, OSError.
         """
         chain = chain_ids(image.config.diff_ids)
         with self.pinned(chain):
@@ -184,7 +185,7 @@ class Layers:
             yield {chain_id: self._records[chain_id] for chain_id in chain}
 
     def collect(self) -> list[str]:
-        """Delete unused layers in the background; their chain ids."""
+        """Delete unused layers in the background, and return their chain IDs."""
         used = self._catalogue().index.layers
         unused = [one for one in self._records if one not in used and self._pinned[one] <= 0]
         self._pinned = +self._pinned
@@ -200,7 +201,7 @@ class Layers:
             await asyncio.wait([self._deleting])
 
     async def _provide(self, image: FoundImage, number: int, chain_id: str, below: _Below) -> str:
-        """The name of the layer's directory, once it and all below it are complete."""
+        """Return the layer's directory name, once the layer and all lower layers are complete."""
         diff_id, arriving = image.config.diff_ids[number], image.arriving.get(number)
         if arriving is not None:
             await arriving.begun()
@@ -222,7 +223,7 @@ class Layers:
 
     @asynccontextmanager
     async def _exclusively(self, chain_id: str) -> AsyncIterator[None]:
-        """One caller at a time unpacks a layer. If it fails, the next tries with its own source."""
+        """Let one caller at a time unpack a layer. If that caller fails, the next one tries with its own source."""
         while (pending := self._unpacking.get(chain_id)) is not None:
             await asyncio.wait([pending])
         self._unpacking[chain_id] = done = asyncio.get_running_loop().create_future()
@@ -238,7 +239,7 @@ class Layers:
         names: Future[list[str]] = Future()
 
         async def tell_names() -> None:
-            # A failure below is reported by that layer's own task.
+            # A lower layer's failure is reported by that layer's own task.
             with suppress(FlotaError, OSError):
                 names.set_result(await _names(below))
 
@@ -273,7 +274,7 @@ class Layers:
         name = secrets.token_hex(6)
         incoming = self.incoming / name
         incoming.mkdir()
-        # Independent of the umask.
+        # Set the mode explicitly, so that it does not depend on the umask.
         incoming.chmod(0o755)
         recipe = self.recipes / name
         try:
@@ -290,7 +291,7 @@ class Layers:
         return LayerRecord(name, diff_id, made.size, self._boot, made.tar_size)
 
     def _prove(self, diff_id: str, tar: _Tar) -> None:
-        """Raises BadImage unless `tar` is that layer. Blocks."""
+        """Verify that `tar` has the digest `diff_id`. Blocks. Raises BadImage."""
         digest = hashlib.sha256()
         try:
             with tar as source:
@@ -307,7 +308,7 @@ class Layers:
             self._deleting = asyncio.create_task(self._delete_files())
 
     async def _delete_files(self) -> None:
-        # One process for many files: it can be stopped, and does not hold the interpreter lock.
+        # Delete in a subprocess, which can be cancelled and does not hold the GIL.
         while paths := self._to_delete:
             self._to_delete = []
             try:
@@ -320,7 +321,7 @@ class Layers:
 
 
 async def _names(below: _Below) -> list[str]:
-    """Wait for the layers below; the last is complete only when all are."""
+    """Return the directory names of the lower layers. Waiting for the last suffices, because it waits for the rest."""
     if below:
         # Unlike awaiting the task, this does not pass a cancellation on to it.
         await asyncio.wait([below[-1]])
@@ -329,7 +330,7 @@ async def _names(below: _Below) -> list[str]:
 
 @contextmanager
 def _tar_of(opener: Callable[[], Readable]) -> Iterator[Readable]:
-    """The plain tar of a source, which is closed afterwards if it can be, even while an exception refers to it."""
+    """Open a source as an uncompressed tar. Closes it explicitly, because an exception may keep a reference to it."""
     source = opener()
     try:
         yield plain(source)
@@ -339,7 +340,7 @@ def _tar_of(opener: Callable[[], Readable]) -> Iterator[Readable]:
 
 
 class _Stoppable:
-    """A source that ends when the store stops."""
+    """A source whose reads raise Unavailable once the store stops."""
 
     def __init__(self, source: Readable, stopping: threading.Event) -> None:
         self._source = source

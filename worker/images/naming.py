@@ -1,4 +1,4 @@
-"""Dates the names of images. The dates order the images of one name, so they must rise even if a clock was set back."""
+"""Dates image tags. The dates order the images of a tag, so they must increase even if a clock is set back."""
 
 import asyncio
 from collections.abc import Collection
@@ -11,15 +11,15 @@ from flota.worker.images.index import Index
 if TYPE_CHECKING:
     from flota.worker.images.peer_transfer.fetching import OtherNodes
 
-# Seconds. A build or load also works without a leader.
+# In seconds. The timeout is short, because a build or load must also work without a leader.
 _LEADER_TIMEOUT = 2.0
 _TICK = 0.001
-# The year 2286. Another node may report a date that has no successor in a Timestamp.
+# The year 2286. Another node may report a date so large that a Timestamp cannot represent a later one.
 _MAX_DATE = 1e10
 
 
 async def next_dates(tags: Collection[str], index: Index, nodes: "OtherNodes | None") -> dict[str, float]:
-    """For each tag the present, or a moment after its latest date that this node or the leader knows."""
+    """Return a date for each tag: now, or just after the tag's latest date known to this node or the leader."""
     latest = {tag: max((image.named.get(tag, 0.0) for image in index.images.values()), default=0.0) for tag in tags}
     with suppress(TimeoutError):
         async with asyncio.timeout(_LEADER_TIMEOUT):

@@ -18,7 +18,7 @@ _ARCHITECTURES = {
     "i386": ("386", ""),
     "i686": ("386", ""),
 }
-# The variant of a descriptor that names none.
+# The default variant for a descriptor that has none.
 _USUAL_VARIANTS = {"arm64": "v8", "arm": "v7", "amd64": "v1"}
 # Larger than any variant's level.
 _OWN_FIRST = 100
@@ -51,14 +51,14 @@ class MachinePlatform:
         return cls(os_name, architecture, variant or usual)
 
     def runs(self, os_name: str, architecture: str) -> bool:
-        """Whether an image for this platform runs here; one that names no architecture does."""
+        """Whether an image for this OS and architecture runs here. An image without an architecture always does."""
         return not architecture or self.preference({"os": os_name or self.os, "architecture": architecture}) is not None
 
     def __str__(self) -> str:
         return f"{self.os}/{self.architecture}"
 
     def preference(self, platform: Mapping[str, Any]) -> int | None:
-        """How well an image for `platform` runs here, the larger the better; None = it does not."""
+        """Score how well an image for `platform` suits this machine (higher is better); None if it cannot run."""
         architecture = str(platform.get("architecture"))
         is_own = architecture == self.architecture
         if platform.get("os") != self.os or not (is_own or architecture in ALSO.get(self.architecture, ())):

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 
 _MEGABYTE = 1_000_000
 _SHORT = 12
-# Seconds between messages about bytes.
+# Seconds between byte-count updates.
 _PERIOD = 1.0
 
 
 @dataclass(frozen=True)
 class Progress:
-    """A line, and the bytes transferred of the total (0 of 0: not about bytes)."""
+    """A progress line, with the bytes transferred and their total. Both are 0 for a line without a byte count."""
 
     line: str
     current: int = 0
@@ -23,7 +23,7 @@ Report = Callable[[Progress], None]
 
 
 def ignore(progress: Progress) -> None:
-    """For callers that want no messages."""
+    """Discard a progress message."""
 
 
 class Transfer:
@@ -32,18 +32,18 @@ class Transfer:
     def __init__(self, action: str, report: Report) -> None:
         self._action = action
         self._report = report
-        # Bytes by layer: of all, and transferred so far.
+        # Bytes by layer: the total size, and the amount transferred so far.
         self.sizes: dict[str, int] = {}
         self.done: dict[str, int] = {}
         self._reported_at = 0.0
         self._reported = ""
 
     def say(self, layer: str, message: str) -> None:
-        """Report something about a layer, which is named by a digest."""
+        """Report a message about the layer with this digest."""
         self._report(Progress(f"{layer.removeprefix('sha256:')[:_SHORT]}: {message}"))
 
     def note(self, layer: str, done: int, message: str) -> None:
-        """So many bytes of a layer are transferred; reports the message, if any, and once a second the sums."""
+        """Record that `done` bytes of a layer are transferred. Reports any `message`, and the totals once a second."""
         self.done[layer] = done
         if message:
             self.say(layer, message)

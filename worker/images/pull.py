@@ -32,7 +32,7 @@ from flota.worker.images.transfer import Store, Transfers
 if TYPE_CHECKING:
     from flota.worker.images.peer_transfer.fetching import OtherNodes
 
-# Concurrent pulls on the node, and of one stack. Each uses up to four of the store's threads for registries, and
+# Limits of concurrent pulls, per node and per stack. Each pull uses up to four of the store's registry threads, and
 # lookups need the rest.
 _MAX_PULLS, _MAX_STACK_PULLS = 14, 8
 
@@ -52,7 +52,7 @@ class _Pull:
 
 
 class Puller:
-    """`partial_blobs` are layers being fetched; `store` stores an image and returns its id."""
+    """Pulls images. `partial_blobs` holds partial downloads, and `store` stores an image and returns its ID."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Puller:
         self._stopping = False
 
     async def pull(self, name: ImageReference, auth: str, report: Report, platform: MachinePlatform) -> str:
-        """Pull the image for `platform`; its id. `report` gets progress messages.
+        """Pull the image for `platform` and return its ID. `report` receives progress messages.
 
         Raises ImageNotFound, BadImage, InvalidArgument (auth), PullRefused, RegistryUnavailable, Unavailable, OSError.
         """
@@ -80,7 +80,7 @@ class Puller:
     async def copy(
         self, name: ImageReference, image_id: str, nodes: "OtherNodes", report: Report, *, or_pulled: bool = False
     ) -> str:
-        """Copy the image of that id from other nodes; `or_pulled` as it was found with.
+        """Copy an image from other nodes. `or_pulled` must have the value that was passed to `find`.
 
         Raises NodesUnavailable, Unavailable, OSError.
         """
@@ -88,9 +88,9 @@ class Puller:
         return await self._share((str(name), image_id, self._platform), report, work)
 
     async def _share(self, key: "_Key", report: Report, work: "_Work") -> str:
-        """Do `work` once for all concurrent callers with the same key.
+        """Run `work` once for all concurrent callers with the same key.
 
-        A caller does not join a pull that still waits for another stack's turn.
+        A caller does not join a pull that is still queued behind another stack's concurrency limit.
         """
         pulls = self._pulls.setdefault(key, [])
         pull = next((one for one in pulls if one.has_slot or one.owner == current_owner.get()), None)
@@ -113,7 +113,7 @@ class Puller:
                     del self._pulls[key]
 
     async def stop(self) -> None:
-        """Pulls in progress end with Unavailable."""
+        """Abort pulls in progress with Unavailable."""
         self._stopping = True
         await cancel(*self._tasks)
 
@@ -153,7 +153,8 @@ class Puller:
             report(Progress(f"Pulling from {name.familiar_name}"))
             chain = await manifests_of(repository, name, platform)
             if platform != self._platform:
-                # An index's digest must lead to the image for this machine, so one for another does not get it.
+                # An index digest must resolve to this machine's image, so do not record it for another platform's
+                # image.
                 del chain[:-1]
             manifest, digests = chain[-1], tuple(one.digest for one in chain)
             configuration = await repository.configuration(manifest.config)

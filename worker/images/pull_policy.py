@@ -1,7 +1,8 @@
-"""Which image a name means: this node's own copy, or the one that the registry has now.
+"""Decides whether a name refers to this node's copy of an image or to the registry's current image.
 
-A task whose image has no digest asks the registry, as in Swarm, and uses this node's copy only if that fails. A name
-that was given to an image by hand pins a service to that image, with a warning if its registry has another one.
+As in Swarm, a task whose image has no digest queries the registry, and uses this node's copy only if that fails. A name
+that was assigned locally (by build, load or tag) pins a service to that image, with a warning if the registry has a
+different one.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ from flota.worker.images.sources import REGISTRY_LIMIT, Sources
 _log = structlog.get_logger("images")
 # Seconds that a task waits for the registry that its image came from.
 _REFRESH_LIMIT = 10.0
-# An unreachable registry is not asked again for a second, and ten times as long as the attempt took; a minute at most.
+# An unreachable registry is skipped for a second plus ten times the duration of the attempt, for a minute at most.
 _SHORTEST_PAUSE, _PAUSE_FACTOR, _MAX_PAUSE = 1.0, 10, 60.0
 
 T = TypeVar("T")
@@ -40,16 +41,16 @@ Credentials = Callable[[], Awaitable[str]]
 
 
 async def no_credentials() -> str:
-    """For an anonymous pull."""
+    """Return empty credentials, for an anonymous pull."""
     return ""
 
 
-# Tags whose last resolution is remembered.
+# Size of the cache of resolved tags.
 _MAX_RESOLVED = 1000
 
 
 class Space(Protocol):
-    """The disk of the images; see ImageStore."""
+    """Frees space on the disk that holds the images; see ImageStore."""
 
     async def make_room(self) -> None: ...
 
@@ -58,7 +59,7 @@ class Space(Protocol):
 
 @dataclass
 class _Refresh:
-    """The last refresh of a name. It serves the tasks that were waiting when it began, and no later ones."""
+    """The state of a name's refreshes. A refresh serves only the tasks that were already waiting when it began."""
 
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     begun: int = 0
@@ -79,20 +80,20 @@ class PullPolicy:
         self._space = space
         self._reachability = Reachability(registries.takes_connections)
         self._refreshes: WeakValueDictionary[tuple[str, str], _Refresh] = WeakValueDictionary()
-        # What tags led to when they were last resolved, the oldest first.
+        # The last resolution of each tag, oldest first.
         self._resolved: dict[ImageReference, ResolveImageResponse] = {}
-        # Registries that could not be reached: until when they are not asked, and why. By host and limit: a name that
-        # was given by hand fails where a mirror has the others.
+        # (host, timeout) → until when an unreachable registry is skipped, and why. The timeout is part of the key
+        # because a lookup of a locally assigned name can fail while a mirror serves the other names.
         self._unreachable: dict[tuple[str, float], tuple[float, str]] = {}
 
     async def stop(self) -> None:
-        """End what runs in the background."""
+        """Cancel background work."""
         await self._reachability.stop()
 
     async def provide(self, reference: str, credentials: Credentials) -> StoredImage:
-        """This node's image, or if it has none, another node's or the registry's.
+        """Return this node's copy of an image, or else fetch it from another node or the registry.
 
-        `credentials` (Docker's X-Registry-Auth) is only called if a registry may be asked. Raises what `pull` does.
+        `credentials` (Docker's X-Registry-Auth) is called only if a registry may be used. Raises the errors of `pull`.
         """
         with suppress(ImageNotFound):
             found = self._index.catalogue.find(reference).image
@@ -105,7 +106,7 @@ class PullPolicy:
         return await self._fetch(reference, await credentials())
 
     async def refresh(self, reference: str, credentials: Credentials) -> str:
-        """Replace this node's image of a tag, if it has one, by the registry's; a warning if that fails."""
+        """Update this node's copy of a tag, if it has one, from the registry. Returns a warning if that fails."""
         try:
             name = self._index.catalogue.find(reference).name
         except ImageNotFound:
@@ -124,8 +125,7 @@ class PullPolicy:
             return last.warning
 
     async def resolve(self, reference: str, auth: str = "") -> ResolveImageResponse:
-        """Pin a name for a service, so that all nodes run the same image: to the registry's digest, or to the id of an
-        image that only nodes have.
+        """Pin a name so that all nodes run the same image: to the registry's digest, or to the ID of a node-only image.
 
         Raises ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
@@ -177,7 +177,7 @@ class PullPolicy:
         return record.named.get(str(name)) or record.built or catalogue.describe(image_id).created_at.seconds
 
     async def _resolve_there(self, name: ImageReference, auth: str) -> ResolveImageResponse:
-        # A HEAD request counts against no rate limit, and a followed tag is asked for again and again.
+        # Check with a HEAD request, which does not count against rate limits: a followed tag is polled repeatedly.
         known = self._resolved.pop(name, None)
         if known is None or known.digest != await current_digest(self._registries, name, auth):
             known = await resolve(self._registries, name, auth)
@@ -188,7 +188,9 @@ class PullPolicy:
         return known
 
     def may_take_tag(self, name: ImageReference, image: StoredImage) -> bool:
-        """Whether a copy from another node may get this tag: it runs here, and only an earlier copy has the tag."""
+        """Whether a copy from another node may take this tag: the tag is unused, or the image runs here and replaces a
+        copy.
+        """
         try:
             return self._runs(image) and self._is_copy(self._index.catalogue.find(str(name)).image.id)
         except ImageNotFound:
@@ -203,7 +205,7 @@ class PullPolicy:
         except FlotaError as error:
             if by_hand:
                 await self._follow_nodes(name, by_hand, auth)
-                # Swarms without a registry load their images.
+                # No warning: swarms without a registry normally load their images by hand.
                 if isinstance(error, RegistryUnreachable) or not _doubt(name, error):
                     return ""
             _log.warning("using this node's copy of an image", image=name.familiar, reason=str(error))
@@ -211,7 +213,7 @@ class PullPolicy:
         return ""
 
     async def _follow_nodes(self, name: ImageReference, image_id: str, auth: str) -> None:
-        """Replace a copy from another node if the name has been given to a new image there."""
+        """Replace a copy from another node if the name has since moved to a new image on another node."""
         if self._is_copy(image_id) and self._sources.nodes is not None:
             there = await self._sources.nodes.find(str(name))
             if there is not None and there.holders and there.id != image_id:
@@ -221,7 +223,7 @@ class PullPolicy:
                     _log.warning("using this node's copy of an image", image=name.familiar, reason=str(error))
 
     async def _what_it_hides(self, name: ImageReference, image_id: str, auth: str) -> str:
-        """A warning if the registry has another image of that name, or may have."""
+        """Return a warning if the registry has, or may have, a different image with this name."""
         try:
             theirs = await self._ask(
                 name, REGISTRY_LIMIT, lambda: current_id(self._registries, name, auth, self._platform)
@@ -236,7 +238,7 @@ class PullPolicy:
         )
 
     async def _ask(self, name: ImageReference, limit: float, question: Callable[[], Awaitable[T]]) -> T:
-        """Ask a registry that this node can do without. Raises RegistryUnreachable, and what `question` raises."""
+        """Run an optional registry query with a timeout. Raises RegistryUnreachable, and the errors of `question`."""
         if why := await self._why_unreachable(name, limit):
             raise RegistryUnreachable(why)
         now = asyncio.get_running_loop().time
@@ -253,7 +255,7 @@ class PullPolicy:
         raise RegistryUnreachable(self._pause(name, limit, pause, why))
 
     def _pause(self, name: ImageReference, limit: float, seconds: float, why: str) -> str:
-        """Do not ask the registry for a while; returns `why`."""
+        """Skip the registry for `seconds`, and return `why`."""
         now = asyncio.get_running_loop().time()
         self._unreachable = {key: one for key, one in self._unreachable.items() if one[0] > now}
         self._unreachable[name.host, limit] = now + seconds, why
@@ -263,7 +265,7 @@ class PullPolicy:
         until, why = self._unreachable.get((name.host, limit), (0.0, ""))
         if until > asyncio.get_running_loop().time():
             return why
-        # An image that came from the registry is worth the wait.
+        # Probe the connection only for locally assigned names. An image from the registry is worth the full timeout.
         if limit == REGISTRY_LIMIT and not await self._reachability.is_reachable(name):
             return self._pause(name, limit, _SHORTEST_PAUSE, f"registry {name.host} cannot be reached")
         return ""
@@ -283,7 +285,7 @@ class PullPolicy:
         return any(str(name) in one.tags and f"{name.name}@{digest}" in one.digests for one in images)
 
     def _own(self, name: ImageReference) -> str:
-        """The id of this node's image of that name, if the name did not come from a registry; else empty."""
+        """Return the ID of the image to which this name was assigned locally (not by a pull); empty if none."""
         images = self._index.catalogue.index.images
         return next((one for one, record in images.items() if str(name) in unregistered_tags(one, record)), "")
 
@@ -296,8 +298,8 @@ class PullPolicy:
 
 
 def _doubt(name: ImageReference, error: FlotaError) -> str:
-    """A warning if, after this error, the registry may still have an image of that name."""
-    # Every short name is one of Docker Hub, which refuses those that it does not have.
+    """Return a warning if the error leaves open whether the registry has an image with this name."""
+    # Every short name belongs to Docker Hub, which denies access to names that it does not have.
     if isinstance(error, ImageNotFound) or (name.host == HUB and not isinstance(error, RateLimited)):
         return ""
     return (

@@ -1,10 +1,10 @@
-"""Pushes an image of this node to the registry in its name.
+"""Pushes an image to the registry that its name refers to.
 
-    layers, some at a time: present or mounted, else recreated, compressed and sent ──► configuration ──► manifest
+    layers (concurrently): present or mounted, else recreated, compressed and sent ──► configuration ──► manifest
 
-Only unpacked layers are stored, so a layer's digest at a registry is known only from the manifests of images that were
-pulled or pushed (`Origin`). Such a layer is not recreated when the registry has it. If the registry has all of them, it
-gets the image's original manifest, and the image keeps its digest.
+Only unpacked layers are stored, so a layer's registry digest is known only from the manifests of images that were
+pulled or pushed (`Origin`). Such a layer is not recreated if the registry has it. If the registry has all layers, the
+image's original manifest is pushed, and the image keeps its digest.
 """
 
 import asyncio
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 
 # Layers recreated and sent at the same time.
 _AT_ONCE = 3
-# Repositories from which layers may be mounted: each one adds a scope to every token request.
+# Limit of repositories from which layers may be mounted. Each one adds a scope to every token request.
 _MAX_SOURCES = 5
-# Compression level of gzip, which every engine reads: 6 takes twice as long for 4 % less.
+# The gzip level (every engine reads gzip). Level 6 takes twice as long and saves only 4 %.
 _LEVEL = 4
 _GZIP = 31
 # Docker's media types of layers → OCI's.
@@ -51,7 +51,7 @@ _LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"
 
 @dataclass(frozen=True)
 class Origin:
-    """An image that a registry has: `repositories` are HOST/PATH, `diff_ids` those of its layers, lowest first."""
+    """An image that a registry has. `repositories` are HOST/PATH, and `diff_ids` are its layers, lowest first."""
 
     id: str
     manifest: bytes
@@ -66,7 +66,7 @@ class _Stored:
     digest: str
     size: int
     kind: str
-    # Repositories that have it, as paths at the registry that is pushed to.
+    # The repositories that have this layer, as paths in the target registry.
     paths: frozenset[str] = frozenset()
 
     @property
@@ -87,7 +87,7 @@ class _GivenUp(Exception):
 
 
 class Pusher:
-    """Keeps temporary files in `incoming`, and does slow work in `threads`."""
+    """Pushes images. Temporary files are kept in `incoming`, and blocking work runs in `threads`."""
 
     def __init__(self, registries: Registries, images: Images, incoming: Path, threads: Executor) -> None:
         self._registries = registries
@@ -132,7 +132,7 @@ class _Push:
     async def layers(
         self, layers: Collection[LayerRecord], known: dict[str, list[_Stored]], sources: Collection[str]
     ) -> list[_Stored]:
-        """Make sure that the registry has all layers; their descriptors there."""
+        """Upload the layers that the registry lacks, and return the descriptors of all layers."""
         places = asyncio.Semaphore(_AT_ONCE)
 
         async def one(layer: LayerRecord) -> _Stored:
@@ -150,7 +150,7 @@ class _Push:
         return [working[layer.diff_id].result() for layer in layers]
 
     async def configuration(self, image: SavedImage) -> None:
-        """Make sure that the registry has the configuration."""
+        """Upload the configuration if the registry lacks it."""
         if not await self._there.has(image.id):
             blob = _blob(image.id, len(image.configuration), image.configuration)
             await self._there.send(blob, lambda size, words: None)
@@ -188,7 +188,7 @@ class _Push:
             raise
 
     def _pack(self, layer: LayerRecord) -> _Stored:
-        """Compress to the same bytes each time on one machine, so that a layer the registry has is not sent again."""
+        """Compress a layer reproducibly on this machine, so that a layer which the registry has is not sent again."""
         digest, packing = hashlib.sha256(), zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP)
         size = 0
         with (self._place / layer.directory).open("wb") as file:
@@ -210,7 +210,7 @@ class _Push:
 
 
 def origins(index: Index, manifest: Callable[[str], bytes], image: SavedImage) -> list[Origin]:
-    """Images that share layers with this one and that a registry has. `manifest` reads one; blocks."""
+    """Return the registry images that share layers with `image`. `manifest` reads a stored manifest. Blocks."""
     wanted = {layer.diff_id for layer in image.layers}
     found = []
     for image_id, record in index.images.items():
@@ -224,7 +224,7 @@ def origins(index: Index, manifest: Callable[[str], bytes], image: SavedImage) -
 
 
 def stored_layers(image: SavedImage, host: str, origins: Sequence[Origin]) -> dict[str, list[_Stored]]:
-    """The known registry descriptors of an image's layers, by diff id; those of its own manifest first."""
+    """Return the known registry descriptors of an image's layers by diff ID, those from its own manifest first."""
     wanted = {layer.diff_id for layer in image.layers}
     found: dict[str, dict[str, _Stored]] = {}
     for origin in sorted(origins, key=lambda one: one.id != image.id):
@@ -242,7 +242,7 @@ def stored_layers(image: SavedImage, host: str, origins: Sequence[Origin]) -> di
 
 
 def _manifest(image: SavedImage, stored: Sequence[_Stored], origins: Sequence[Origin]) -> tuple[str, bytes]:
-    """Media type and manifest: the image's original one, if the registry has the layers that it names."""
+    """Return the media type and manifest to push. Uses the original manifest if the registry has its layers."""
     for origin in origins:
         document = from_json(origin.manifest)
         digests = [one["digest"] for one in document.get("layers", [])]

@@ -1,7 +1,8 @@
-"""Keeps registries that cannot be reached from holding up images that were built or loaded.
+"""Prevents unreachable registries from delaying the use of images that were built or loaded locally.
 
-Every short name is one of Docker Hub, and a firewall that drops packets gives no answer. So a connection is tried in
-the background, and callers wait only for its first moment. Once one has been made, the registry is simply asked.
+Every short name belongs to Docker Hub, and a firewall that drops packets causes a long timeout. A connection is
+therefore attempted in the background, and callers wait for it only briefly. After one successful connection, the
+registry is queried directly.
 """
 
 import asyncio
@@ -13,11 +14,11 @@ from flota.base.background import cancel
 from flota.rpc.errors import FlotaError
 from flota.v1.image_references import ImageReference
 
-# Seconds after an attempt's beginning for which callers wait for it: the first one, and one after a failure.
+# Seconds that callers wait from the start of an attempt: for the first attempt, and for one after a failure.
 _FIRST_WAIT, _LATER_WAIT = 1.0, 0.1
-# Seconds that an attempt may take.
+# Timeout of an attempt in seconds.
 _LIMIT = 30.0
-# Registries that are remembered.
+# Maximum number of registries to remember.
 _MAX_REGISTRIES = 1000
 
 
@@ -28,15 +29,15 @@ class _Attempt:
 
 
 class Reachability:
-    """`connects` says whether the registry of a name takes connections; it may raise FlotaError."""
+    """Tracks which registries are reachable. `connects` probes the registry of a name, and may raise FlotaError."""
 
     def __init__(self, connects: Callable[[ImageReference], Awaitable[bool]]) -> None:
         self._connects = connects
-        # The last one for each registry.
+        # The latest attempt for each registry.
         self._attempts: dict[str, _Attempt] = {}
 
     async def is_reachable(self, name: ImageReference) -> bool:
-        """As far as that is known after a moment."""
+        """Whether the registry is known to be reachable after a brief wait."""
         now, last = asyncio.get_running_loop().time(), self._attempts.get(name.host)
         if last is None or (last.task.done() and not _succeeded(last)):
             if len(self._attempts) >= _MAX_REGISTRIES:
@@ -48,12 +49,12 @@ class Reachability:
         return _succeeded(last)
 
     def doubt(self, name: ImageReference) -> None:
-        """A request has found the registry unreachable."""
+        """Forget a successful attempt, because a request has since found the registry unreachable."""
         if (last := self._attempts.get(name.host)) is not None and _succeeded(last):
             del self._attempts[name.host]
 
     async def stop(self) -> None:
-        """End the attempts."""
+        """Cancel all attempts."""
         await cancel(*(one.task for one in self._attempts.values()))
 
     async def _attempt(self, name: ImageReference) -> bool:
@@ -62,7 +63,7 @@ class Reachability:
                 async with asyncio.timeout(_LIMIT):
                     return await self._connects(name)
             except FlotaError:
-                # The request will say what is wrong.
+                # Let the actual request report the error.
                 return True
         return False
 

@@ -50,7 +50,7 @@ async def current_digest(registries: Registries, name: ImageReference, auth: str
 
 
 async def current_id(registries: Registries, name: ImageReference, auth: str, platform: MachinePlatform) -> str:
-    """The id of the registry's image for `platform`; empty if the tag has only others. Raises like `resolve`."""
+    """Return the ID of the registry's image for `platform`; empty if the tag has none. Raises like `resolve`."""
     async with registries.repository(name, auth) as repository:
         try:
             return (await manifests_of(repository, name, platform))[-1].config
@@ -73,7 +73,7 @@ async def manifests_of(repository: "Repository", name: ImageReference, platform:
 
 
 async def _entries(repository: "Repository", name: ImageReference, chain: list[Manifest]) -> list[_Entry]:
-    """The entries of the last index in `chain`; those that are indexes without a platform are replaced by theirs."""
+    """Return the entries of the last index in `chain`. Nested indexes without a platform are expanded."""
     found: list[_Entry] = []
     waiting, opened = [chain], 0
     while waiting:
@@ -104,7 +104,7 @@ async def _checked(repository: "Repository", name: ImageReference) -> Manifest:
 
 
 def resolved(image_id: str, configuration: bytes) -> ResolveImageResponse:
-    """The same for an image of this node that is in no registry."""
+    """Return the equivalent of `resolve`'s result for a local image that no registry has."""
     platforms = _platforms([from_json(configuration)])
     return ResolveImageResponse(digest=image_id, media_type=CONFIG, size_bytes=len(configuration), platforms=platforms)
 

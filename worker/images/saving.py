@@ -1,7 +1,7 @@
 """Writes images as a tar that is both an OCI layout and a `docker save` archive.
 
-The original tars of layers are recreated (tar_split.py) and verified while they are written. All of it blocks, in a
-thread.
+The layers' original tars are recreated (tar_split.py) and verified while they are written. The work blocks, and runs in
+a thread.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ Write = Callable[[bytes], None]
 
 @dataclass(frozen=True)
 class SavedImage:
-    """An image to write. `names` are in full."""
+    """An image to write. `names` are fully qualified."""
 
     id: str
     configuration: bytes
@@ -58,7 +58,7 @@ class Images:
         self._recipes = recipes
 
     def check(self, images: Sequence[SavedImage]) -> None:
-        """Raises FailedPrecondition if one cannot be written."""
+        """Raise FailedPrecondition if a layer's tar cannot be recreated."""
         for image in images:
             for layer in image.layers:
                 if not layer.has_recipe or not (self._recipes / layer.directory).exists():
@@ -68,13 +68,13 @@ class Images:
                     )
 
     def archive(self, images: Sequence[SavedImage], write: Write) -> None:
-        """All of them as one tar. Raises FailedPrecondition, OSError."""
+        """Write the images as one tar. Raises FailedPrecondition, OSError."""
         self.check(images)
         self._write(images, _Tar(write))
         write(b"\0" * 2 * _BLOCK)
 
     def layer(self, layer: LayerRecord, write: Write, start: int = 0) -> None:
-        """Write a layer's plain tar from the byte `start` on. Raises FailedPrecondition, OSError, what `write` does."""
+        """Write a layer's uncompressed tar from `start`. Raises FailedPrecondition, OSError, `write`'s errors."""
         tar_split.replay(self._recipes / layer.directory, self._layers / layer.directory, layer.diff_id, write, start)
 
     def _write(self, images: Sequence[SavedImage], target: "_Tar") -> None:
@@ -146,9 +146,9 @@ class _Gone(Exception):
 
 
 async def parts(run: Callable[[Write], None], threads: Executor) -> AsyncGenerator[bytes, None]:
-    """What `run` writes in a thread, in parts of about a megabyte; the thread waits for the reader.
+    """Run `run` in a thread, and yield its output in parts of about a megabyte. A slow reader blocks the thread.
 
-    Raises what `run` does.
+    Propagates the errors of `run`.
     """
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[bytes] = asyncio.Queue(_PARTS_AHEAD)
@@ -187,5 +187,5 @@ async def parts(run: Callable[[Write], None], threads: Executor) -> AsyncGenerat
             with suppress(TimeoutError):
                 async with asyncio.timeout(0.05):
                     await queue.get()
-        # Already raised above, or the reader has stopped: retrieved only so that asyncio does not log it.
+        # Mark the exception as retrieved, so that asyncio does not log it. It was raised above, or the reader is gone.
         running.exception()

@@ -16,7 +16,7 @@ from flota.worker.images.registry.client import Registries
 
 _KIND = "application/vnd.dev.cosign.simplesigning.v1+json"
 _SIGNATURE = "dev.cosignproject.cosign/signature"
-# Most signatures that are returned.
+# The maximum number of signatures that are returned.
 MAX_SIGNATURES = 20
 _LARGEST = 64 << 10
 

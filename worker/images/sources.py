@@ -1,4 +1,4 @@
-"""Where an image comes from when this node needs it: from its registry or from other nodes."""
+"""Chooses the source of an image that this node needs: its registry or other nodes."""
 
 import asyncio
 from contextlib import suppress
@@ -29,7 +29,7 @@ REGISTRY_LIMIT = 4.0
 
 
 class Sources:
-    """Chooses between a registry and other nodes. Whether this node's own copy will do is pull_policy.py's question."""
+    """Chooses between a registry and other nodes. pull_policy.py decides whether the local copy suffices."""
 
     def __init__(self, index: IndexStore, registries: Registries, puller: Puller, platform: MachinePlatform) -> None:
         self._index = index
@@ -47,7 +47,7 @@ class Sources:
         self._puller.transfers.nodes = nodes
 
     async def fetch(self, reference: str, auth: str) -> StoredImage:
-        """Get a task's image from other nodes or from its registry. Raises what `pull` does."""
+        """Get a task's image from other nodes or from its registry. Raises the errors of `pull`."""
         copied = await self._from_nodes(reference, auth)
         if copied is not None:
             return copied
@@ -55,10 +55,10 @@ class Sources:
             return await self.pull(reference, auth)
         except (RegistryUnavailable, PullRefused, ImageNotFound) as error:
             if isinstance(error, ImageNotFound) and not parse_name(reference).digest:
-                # Only a digest says which image was meant; registries delete those that have lost their tag.
+                # Other nodes can substitute only for a digest, which is unambiguous. Registries delete untagged images.
                 raise
             if isinstance(error, RegistryBlocked) or (isinstance(error, PullRefused) and not auth):
-                # No credentials have expired.
+                # This refusal is not caused by expired credentials, so do not bypass it through other nodes.
                 raise
             # Other nodes may have the registry's image.
             with suppress(FlotaError):
@@ -66,15 +66,15 @@ class Sources:
                     return copied
             if not isinstance(error, RegistryUnreachable):
                 raise
-            # Clusters without a registry load their images, so this one was simply not loaded.
+            # In a cluster without a registry, images are loaded by hand, so report the image as missing.
             raise ImageNotFound(f"no such image: {reference} (on this node, and {error})") from None
 
     async def pull(
         self, reference: str, auth: str = "", report: Report = ignore, platform: MachinePlatform | None = None
     ) -> StoredImage:
-        """Pull the image of that name from its registry; a digest that this node has is not pulled again.
+        """Pull an image from its registry. A digest that this node already has is not pulled again.
 
-        `auth` is Docker's X-Registry-Auth, `report` gets progress messages, `platform` is this node's if None. Raises
+        `auth` is Docker's X-Registry-Auth, `report` receives progress, and `platform` defaults to this node's. Raises
         ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryBlocked, RegistryUnavailable, ResourceExhausted.
         """
         name = parse_name(reference)
@@ -86,8 +86,7 @@ class Sources:
         return self._index.catalogue.find(image_id).image
 
     async def _from_nodes(self, reference: str, auth: str, *, registry_is_away: bool = False) -> StoredImage | None:
-        """Copy an image that is in no registry, or in one that does not serve it now, from other nodes; None if they
-        have none of that name.
+        """Copy an image that no registry currently serves from other nodes; None if no node has it.
 
         Raises NodesUnavailable, Unavailable, ResourceExhausted.
         """
@@ -97,7 +96,7 @@ class Sources:
         if there is None or not there.holders or nodes is None:
             return None
         if name.digest not in ("", there.id) and not registry_is_away:
-            # The digest is a registry's.
+            # The digest is a registry's manifest digest, not an image ID.
             return None
         if not name.digest and not registry_is_away:
             with suppress(FlotaError, TimeoutError):

@@ -1,6 +1,6 @@
 """ImageStore: finds, pulls, loads, imports, saves and pushes the images of one node.
 
-It puts together the parts that the package's docstring lists, and passes calls on to them.
+It is a facade over the components that the package's docstring lists.
 """
 
 import asyncio
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 _THREADS = 4
 _CONNECTIONS = 64
 PULL_LIMIT = 60.0
-# Seconds; see `free_space`.
+# Seconds for which space that `free_space` has freed also counts for other callers.
 _JUST_FREED = 10.0
 # No image is removed automatically.
 NEVER = Rules(max_age=0, high=0)
@@ -80,8 +80,10 @@ class ImageStore:
         pull_limit: float = PULL_LIMIT,
         rules: Rules = NEVER,
     ) -> None:
-        """`directory` is STATE/images; `pull_limit` is the timeout of registries in seconds without a byte; `rules` say
-        which images are removed automatically."""
+        """`directory` is STATE/images. `pull_limit` is the registries' idle timeout in seconds.
+
+        `rules` control automatic garbage collection.
+        """
         self._directory = directory.absolute()
         self._threads = ThreadPoolExecutor(_THREADS, "images")
         self._layers = Layers(self._directory, self._threads, lambda: self._index.catalogue)
@@ -119,7 +121,7 @@ class ImageStore:
         return self._layers.directory
 
     async def start(self) -> None:
-        """Read the index. Raises OSError, ValueError (the index is damaged: no layer is touched then)."""
+        """Read the index. Raises OSError, or ValueError for a corrupt index, in which case no layer is touched."""
         await in_thread(self._threads, self._index.open)
         await in_thread(self._threads, self._partial_blobs.open)
         await self._partial_blobs.collect(KEPT)
@@ -128,7 +130,7 @@ class ImageStore:
         self._collecting = asyncio.create_task(self._references.collect_always(self._rules), name="collect images")
 
     async def stop(self) -> None:
-        """Loads and pulls in progress end with Unavailable."""
+        """Stop the store. Loads and pulls in progress fail with Unavailable."""
         if self._collecting is not None:
             self._collecting.cancel()
             await asyncio.wait([self._collecting])
@@ -145,23 +147,25 @@ class ImageStore:
     # Images of this node.
 
     async def find(self, reference: str) -> StoredImage:
-        """Find an image by name[:tag], name@sha256:…, an id or the beginning of one. Raises ImageNotFound."""
+        """Find an image by name[:tag], name@sha256:…, ID or ID prefix. Raises ImageNotFound."""
         return self._index.catalogue.find(reference).image
 
     async def provide(self, reference: str, credentials: Credentials = no_credentials) -> StoredImage:
-        """The image for a task: this node's, or if it has none, another node's or the registry's.
+        """Return a task's image: this node's copy, or else one fetched from another node or the registry.
 
-        `credentials` (Docker's X-Registry-Auth) is only called if a registry may be asked. Raises what `pull` does.
+        `credentials` (Docker's X-Registry-Auth) is called only if a registry may be used. Raises the errors of `pull`.
         """
         return await self._policy.provide(reference, credentials)
 
     async def refresh(self, reference: str, credentials: Credentials = no_credentials) -> str:
-        """Before `provide`: if this node has an image of that tag, get the registry's newer one. Returns a warning if
-        that fails and this node's image may not be the one that was meant."""
+        """Update this node's copy of a tag, if it has one, from the registry. Call it before `provide`.
+
+        Returns a warning if the update fails and the local copy may be the wrong image.
+        """
         return await self._policy.refresh(reference, credentials)
 
     async def keep(self, reference: str, image_id: str) -> None:
-        """Copy an image that no registry has from another node; `reference` is what a service calls it.
+        """Copy an image that no registry has from another node. `reference` is the name that a service uses.
 
         Raises ImageNotFound, NodesUnavailable, Unavailable, ResourceExhausted.
         """
@@ -174,17 +178,16 @@ class ImageStore:
     async def pull(
         self, reference: str, auth: str = "", report: Report = ignore, platform: MachinePlatform | None = None
     ) -> StoredImage:
-        """Pull the image of that name from its registry; a digest that this node has is not pulled again.
+        """Pull an image from its registry. A digest that this node already has is not pulled again.
 
-        `auth` is Docker's X-Registry-Auth, `report` gets progress messages, `platform` is this node's if None. Raises
+        `auth` is Docker's X-Registry-Auth, `report` receives progress, and `platform` defaults to this node's. Raises
         ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
         await self.make_room()
         return await self._sources.pull(reference, auth, report, platform)
 
     async def resolve(self, reference: str, auth: str = "") -> ResolveImageResponse:
-        """Pin a name for a service, so that all nodes run the same image: to the registry's digest, or to the id of an
-        image that only nodes have.
+        """Pin a name so that all nodes run the same image: to the registry's digest, or to the ID of a node-only image.
 
         Raises ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
@@ -198,14 +201,14 @@ class ImageStore:
             return await signatures(self._registries, parse_name(reference), auth)
 
     async def tagged(self, reference: str, auth: str = "") -> list[str]:
-        """The name with each of its tags at the registry. Raises like `resolve`."""
+        """Return NAME:TAG for each tag of the repository in the registry. Raises like `resolve`."""
         name = parse_name(reference)
         with as_api_errors():
             async with self._registries.repository(name, auth) as repository:
                 return [f"{name.familiar_name}:{tag}" for tag in sorted(await repository.tags())]
 
     def names_of(self, reference: str) -> list[str]:
-        """The name with each of its tags on this node. Raises ImageNotFound, InvalidArgument."""
+        """Return NAME:TAG for each tag of the repository on this node. Raises ImageNotFound, InvalidArgument."""
         repository = parse_name(reference).familiar_name
         names = [name for image in self.images() for name in image.references]
         found = sorted(name for name in names if ImageReference.parse(name).familiar_name == repository)
@@ -225,7 +228,7 @@ class ImageStore:
 
     @property
     def steps_own_size(self) -> int:
-        """Bytes of the layers that only cached steps have."""
+        """Size in bytes of the layers that only cached build steps use."""
         return sum(layer.size for layer in self._index.catalogue.index.layers.values()) - self.layers_size
 
     def describe(self, image_id: str) -> Image:
@@ -240,11 +243,11 @@ class ImageStore:
         return self._index.catalogue.find(reference).image.id
 
     def hold(self, user: str, *image_ids: str) -> None:
-        """Let the task `user` reference these images, and no others: they are not removed."""
+        """Set the images that the task `user` references, which protects them from removal."""
         self._references.hold(user, *image_ids)
 
     def release(self, user: str) -> None:
-        """Drop the task's references. Images whose removal waited for it are deleted."""
+        """Drop the task's references, and delete the images whose removal was deferred for this task."""
         self._references.release(user)
 
     def on_change(self, changed: Callable[[], None]) -> None:
@@ -253,11 +256,11 @@ class ImageStore:
         changed()
 
     def ask_for_needs(self, needs: Needs, services_of: ServicesOf = no_services) -> None:
-        """From now on `needs` says which images services need, and `services_of` which services use an image."""
+        """Set the callbacks that report which images services need, and which services use an image."""
         self._references.needs, self._references.services_of = needs, services_of
 
     def use_registries(self, mirrors: Sequence[str], insecure: Collection[str]) -> None:
-        """Follow the swarm's settings: mirrors of Docker Hub, and insecure registries."""
+        """Apply the swarm's settings for Docker Hub mirrors and insecure registries."""
         self._registries.of_swarm = SwarmRegistries(tuple(mirrors), frozenset(insecure))
 
     def leave_cluster(self) -> None:
@@ -278,30 +281,30 @@ class ImageStore:
         return await self._adding.load(data)
 
     async def import_image(self, options: ImportImageRequest.Options, data: AsyncIterator[bytes]) -> Image:
-        """Make an image of one layer from the tar of a root file system, plain or compressed.
+        """Create a single-layer image from the tar of a root file system, plain or compressed.
 
         Raises InvalidArgument, BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
         return await self._adding.import_image(options, data)
 
     async def commit(self, image_id: str, options: CommitOptions, data: AsyncIterator[bytes]) -> Image:
-        """Make an image with one more layer, from the tar of that layer.
+        """Create an image by adding a layer, given as a tar, to an existing image.
 
         Raises ImageNotFound, InvalidArgument, BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
         return await self._adding.commit(image_id, options, data)
 
     def build_steps(self) -> BuildSteps:
-        """For one build, which must close it."""
+        """Return a new BuildSteps for one build. The caller must close it."""
         return BuildSteps(self._index, self._layers)
 
     async def store_built(self, configuration: bytes, names: Sequence[ImageReference]) -> Image:
-        """Store an image whose layers an open BuildSteps has. Raises OSError."""
+        """Store a built image. An open BuildSteps must have its layers pinned. Raises OSError."""
         image = FoundImage(configuration, ImageConfig.parse(configuration), (), tuple(names))
         return await self._adding.store(image, built=True)
 
     def steps_usage(self) -> tuple[int, float]:
-        """Bytes of the cached steps, whose layers images may share, and their last use in seconds since 1970."""
+        """Return the cached steps' size in bytes, including layers shared with images, and last use (Unix time)."""
         index = self._index.catalogue.index
         layers = {step.layer for step in index.steps.values()}
         # An empty layer still has a tar.
@@ -309,21 +312,21 @@ class ImageStore:
         return size, max((step.used for step in index.steps.values()), default=0.0)
 
     async def prune_steps(self) -> int:
-        """Forget all cached steps; the bytes freed. Raises OSError."""
+        """Remove all cached build steps, and return the bytes freed. Raises OSError."""
         return await to_the_end(self._references.prune_steps())
 
     def collect_too(self, cache_mounts: CacheMounts) -> None:
-        """Have the policy for images remove these, too."""
+        """Include these cache mounts in garbage collection."""
         self._references.cache_mounts = cache_mounts
 
     async def make_room(self, *, for_build: bool = False) -> None:
-        """Collect now if the disk is past its high mark; `for_build`: or lacks the space that earlier builds took."""
+        """Collect if disk usage is above the high threshold or, with `for_build`, if a build step might not fit."""
         await self._references.make_room(self._rules, for_build=for_build)
 
     async def free_space(self) -> bool:
-        """Remove all that can be removed from a disk that turned out to be full; whether there was anything.
+        """Free as much space as possible after a write failed on a full disk. Returns whether anything was freed.
 
-        Several pulls and builds find the disk full together: what one of them has just removed counts for all.
+        Concurrent pulls and builds hit the full disk together, so space that one caller has just freed counts for all.
         """
         now = asyncio.get_running_loop().time
         async with self._freeing:
@@ -336,7 +339,7 @@ class ImageStore:
             return now() - self._freed_at < _JUST_FREED
 
     async def remove(self, reference: str, force: bool = False) -> RemoveImageResponse:
-        """Remove a name, and the image with its last one. Raises ImageNotFound, ImageInUse."""
+        """Remove a name, and the image too if that was its last name. Raises ImageNotFound, ImageInUse."""
         with as_api_errors():
             return await to_the_end(self._references.remove(reference, force))
 
@@ -347,9 +350,9 @@ class ImageStore:
         all: bool,
         only: Collection[str] | None = None,
     ) -> PruneImagesResponse:
-        """Remove images that no task uses and that are `wanted`; those with tags only if `all`.
+        """Remove unused images that match `wanted`. Tagged images are removed only if `all` is set.
 
-        `only` are the ids of images that may be removed; None = any.
+        `only` restricts the removal to these image IDs.
         """
         return await self._references.prune(wanted, all=all, only=only)
 
@@ -388,17 +391,17 @@ class ImageStore:
         return answer
 
     def save(self, references: Sequence[str]) -> AsyncIterator[bytes]:
-        """A tar with these images. Raises ImageNotFound, InvalidArgument (none), FailedPrecondition."""
+        """Stream a tar of these images. Raises ImageNotFound, InvalidArgument (no references), FailedPrecondition."""
         return self._exporting.save(references)
 
     async def push(self, reference: str, auth: str = "", report: Report = ignore) -> str:
-        """Push an image to the registry in its name; its digest there.
+        """Push an image to the registry that its name refers to, and return its manifest digest.
 
         Raises ImageNotFound, FailedPrecondition, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
         return await self._exporting.push(reference, auth, report)
 
     async def check(self, registry: str, auth: str) -> None:
-        """Whether a registry takes these credentials. Raises PullRefused, InvalidArgument, RegistryUnavailable."""
+        """Check that a registry accepts these credentials. Raises PullRefused, InvalidArgument, RegistryUnavailable."""
         with as_api_errors():
             await self._registries.check(registry, auth)

@@ -106,11 +106,10 @@ class Writer:
 
 
 def replay(recipe: Path, directory: Path, diff_id: str, write: Callable[[bytes], None], start: int = 0) -> None:
-    """Recreate the tar of a layer from the byte `start` on, and pass it to `write` in parts. Blocks.
+    """Recreate a layer's tar from offset `start`, and pass it to `write` in parts. Blocks.
 
-    Files before `start` are not read, so only the receiver can verify the digest of a resumed tar.
-
-    Raises FailedPrecondition when the digest does not match, OSError, and what `write` raises.
+    Files before `start` are not read, so only the receiver can verify the digest of a resumed tar. Raises
+    FailedPrecondition if the digest does not match, OSError, and the errors of `write`.
     """
     failure: list[BaseException] = []
     digest = hashlib.sha256()

@@ -18,7 +18,7 @@ class SetAside:
         # The name is random so that no entry of the tar can refer to it.
         self._directory = f".wh..wh.{secrets.token_hex(16)}"
         self._numbers = count()
-        # Path → for each replacement, its position, the number of recipe references before it, and the new location.
+        # Path → a tuple for each replacement: (sequence number, recipe references before it, new location).
         self._replaced: dict[str, list[tuple[int, int, str]]] = defaultdict(list)
 
     @property
@@ -44,7 +44,7 @@ class SetAside:
             for position, references, location in self._replaced.get(parent, ())
             if references > reference
         ]
-        # The first move after the reference took the file.
+        # The first move after the reference is the one that moved the referenced file.
         return min(moves)[1] if moves else None
 
     def delete(self) -> None:

@@ -1,8 +1,7 @@
-"""Fetches the layers of an image that the store lacks, unpacks them meanwhile, and offers them to other nodes.
+"""Fetches an image's missing layers, unpacks them during the download, and offers them to other nodes.
 
-Several layers are fetched at a time, each from other nodes if they serve it (peer_transfer/relaying.py), else from the
-image's
-origin. An interrupted transfer leaves its complete and partial layers for the next one to resume.
+Several layers are fetched concurrently, each from other nodes if they serve it (peer_transfer/relaying.py), or else
+from the image's origin. An interrupted transfer keeps its complete and partial layers, so that the next one can resume.
 """
 
 import asyncio
@@ -28,9 +27,9 @@ from flota.worker.images.peer_transfer.relaying import Origin, Relay
 from flota.worker.images.progress import Report, Transfer
 from flota.worker.images.registry.partial_blobs import PartialBlobs
 
-# Concurrent layers of one image: more would share the same bandwidth, fewer leave it idle while one is slow to begin.
+# Concurrent downloads per image. More would only share the same bandwidth, and fewer would waste it on a slow start.
 _AT_ONCE = 4
-# Seconds between checks for progress, and without progress until the node reports a condition.
+# In seconds: the interval of progress checks, and the time without progress until a node condition is reported.
 _STALL_POLL_INTERVAL, _STALL_TIMEOUT = 2.0, 30.0
 # Seconds for which the condition outlasts a failed attempt, so that it continues through a task's retries.
 _STALL_TTL = 15.0
@@ -41,7 +40,7 @@ _Fetch = Callable[[str, int, Callable[[int, str], None]], Coroutine[Any, Any, No
 
 
 class Transfers:
-    """`store` unpacks and stores an image, and returns its id."""
+    """Downloads the layers of images. `store` unpacks and stores an image, and returns its ID."""
 
     def __init__(self, layers: Layers, partial_blobs: PartialBlobs, store: Store) -> None:
         self._layers = layers
@@ -54,10 +53,10 @@ class Transfers:
     async def complete(
         self, origin: Origin, image: FoundImage, blobs: Sequence[tuple[str, int]], report: Report, *, trusted: bool
     ) -> str:
-        """Store an image that has one name; its id. `blobs` are the digests and sizes of its layers at the origin.
+        """Fetch and store an image with one name, and return its ID. `blobs` are its layers' digests and sizes.
 
-        An origin that is not `trusted` must also supply the private layers that the store has.
-        Raises BadImage, Unavailable, OSError, and what `origin` raises.
+        An origin that is not `trusted` must also supply the private layers that the store already has. Raises BadImage,
+        Unavailable, OSError, and the errors of `origin`.
         """
         diff_ids = image.config.diff_ids
         chain = chain_ids(diff_ids)
@@ -113,7 +112,7 @@ class Transfers:
                         group.create_task(self._layer(layer, relay, fetch, progress, places))
                     watchdog = group.create_task(_report_stalls(name, layers, progress))
                     stored = group.create_task(self._store(image))
-                    # At once, not when the last request has ended: other nodes wait for these layers.
+                    # Do not wait for the last request to finish, because other nodes are waiting for these layers.
                     stored.add_done_callback(lambda _: _end(layers))
                     stored.add_done_callback(lambda _: watchdog.cancel())
             except BaseExceptionGroup as errors:
@@ -129,7 +128,7 @@ class Transfers:
         note = partial(progress.note, digest)
         async with places, self.offers.fetching(digest):
             if layer.packed.proved or layer.tar.proved:
-                # Another pull has fetched it.
+                # Another pull has already fetched the layer.
                 layer.fill(layer.packed if layer.packed.proved else layer.tar)
             elif relay is not None and layer.size:
                 await relay.fetch(layer, note)

@@ -43,7 +43,7 @@ _CHUNKS_AHEAD = 4
 _BLOCK = 512
 _WHITEOUT = ".wh."
 _OPAQUE = ".wh..wh..opq"
-# Private files of aufs, a union file system before overlayfs.
+# The prefix of internal files of aufs, a union file system that preceded overlayfs.
 _AUFS_PRIVATE = ".wh..wh."
 _XATTR = "SCHILY.xattr."
 _ACL = "system.posix_acl_"
@@ -59,7 +59,7 @@ T = TypeVar("T")
 class Unpacked:
     """The digest and sizes of an unpacked layer."""
 
-    # sha256:… of the plain tar.
+    # The digest of the uncompressed tar.
     diff_id: str
     # Bytes of all files, and of the tar.
     size: int
@@ -68,7 +68,10 @@ class Unpacked:
 
 @dataclass(frozen=True)
 class LateLowers:
-    """Layers below that may be incomplete yet. `names` waits for them: directories in `parent`, lowest first."""
+    """Lower layers that may be incomplete. `names` waits for them and returns their directories in `parent`.
+
+    The names are ordered lowest first.
+    """
 
     parent: Path
     names: Callable[[], Sequence[str]]
@@ -117,7 +120,7 @@ def unpack(
 
 @contextmanager
 def _descriptors(lowers: Sequence[Path] | LateLowers) -> Iterator[Callable[[], list[int]]]:
-    """A function that gives descriptors of the layers, the last first; also to a thread that is confined by then."""
+    """Provide a function that returns descriptors of the lower layers, topmost first. It also works after chroot."""
     with ExitStack() as stack:
 
         def opened(path: Path | str, parent: int | None = None) -> int:
@@ -160,14 +163,14 @@ class _Layer:
         self._below = below
         # Directories that exist. No path in these collections leads through a symbolic link.
         self._known: set[str] = {""}
-        # Modification times of directories, set after the last entry is made in them.
+        # Modification times of directories. They are set last, because creating an entry changes them.
         self._times: dict[str, int] = {}
         # Parent directories without an entry in the tar.
         self._implied: dict[str, None] = {}
         self._whiteouts: set[str] = set()
         self._opaque: set[str] = set()
         self._aside = SetAside()
-        # Path of a hard link's target in a lower layer → its copy among the files set aside.
+        # Path of a hard link's target in a lower layer → its temporary copy.
         self._copies: dict[str, str] = {}
         self._has_acls = False
         self._size = 0
@@ -182,7 +185,7 @@ class _Layer:
                 archive.members.clear()  # type: ignore[attr-defined]
                 self._take(entry)
         except tarfile.TarError as error:
-            # Docker takes a layer of no bytes, and one that ends in the padding of its last file.
+            # Docker accepts an empty layer, and a layer that is truncated within the padding of its last file.
             at = self._stream.tell()
             if not (0 < archive.offset - at < _BLOCK if archive is not None else at == 0):
                 raise BadLayer(f"it is not a tar archive: {error}") from None
@@ -206,7 +209,7 @@ class _Layer:
         try:
             path = _clean(entry.name)
             if not path:
-                # Applying it would change the owner and mode of the container's root directory.
+                # Applying the root entry would change the owner and mode of the container's root directory.
                 return
             folder, _, base = path.rpartition("/")
             if folder not in self._known:
@@ -421,7 +424,7 @@ class _Layer:
         return self._copies[target]
 
     def _copy_up(self) -> None:
-        """Put the copies of hard links' targets at their own paths, as overlayfs does, unless this layer hides them."""
+        """Link the copied hard link targets to their own paths, as overlayfs would, unless this layer hides them."""
         for target, copy in self._copies.items():
             parents = list(accumulate(target.split("/")[:-1], "{}/{}".format))
             is_replaced = any(os.path.lexists(path) for path in (*parents, target) if path not in self._known)

@@ -17,7 +17,7 @@ _CHUNK = 1 << 20
 
 
 async def receive(data: AsyncIterator[bytes], directory: Path, threads: Executor) -> BinaryIO:
-    """Write all of `data` to a new file, for the caller to close. Raises OSError, and what `data` raises."""
+    """Write all of `data` to a new file, which the caller must close. Raises OSError and the errors of `data`."""
     loop = asyncio.get_running_loop()
     file = new_file(directory)
     try:

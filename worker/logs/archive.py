@@ -1,12 +1,12 @@
 """The logs of removed tasks on this node, within the swarm's limits of age and size.
 
-    ARCHIVE/TASK_ID/log…         the task's files, under the names that they had (chain.py)
-    ARCHIVE/TASK_ID/task.json    whose log it is (retention.ArchivedLog)
+    ARCHIVE/TASK_ID/log…         the task's files, under their original names (chain.py)
+    ARCHIVE/TASK_ID/task.json    the log's metadata (retention.ArchivedLog)
     ARCHIVE/TASK_ID.partial/     being added or deleted; the next worker deletes it
 
-A log is added as hard links before the runtime deletes the task's directory. That takes no space, and a worker that is
-killed in between adds it again, or finds it here. A failure never delays the task's removal. retention.py chooses what
-is deleted.
+A log is hard-linked into the archive before the runtime deletes the task's directory. This takes no space. If the
+worker is killed in between, the next one adds the log again or finds it here. A failure never delays the task's
+removal. retention.py chooses the logs to delete.
 """
 
 import asyncio
@@ -36,18 +36,18 @@ from flota.worker.logs.entries import Parser
 from flota.worker.logs.retention import ArchivedLog, Origin, is_first_run, victims
 
 _log = structlog.get_logger("logs")
-# Inodes. A log takes three, and one more for each rotated file.
+# The archive's inode limit. A log takes three inodes, plus one for each rotated file.
 MAX_FILES = 30_000
 _LOG, _RECORD, _PARTIAL = "log", "task.json", ".partial"
-# Seconds between checks of the logs' ages, and at least between two checks.
+# In seconds: the interval of expiry checks, and the minimum pause between two checks.
 _EXPIRY_INTERVAL, _MIN_INTERVAL = 60.0, 0.5
 _BLOCK = 512
-# A time and the space after it.
+# Enough bytes for a timestamp and the space after it.
 _STAMP = 64
 
 
 class Archive:
-    """One per worker. `run` enforces the limits; all methods on the event loop."""
+    """The log archive, one per worker. `run` enforces the limits. Call all methods on the event loop."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -55,18 +55,18 @@ class Archive:
         # When each log was archived, on the monotonic clock, so that a step of the wall clock expires none.
         self._archived_at: dict[str, int] = {}
         self._is_loaded = False
-        # Nanoseconds and bytes. None until a manager has sent them, because the swarm's may be above the defaults.
+        # Maximum age (ns) and size (bytes). None until a manager sends them, because they may exceed the defaults.
         self._limits: tuple[int, int] | None = None
         self._changed = asyncio.Event()
         # Held while the directory is read or changed.
         self._lock = asyncio.Lock()
 
     def path_of(self, task_id: str) -> Path:
-        """Where a task's log is, or will be."""
+        """Return the path of a task's archived log, whether or not it exists yet."""
         return self.directory / task_id / _LOG
 
     async def logs(self) -> list[ArchivedLog]:
-        """All that it has. Raises OSError."""
+        """Return all archived logs. Raises OSError."""
         if not self._is_loaded:
             async with self._lock:
                 if not self._is_loaded:
@@ -77,7 +77,7 @@ class Archive:
         return list(self._logs.values())
 
     def configure(self, message: SessionMessage) -> None:
-        """Take the swarm's limits from the managers' message."""
+        """Apply the swarm's limits from a session message."""
         age = message.log_retention.ToNanoseconds() if message.HasField("log_retention") else None
         size = message.log_space if message.HasField("log_space") else LOG_SPACE
         limits = LOG_RETENTION_SECONDS * NANO if age is None else age, size
@@ -86,7 +86,7 @@ class Archive:
             self._changed.set()
 
     async def add(self, task: Task, status: TaskStatus, log: Path) -> None:
-        """Keep the log of a service's task that has ended, and whose files are about to be deleted."""
+        """Archive the log of a terminated service task, before its files are deleted."""
         if not task.service_id or (self._limits is not None and not all(self._limits)):
             return
         record = ArchivedLog(**asdict(Origin.of(task)), is_first_run=is_first_run(task, status))
@@ -100,7 +100,7 @@ class Archive:
             _log.warning("cannot archive the log of a removed task", task=task.id, reason=str(error))
 
     async def run(self) -> None:
-        """Runs until cancelled. Raises OSError."""
+        """Enforce the limits until cancelled. Raises OSError."""
         while True:
             self._changed.clear()
             await self.trim()
@@ -110,7 +110,7 @@ class Archive:
                     await self._changed.wait()
 
     async def trim(self) -> None:
-        """Delete what exceeds the limits. Raises OSError."""
+        """Delete the logs that exceed the limits. Raises OSError."""
         logs = await self.logs()
         if self._limits is None:
             return
@@ -122,7 +122,7 @@ class Archive:
             await self._evict(cost, sum(map(cost, self._logs.values())) - limit)
 
     async def give_way(self, size: int, files: int) -> None:
-        """Free so many bytes and inodes for a disk that is short of them, as far as it can. Raises OSError."""
+        """Delete logs to free up to `size` bytes and `files` inodes on a nearly full disk. Raises OSError."""
         before = len(logs := await self.logs())
         inodes = sum(log.files for log in logs)
         await self._evict(attrgetter("size"), size)
@@ -131,9 +131,9 @@ class Archive:
             _log.warning("the disk is nearly full: deleted archived logs", logs=deleted)
 
     async def purge(self, selector: LogSelector, may_delete: Callable[[str], bool]) -> tuple[list[ArchivedLog], int]:
-        """Delete the named logs of the stacks that `may_delete` allows. Returns them, and how many it did not allow.
+        """Delete the selected logs of the stacks that `may_delete` allows. Raises OSError.
 
-        Raises OSError.
+        Returns the deleted logs, and the number of selected logs that were not allowed.
         """
         named = [log for log in await self.logs() if log.is_named_by(selector)]
         allowed = [log for log in named if may_delete(log.stack)]
@@ -141,7 +141,7 @@ class Archive:
         return allowed, len(named) - len(allowed)
 
     async def discard(self) -> None:
-        """Delete everything, and archive nothing until `configure`: the node is in no swarm."""
+        """Delete everything, and archive nothing until `configure` is called. For a node that is not in a swarm."""
         self._limits = 0, 0
         async with self._lock:
             self._logs, self._archived_at, self._is_loaded = {}, {}, True
@@ -197,17 +197,17 @@ def _has_content(path: Path) -> bool:
     try:
         return path.stat().st_size > 0
     except FileNotFoundError:
-        # It has just been compressed.
+        # The file has just been compressed.
         return True
 
 
 def _delete(directory: Path) -> None:
     with suppress(FileNotFoundError):
         try:
-            # So that a worker that is killed meanwhile leaves no part of a log.
+            # Rename first, so that a worker that is killed meanwhile does not leave a partial log.
             directory = directory.rename(f"{directory}{_PARTIAL}")
         except OSError:
-            # A new name may need a block of a disk that is full.
+            # On a full disk the rename can fail, because a new name may need a block.
             (directory / _RECORD).unlink(missing_ok=True)
         shutil.rmtree(directory)
 
@@ -218,7 +218,7 @@ def _load(archive: Path) -> list[ArchivedLog]:
         try:
             record = None if directory.suffix == _PARTIAL else read_record(directory)
         except Unreadable as error:
-            # Nobody can select it any more, but it still counts, and expires.
+            # The log can no longer be selected, but it still counts against the limits and expires.
             _log.warning("an archived log cannot be searched", reason=str(error))
             size, files = _usage(directory)
             record = ArchivedLog(directory.name, archived_at=directory.stat().st_mtime_ns, size=size, files=files)
@@ -235,7 +235,7 @@ def write_record(directory: Path, record: ArchivedLog) -> None:
 
 
 def read_record(directory: Path) -> ArchivedLog | None:
-    """None if the directory has none. Raises Unreadable."""
+    """Return the directory's record, or None if it has none. Raises Unreadable."""
     found = read_json(directory / _RECORD)
     return to_dataclass(ArchivedLog, found, directory / _RECORD) if found is not None else None
 

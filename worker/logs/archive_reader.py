@@ -1,7 +1,7 @@
-"""Reads many archived logs as one stream in order of time.
+"""Reads many archived logs as one stream ordered by time.
 
-A log is opened only when the stream reaches its first line, and closed after its last. So thousands of logs take only
-as many descriptors and buffers as there were tasks at the same time.
+A log is opened only when the stream reaches its first line, and closed after its last. Thousands of logs therefore need
+only as many descriptors and buffers as there were concurrent tasks.
 """
 
 import time
@@ -12,18 +12,18 @@ from flota.v1.logs_pb2 import LogMessage, LogOptions
 from flota.worker.logs.merging import BATCH, TO_THE_END, Reader, TaskLog, positions_of, take_until
 from flota.worker.logs.retention import ArchivedLog
 
-# Seconds after which `read_part` returns, also without lines.
+# Seconds after which `read_part` returns, even if it has found no lines.
 _TIME_SLICE = 0.05
 
 
 class ArchiveReader:
-    """Is merged with the readers of live tasks like one of them (merging.Source)."""
+    """A `merging.Source` over many archived logs, which is merged with the readers of live tasks."""
 
     def __init__(self, logs: Iterable[ArchivedLog], path_of: Callable[[str], Path], options: LogOptions) -> None:
         since = options.since.ToNanoseconds()
         until = options.until.ToNanoseconds() if options.HasField("until") else TO_THE_END
         in_range = (log for log in logs if log.archived_at >= since and log.first_line_at <= until)
-        # The next one is last.
+        # Sorted in reverse, so that `pop` returns the next log.
         self._unopened = sorted(in_range, key=lambda log: log.first_line_at, reverse=True)
         self._open: dict[str, Reader] = {}
         self._path_of, self._options = path_of, options
@@ -31,16 +31,16 @@ class ArchiveReader:
         self._is_closed = False
         self.finished = not self._unopened
         self.waiting: list[tuple[int, LogMessage]] = []
-        # For users: logs that could not be read.
+        # Warnings for users about logs that could not be read.
         self.warnings: list[str] = []
 
     @property
     def needs_more(self) -> bool:
-        """Whether it may have unread lines."""
+        """Whether the buffer is empty and more lines may be available."""
         return not self.waiting and not self.finished
 
     def read_part(self) -> None:
-        """Read on. Blocks."""
+        """Read the next batch of lines. Blocks."""
         deadline = time.monotonic() + _TIME_SLICE
         try:
             while not self.finished and len(self.waiting) < BATCH and time.monotonic() < deadline:
@@ -50,7 +50,7 @@ class ArchiveReader:
                 self.close()
 
     def close(self) -> None:
-        """Read no more. Another thread may still be in `read_part`, which then closes what it has opened."""
+        """Stop reading. If another thread is still in `read_part`, it closes the files that it opens."""
         self._is_closed = self.finished = True
         for reader in list(self._open.values()):
             reader.close()

@@ -9,7 +9,7 @@ from flota.worker.logs.merging import TaskLog
 
 
 class LogCalls:
-    """A part of the Agent servicer, which sets the attributes."""
+    """Mixin for the Agent servicer, which sets the attributes below."""
 
     log_archive: Archive
     live_logs: Callable[[], Iterable[TaskLog]]

@@ -1,14 +1,14 @@
-"""One container's log as several files: the one that is written, and those that were full before it.
+"""One container's log as several files: the active file, and the rotated files before it.
 
-    log          conmon writes it; when it is full, conmon opens log.tmp and renames it to log
-    log.tmp      the next one, made in advance
-    log.N        the same files again, each under a number of its own: what conmon replaces stays under that
-    log.N.gz     a full one, compressed
+    log          the active file; when it is full, conmon opens log.tmp and renames it to log
+    log.tmp      the next file, created in advance
+    log.N        a numbered hard link to each file, which keeps the file when conmon replaces it
+    log.N.gz     a rotated file, compressed
 
-conmon itself keeps nothing of a file that it replaces. Because the next file also has its number before conmon takes
-it, nothing is lost as long as `arrange` is called once for every two files: a worker may be killed and restart.
+conmon does not keep a file that it replaces. The next file gets its number before conmon uses it, so nothing is lost as
+long as `arrange` is called once for every two files. This leaves time for a killed worker to restart.
 
-Everything here blocks. Names with numbers, and log.tmp as long as conmon has not opened it, are ours alone.
+All functions block. conmon never touches the numbered names, nor log.tmp before it opens that file.
 """
 
 import errno
@@ -24,7 +24,7 @@ from typing import BinaryIO
 
 _PACKED = "gz"
 _UNFINISHED = "new"
-# conmon may put a file in place while we look: then we look again.
+# Retry limit for the case that conmon rotates the log during a check.
 _MAX_POLLS = 5
 _CHUNK = 1 << 20
 _FASTEST = 1
@@ -32,14 +32,15 @@ _MODE = 0o600
 
 
 def full(log: Path) -> list[tuple[int, Path]]:
-    """The files before the one that is written, with their numbers, oldest first. Raises OSError."""
+    """Return the rotated files with their numbers, oldest first. Raises OSError."""
     in_use = {_inode(log), _inode(_next(log))}
     return [(number, path) for number, path in _numbered(log) if _inode(path) not in in_use]
 
 
 def in_order(log: Path) -> list[tuple[int, Path]]:
-    """The files there are, oldest first, by names that stay theirs; the last one by that of the log, and with 0 for a
-    number, when it has none. Raises OSError.
+    """Return all files of the log with their numbers, oldest first, under their stable numbered names.
+
+    If the active file has no number yet, it is returned as (0, log). Raises OSError.
     """
     inode, waiting = _inode(log), _inode(_next(log))
     there = [(number, path, _inode(path)) for number, path in _numbered(log)]
@@ -48,15 +49,12 @@ def in_order(log: Path) -> list[tuple[int, Path]]:
 
 
 def number_of(log: Path, inode: int) -> int:
-    """Under which number a file of the log is kept; 0 if under none. Raises OSError."""
+    """Return the number of the log's file with this inode; 0 if it has none. Raises OSError."""
     return next((number for number, path in _numbered(log) if _inode(path) == inode), 0)
 
 
 def opened(path: Path) -> BinaryIO:
-    """A file of a log, to be read at any place of it; one that is compressed is unpacked to one without a name.
-
-    Raises OSError.
-    """
+    """Open a log file for random access. A compressed file is unpacked to a temporary file. Raises OSError."""
     packed = _packed(path)
     if packed is None:
         return path.open("rb", buffering=0)
@@ -85,9 +83,9 @@ def beginning(path: Path, size: int) -> bytes:
 
 
 def arrange(log: Path, keep: int) -> list[Path]:
-    """Number the file that is written, make the next one, remove full ones but the newest `keep`.
+    """Number the active file, create the next file, and remove all but the newest `keep` rotated files.
 
-    Gives back the full ones that are not compressed, of which nothing is written any more. Raises OSError.
+    Returns the rotated files that are not compressed yet. Raises OSError.
     """
     for _ in range(_MAX_POLLS):
         if _number(log) and _prepare(log):
@@ -99,7 +97,7 @@ def arrange(log: Path, keep: int) -> list[Path]:
 
 
 def _number(log: Path) -> bool:
-    """Have a number for the file that is written; False if another one has taken its place."""
+    """Give the active file a number. Returns False if conmon has replaced the file meanwhile."""
     inode, waiting = os.stat(log).st_ino, _inode(_next(log))
     numbered = _numbered(log)
     inodes = {_inode(path): number for number, path in numbered}
@@ -107,19 +105,19 @@ def _number(log: Path) -> bool:
         return True
     number = numbered[-1][0] + 1 if numbered else 1
     if waiting and waiting in inodes:
-        # It came without having been prepared, and the one that is prepared comes after it.
+        # conmon created the active file itself, so the prepared file must get the higher number.
         number = inodes[waiting]
         os.rename(_called(log, number), _called(log, number + 1))
     os.link(log, _called(log, number))
     if _inode(_called(log, number)) == inode:
         return True
-    # Another one has come between our look and our link, and it may have a number already.
+    # conmon rotated between the check and the link, and the new file may already have a number.
     _called(log, number).unlink()
     return False
 
 
 def _prepare(log: Path) -> bool:
-    """Have a next file with a number; False if conmon is about to put one of its own in place."""
+    """Create the next file, with a number. Returns False if conmon is about to install a file of its own."""
     if _inode(_next(log)):
         return number_of(log, _inode(_next(log))) > 0
     prepared = _called(log, _numbered(log)[-1][0] + 1)
@@ -129,12 +127,12 @@ def _prepare(log: Path) -> bool:
     except FileExistsError:
         prepared.unlink()
         return False
-    # Was it replaced just before, by one without a number?
+    # Check that conmon has not just replaced the active file with an unnumbered one.
     return number_of(log, os.stat(log).st_ino) > 0
 
 
 def finish(log: Path) -> None:
-    """Nothing more is written: take the next file away. Raises OSError."""
+    """Remove the prepared next file, because nothing more will be written. Raises OSError."""
     waiting = _inode(_next(log))
     for _, path in _numbered(log):
         if waiting and _inode(path) == waiting:
@@ -143,7 +141,7 @@ def finish(log: Path) -> None:
 
 
 def link(log: Path, target: Path) -> None:
-    """Give the files of a log that has ended further names, as the log `target`; on another file system, copy them.
+    """Hard-link the files of a finished log as the log `target`, or copy them across file systems.
 
     Raises OSError.
     """
@@ -153,7 +151,7 @@ def link(log: Path, target: Path) -> None:
         try:
             _link_or_copy(path, named if path.suffix != f".{_PACKED}" else Path(f"{named}.{_PACKED}"))
         except FileNotFoundError:
-            # Rotation has just compressed or removed it.
+            # Rotation has just compressed or removed the file.
             with suppress(FileNotFoundError):
                 _link_or_copy(Path(f"{path}.{_PACKED}"), Path(f"{named}.{_PACKED}"))
         if number and _inode(path) == inode:
@@ -170,15 +168,15 @@ def _link_or_copy(source: Path, target: Path) -> None:
 
 
 def tidy(log: Path) -> None:
-    """Remove what a compression has left that was broken off. Raises OSError."""
+    """Remove the leftovers of interrupted compressions. Raises OSError."""
     for path in log.parent.glob(f"{log.name}.*.{_UNFINISHED}"):
         path.unlink(missing_ok=True)
 
 
 def begin(log: Path, size: int, keep: int) -> None:
-    """Before conmon continues the log of an earlier run, whose size it does not know.
+    """Prepare the log of an earlier run for reuse. conmon does not count the size of existing content.
 
-    A file that is half full counts as full. Raises OSError.
+    A file that is more than half full is therefore rotated. Raises OSError.
     """
     with suppress(FileNotFoundError):
         if size and os.stat(log).st_size > size // 2:
@@ -189,7 +187,7 @@ def begin(log: Path, size: int, keep: int) -> None:
 
 
 def compress(path: Path, given_up: Callable[[], bool]) -> None:
-    """Put a compressed file in the place of a full one. Raises OSError; nothing if it is gone, or `given_up`."""
+    """Replace a rotated file with a compressed one, unless it is gone or `given_up` returns True. Raises OSError."""
     packed = path.with_name(f"{path.name}.{_PACKED}")
     unfinished = packed.with_name(f"{packed.name}.{_UNFINISHED}")
     try:
@@ -207,18 +205,18 @@ def compress(path: Path, given_up: Callable[[], bool]) -> None:
 
 
 def _numbered(log: Path) -> list[tuple[int, Path]]:
-    """In the order they were written."""
+    """Return the numbered files in the order in which they were written."""
     found: dict[int, Path] = {}
     for name in os.listdir(log.parent):
         own, digits, *kind = name.removeprefix(log.name).split(".") if name.startswith(f"{log.name}.") else ("", "")
-        # Where there are both, the compression was broken off before its end.
+        # If both forms exist, the compression was interrupted, so the uncompressed file wins.
         if not own and digits.isdigit() and (not kind or (kind == [_PACKED] and int(digits) not in found)):
             found[int(digits)] = log.with_name(name)
     return sorted(found.items())
 
 
 def _packed(path: Path) -> Path | None:
-    """The compressed file, if it is one, or was made one just now."""
+    """Return the path of the compressed file if `path` is compressed, or has just been; otherwise None."""
     if path.suffix == f".{_PACKED}":
         return path
     packed = path.with_name(f"{path.name}.{_PACKED}")
@@ -230,12 +228,12 @@ def _called(log: Path, number: int) -> Path:
 
 
 def _next(log: Path) -> Path:
-    """As conmon calls it."""
+    """Return the path that conmon uses for the next file."""
     return log.with_name(f"{log.name}.tmp")
 
 
 def _inode(path: Path) -> int:
-    """0 if there is none."""
+    """Return the file's inode, or 0 if it does not exist."""
     try:
         return os.stat(path).st_ino
     except FileNotFoundError:

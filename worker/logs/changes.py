@@ -1,6 +1,6 @@
-"""Wakes readers when files in their directory grow, appear or are replaced, with one inotify instance for all.
+"""Wakes readers when files in their directory grow, appear or are replaced. All share one inotify instance.
 
-When the kernel's limit of watches is reached, they are woken every half second instead.
+When the kernel's limit of watches is reached, readers are woken every half second instead.
 """
 
 import asyncio
@@ -21,10 +21,10 @@ Wake = Callable[[], None]
 
 
 class Changes:
-    """`start` and `stop` it; all methods on the event loop."""
+    """Watches log directories. Call `start` and `stop`, and call all methods on the event loop."""
 
     def __init__(self, mask: Mask = ANY) -> None:
-        """`mask`: which changes of what is in a directory are of interest."""
+        """`mask` selects the inotify events that wake readers."""
         self._mask = mask
         self._inotify: Inotify | None = None
         self._reader: asyncio.Task[None] | None = None
@@ -32,7 +32,7 @@ class Changes:
         self._waiting: dict[Path, list[Wake]] = {}
 
     async def start(self) -> None:
-        """Listen to the kernel."""
+        """Start reading inotify events."""
         try:
             self._inotify = Inotify()
         except OSError as error:
@@ -49,7 +49,7 @@ class Changes:
 
     @contextmanager
     def watch(self, directory: Path, wake: Wake) -> Iterator[None]:
-        """`wake` is called whenever something in the directory has changed, as long as the block lasts."""
+        """Call `wake` whenever something in the directory changes, for the duration of the block."""
         waiting = self._waiting.setdefault(directory, [])
         if not waiting:
             self._watches[directory] = self._add(directory)
@@ -75,7 +75,7 @@ class Changes:
 
     def _remove(self, watch: Watch | None) -> None:
         if self._inotify is not None and watch is not None:
-            # It is gone already when its directory is.
+            # The kernel has already removed the watch if its directory was deleted.
             with suppress(OSError):
                 self._inotify.rm_watch(watch)
 
@@ -93,7 +93,7 @@ class Changes:
                     self._wake(event.watch.path)
 
     async def _poll(self) -> None:
-        """Those whose directories cannot be watched."""
+        """Periodically wake the readers whose directories cannot be watched."""
         while True:
             await asyncio.sleep(_PERIOD)
             self._wake(*(directory for directory, watch in self._watches.items() if watch is None))

@@ -15,13 +15,13 @@ from flota.v1.logs_pb2 import LogStream
 _STREAMS = {b"stdout": LogStream.LOG_STREAM_STDOUT, b"stderr": LogStream.LOG_STREAM_STDERR}
 _SECOND = 1_000_000_000
 _MILLISECOND = 1_000_000
-# Where the fraction of a second and the zone begin.
+# Offsets of the fractional seconds and the time zone in a timestamp.
 _FRACTION = 19
 _ZONE = 29
 
 
 class LogEntry(NamedTuple):
-    """A line, or a part of one; `data` has the newline of a line that ends."""
+    """A log line, or a part of one. `data` includes the newline if the line is complete."""
 
     # Nanoseconds since 1970.
     time: int
@@ -35,14 +35,14 @@ class LogEntry(NamedTuple):
 
 
 class Parser:
-    """Reads lines. The time of lines of one second is looked up once."""
+    """Parses log lines. The timestamp conversion is cached for lines within the same second."""
 
     def __init__(self) -> None:
         self._second = b""
         self._at = 0
 
     def entry(self, line: bytes) -> LogEntry | None:
-        """A line without its newline; None if it is none of conmon's, such as one that a crash left incomplete."""
+        """Parse a line without its newline; None if it is malformed, for example after a crash."""
         stamp, _, rest = line.partition(b" ")
         name, _, rest = rest.partition(b" ")
         mark, space, data = rest.partition(b" ")
@@ -53,7 +53,7 @@ class Parser:
         return LogEntry(time, stream, data + b"\n" if mark == b"F" else data)
 
     def time(self, stamp: bytes) -> int | None:
-        """Nanoseconds since 1970; None if it is no time."""
+        """Parse a timestamp to nanoseconds since the epoch; None if it is invalid."""
         second = stamp[:_FRACTION] + stamp[_ZONE:]
         if second != self._second:
             try:
@@ -68,7 +68,7 @@ class Parser:
 
 
 class AccessParser(Parser):
-    """For one service's lines in the front door's access log; `backends` are those of its routes."""
+    """Parses one service's lines in the reverse proxy's access log. `backends` are its routes' backends."""
 
     def __init__(self, backends: Iterable[str]) -> None:
         super().__init__()
@@ -84,5 +84,5 @@ class AccessParser(Parser):
         return LogEntry(time, LogStream.LOG_STREAM_STDOUT, data + b"\n")
 
     def time(self, stamp: bytes) -> int | None:
-        """Nanoseconds since 1970; None if it is no time."""
+        """Parse a timestamp to nanoseconds since the epoch; None if it is invalid."""
         return int(stamp) * _MILLISECOND if stamp.isdigit() and len(stamp) < 17 else None

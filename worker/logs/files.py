@@ -1,9 +1,7 @@
-"""Reads one log in chunks from any position, through all its files (chain), and follows it when files are replaced.
+"""Reads one log in chunks from any position, across all its files (chain.py), and follows rotations.
 
-A file that is replaced or removed is read to its end, as long as it is open here; files that came and went in between
-are lost.
-
-Everything here blocks: call it in threads.
+An open file that is replaced or removed is still read to its end. Files that were created and removed between two reads
+are lost. All methods block, so call them in threads.
 """
 
 import contextlib
@@ -20,14 +18,14 @@ from flota.worker.logs.search import LineFilter
 
 # Size of a chunk: limits the memory for a reader that does not keep up.
 CHUNK = 64 << 10
-# Of a line that has no end: conmon's own are of 8 KiB.
+# Maximum bytes buffered for a line without a newline. conmon's own lines have at most 8 KiB.
 _LONGEST = 1 << 20
-# A time and the space after it.
+# Enough bytes for a timestamp and the space after it.
 _STAMP = 64
 
 
 class LogFile:
-    """The log of one container. Close it."""
+    """A reader of one container's log. The caller must close it."""
 
     def __init__(
         self,
@@ -41,11 +39,15 @@ class LogFile:
         line_filter: LineFilter | None = None,
         moves_to: Path | None = None,
     ) -> None:
-        """`tail` lines from the end, None = all; not before `since` (nanoseconds); of these streams, none = all.
+        """Set up the reader.
 
-        `parser` reads its lines, if they are not conmon's. With a `line_filter` it gives only matching lines, which
-        `tail` does not consider. `moves_to`: where it goes on if the log is archived meanwhile. `first` replaces
-        `since`: it begins with the lines that have this timestamp, or with later ones if they are gone.
+        - `tail`: the number of lines from the end (None = all). Lines are counted before filtering.
+        - `since`: the earliest timestamp, in nanoseconds.
+        - `first`: overrides `since`. Start at the lines with this timestamp, or at later ones if those are gone.
+        - `streams`: the streams to return (empty = all).
+        - `parser`: for logs that are not in conmon's format.
+        - `line_filter`: return only matching lines.
+        - `moves_to`: the log's new path if it is archived while being read.
         """
         self.path = path
         self._tail = tail
@@ -60,26 +62,26 @@ class LogFile:
         self._filter = line_filter
         self._moves_to = moves_to
         self._file: BinaryIO | None = None
-        # Of the open file, or the last one before it.
+        # The number and inode of the open file, or of the last file that was open.
         self._number = 0
         self._inode = 0
         self._rest = b""
 
     def read(self) -> list[LogEntry] | None:
-        """The next entries; empty if they are all of no interest, None if there are no more now. Raises OSError."""
+        """Return the next entries: empty if all were filtered out, None at the current end. Raises OSError."""
         entries = self._read()
         return self._read() if entries is None and self._follow_move() else entries
 
     def last_time(self) -> int:
-        """Before the first `read`: the timestamp of the log's last entry, or 0. Raises OSError."""
+        """Return the timestamp of the log's last entry, or 0. Call it before the first `read`. Raises OSError."""
         return next((entry.time for entry, _ in self._entries_before([path for _, path in self._later()])), 0)
 
     def unfinished(self) -> list[LogEntry]:
-        """At the end of the log: the lines without a newline that its filter has held back."""
+        """Return the unterminated lines that the filter has buffered. Call it at the end of the log."""
         return self._wanted(self._filter.unfinished()) if self._filter is not None else []
 
     def _follow_move(self) -> bool:
-        """Whether the log has been archived since the last call. From then on it is read there."""
+        """Switch to the archive's path if the log has been archived, and return whether that happened now."""
         if self._moves_to is None or not self._moves_to.parent.exists():
             return False
         self.path, self._moves_to = self._moves_to, None
@@ -98,7 +100,7 @@ class LogFile:
                 continue
             if not self._was_replaced(self._file):
                 break
-            # More may have been written between the last read and the change.
+            # More may have been written between the last read and the rotation.
             chunk = self._file.read(CHUNK)
             if chunk:
                 return self._entries(chunk)
@@ -107,14 +109,14 @@ class LogFile:
         return None
 
     def close(self) -> None:
-        """Read no more."""
+        """Close the open file."""
         if self._file is not None:
             self._file.close()
             self._file = None
         self._rest = b""
 
     def _open(self) -> None:
-        """The files there are now, if any. They are not read from their beginning if less is wanted."""
+        """Open the first wanted file, if there is one, at the position that `first`, `since` and `tail` select."""
         there = self._later()
         begin = (0, 0)
         if self._first is not None and (found := self._place_of_first([path for _, path in there])):
@@ -124,18 +126,18 @@ class LogFile:
         if self._tail is not None:
             begin = max(begin, self._place_of_tail([path for _, path in there], self._tail))
             self.before_tail = self._count_before([path for _, path in there], begin)
-        # A file that comes later is wanted whole.
+        # Files that appear later are read from their beginning.
         self._tail = self._first = None
         index, position = begin
         for number, path in there[index:]:
             if self._take(number, path, position):
                 return
-            # Removed just now.
+            # The file has just been removed, so read the next one from its beginning.
             position = 0
 
     def _open_next(self) -> bool:
-        """The file after the one that is open, if it is there."""
-        # As long as it is open, no other file can have its inode.
+        """Switch to the next file, and return whether there was one."""
+        # Keep the old file open meanwhile, so that no other file can reuse its inode.
         with contextlib.ExitStack() as stack:
             if self._file is not None:
                 stack.enter_context(self._file)
@@ -147,7 +149,7 @@ class LogFile:
         return False
 
     def _later(self) -> list[tuple[int, Path]]:
-        """Those after the last one that was open."""
+        """Return the files after the last one that was opened."""
         self._follow_move()
         try:
             there = chain.in_order(self.path)
@@ -156,20 +158,20 @@ class LogFile:
         return [(number, path) for number, path in there if not number or number > self._number]
 
     def _take(self, number: int, path: Path, position: int = 0) -> bool:
-        """Have it open; False if it is there no more, or was what was open last."""
+        """Open the file at `position`. Returns False if it is gone, or is the file that was opened last."""
         try:
             file = chain.opened(path)
         except FileNotFoundError:
             return False
         inode = os.fstat(file.fileno()).st_ino
         if inode == self._inode:
-            # It got its number since.
+            # This is the same file, which has since been given a number.
             file.close()
             self._number = max(self._number, number)
             return False
         file.seek(position)
         self._file, self._inode = file, inode
-        # One without a number comes after all that have one.
+        # A file without a number sorts after all numbered files.
         self._number = number or max((one for one, _ in chain.full(self.path)), default=self._number)
         return True
 
@@ -179,7 +181,7 @@ class LogFile:
         except FileNotFoundError:
             return False
         ours = os.fstat(file.fileno())
-        # On another file system it is the archive's copy, in which only numbered files can be new.
+        # A different device means that the path is the archive's copy, in which only numbered files can be new.
         return there.st_ino != ours.st_ino if there.st_dev == ours.st_dev else self._number > 0
 
     def _was_truncated(self, file: BinaryIO) -> bool:
@@ -204,7 +206,7 @@ class LogFile:
     def _wants(self, stream: "LogStream.ValueType") -> bool:
         return not self._streams or stream in self._streams
 
-    # Where to begin: in which file, and where in it.
+    # Finding the start position: a file index and an offset.
 
     def _place_of_first(self, paths: Sequence[Path]) -> tuple[int, int] | None:
         """The beginning of the first line that has a part with the timestamp `first`."""
@@ -225,7 +227,7 @@ class LogFile:
     def _entries_before(
         self, paths: Sequence[Path], end: int | None = None
     ) -> Iterator[tuple[LogEntry, tuple[int, int]]]:
-        """Go backwards from `end` in the last file. Each entry comes with the place of its end."""
+        """Yield entries backwards from `end` in the last file, each with the (file index, offset) of its end."""
         for index in range(len(paths) - 1, -1, -1):
             with contextlib.suppress(FileNotFoundError), chain.opened(paths[index]) as file:
                 for entry, position in self._backwards(file, end):
@@ -233,7 +235,7 @@ class LogFile:
             end = None
 
     def _place_since(self, paths: Sequence[Path]) -> tuple[int, int]:
-        """The line that is the first one not before `since`, or somewhat before it."""
+        """Return a position at or shortly before the first line that is not older than `since`."""
         for index in range(len(paths) - 1, -1, -1):
             try:
                 first = self._parser.time(chain.beginning(paths[index], _STAMP).partition(b" ")[0])
@@ -241,7 +243,7 @@ class LogFile:
                     with chain.opened(paths[index]) as file:
                         return index, self._position_since(file)
             except FileNotFoundError:
-                # It was removed just now, and those before it too.
+                # This file and all older ones have just been removed.
                 return index, 0
         return 0, 0
 
@@ -257,14 +259,14 @@ class LogFile:
                 return index, position
             count -= seen
             if count == 0:
-                # Unfinished lines before it would be in the file before.
+                # Earlier parts of the first line, if any, are in the previous file and are not included.
                 return index, position
         return 0, 0
 
     def _position_since(self, file: BinaryIO) -> int:
-        """The beginning of the line that is the first one not before `since`, or somewhat before it.
+        """Return a line's offset at or shortly before the first line that is not older than `since`.
 
-        Times go up with the file, so it is halved until little is left.
+        Uses a binary search, because timestamps increase within a file.
         """
         low, high = 0, os.fstat(file.fileno()).st_size
         while high - low > CHUNK:
@@ -288,9 +290,9 @@ class LogFile:
         return None
 
     def _position_of_tail(self, file: BinaryIO, count: int) -> tuple[int, int]:
-        """The beginning of the last `count` lines of the wanted streams, and how many there are if not so many.
+        """Return the offset of the last `count` lines of the wanted streams, and the number of lines seen.
 
-        Unfinished lines come with those before; one more than `count` was seen when there are more.
+        That number is `count` + 1 if the file has more lines. Partial entries do not count as lines.
         """
         if count == 0:
             return os.fstat(file.fileno()).st_size, 0
@@ -309,7 +311,7 @@ class LogFile:
             begin = max(0, end - CHUNK)
             block = os.pread(file.fileno(), end - begin, begin) + rest
             lines = block.split(b"\n")
-            # The first may have begun before.
+            # The first line may have begun in the previous block.
             rest = lines[0] if begin else b""
             place = begin + len(block)
             for number in range(len(lines) - 1, 0 if begin else -1, -1):

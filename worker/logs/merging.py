@@ -1,8 +1,8 @@
-"""Merges the logs of many tasks into one stream in order of time, with only one chunk of each in memory.
+"""Merges the logs of many tasks into one stream ordered by time, with only one chunk of each log in memory.
 
-Each reader holds the next chunk of its task's log. Lines that are no later than the last line of every chunk can be
-sent; then readers with an empty chunk read on. A task's own order never changes: a line counts as no earlier than the
-one before it, even if the clock was set back.
+Each reader buffers the next chunk of its task's log. A line can be sent if it is no later than the last line of every
+chunk. Readers with an empty buffer then read on. A task's own order never changes: a line counts as no earlier than its
+predecessor, even if the clock was set back.
 """
 
 import asyncio
@@ -23,31 +23,31 @@ from flota.worker.logs.retention import Origin
 from flota.worker.logs.search import LineFilter
 
 TO_THE_END = 1 << 63
-# A search reads so many chunks at once, unless it has found BATCH lines before.
+# A search reads this many chunks per call, unless it finds BATCH lines first.
 _SEARCH_CHUNKS = 128
 BATCH = 500
-# What a message takes beside its data, about.
+# The approximate overhead of a message in bytes.
 _FRAME = 100
 
 
 @dataclass(frozen=True)
 class TaskLog:
-    """A task of this node and where its log is, or will be once it has a container."""
+    """A local task and the path of its log. The file exists once the task has a container."""
 
     task_id: str
     service_id: str
     path: Path
     # Nothing more will be written.
     ended: bool
-    # Makes what reads its lines.
+    # The factory for the log's line parser.
     parser: Callable[[], Parser] = Parser
-    # Of a service's task: its names, and where its log will be when it is removed.
+    # For a service's task: its names, and the path of its log after the task is removed.
     origin: Origin | None = None
     archive_path: Path | None = None
 
 
 class Source(Protocol):
-    """Lines in order of time, read part by part."""
+    """A source of log lines ordered by time, read in batches."""
 
     waiting: list[tuple[int, LogMessage]]
     finished: bool
@@ -58,7 +58,7 @@ class Source(Protocol):
 
 
 def positions_of(options: LogOptions) -> dict[str, Position]:
-    """Task → the last line that the subscriber has."""
+    """Map each task to the position of the last line that the subscriber has received."""
     return {one.task_id: position_of(one) for one in options.resume.positions}
 
 
@@ -68,13 +68,13 @@ class Reader:
     def __init__(
         self, log: TaskLog, options: LogOptions, *, is_new: bool = False, after: Position | None = None
     ) -> None:
-        """`is_new`: the task has started since the subscription began. `after` is its position."""
+        """`is_new`: the task started after the subscription began. `after`: the position to resume from."""
         tail = options.tail if not is_new and after is None and options.HasField("tail") else None
         self._resumes = options.HasField("resume")
         self.news = asyncio.Event()
         self.news.set()
         self.ended = False
-        # Nothing is left, and nothing will come.
+        # Whether all lines have been read and no more will be written.
         self.finished = False
         self.waiting: list[tuple[int, LogMessage]] = []
         since = 0 if is_new and self._resumes else max(0, options.since.ToNanoseconds())
@@ -102,35 +102,35 @@ class Reader:
         self._after = after
         # The position of the last line that was read.
         self._last: tuple[int, int] | None = None
-        # A stream of all lines needs no start: it can begin again.
+        # A stream of all lines needs no start position, because it can restart from the beginning.
         self._needs_start = (
             options.resumable and after is None and (options.HasField("tail") or options.since.seconds > 0)
         )
         self._start: LogPosition | None = None
 
     def wake(self, subscription: asyncio.Event) -> None:
-        """The file may have changed; `subscription` is set, too."""
+        """Signal that the file may have changed, and also set `subscription`."""
         self.news.set()
         subscription.set()
 
     def end(self) -> None:
-        """Nothing more will be written."""
+        """Record that nothing more will be written to the log."""
         if not self.ended:
             self.ended = True
             self.news.set()
 
     @property
     def needs_more(self) -> bool:
-        """Whether it may have unread lines."""
+        """Whether the buffer is empty and more lines may be available."""
         return not self.waiting and not self.finished and self.news.is_set()
 
     def take_start(self) -> LogPosition | None:
-        """Only once, when it needs no more: where the log ended, if none of its lines was wanted."""
+        """Return the log's end position, once, if no line was wanted. Call it when `needs_more` is False."""
         start, self._start = self._start, None
         return None if self._newest else start
 
     def read_part(self) -> None:
-        """Read on. Blocks; raises OSError."""
+        """Read the next batch of lines. Blocks. Raises OSError."""
         if self._needs_start:
             self._needs_start, self._start = False, LogPosition(task_id=self._context.task_id)
             self._start.timestamp.FromNanoseconds(self._file.last_time())
@@ -151,7 +151,7 @@ class Reader:
                 return
 
     def _accept(self, entries: list[LogEntry]) -> bool:
-        """False if they go beyond the last wanted line."""
+        """Buffer the wanted entries. Returns False at the first entry past the requested time range."""
         now = wall_time_ns() if entries else 0
         keep = self._enqueue if self._last_matches is None else self._last_matches.append
         for entry in entries:
@@ -179,18 +179,18 @@ class Reader:
         self.waiting.append((self._newest, message))
 
     def close(self) -> None:
-        """Read no more."""
+        """Stop reading and close the file."""
         self.finished = True
         self._file.close()
 
 
 def merged(sources: Iterable[Source]) -> list[LogMessage]:
-    """Take the lines that are next in order of time; none if no source has any."""
+    """Remove and return the lines that come next by time; empty if no source has any."""
     return [message for _, message in take_until(sources, TO_THE_END)]
 
 
 def take_until(sources: Iterable[Source], limit: int) -> list[tuple[int, LogMessage]]:
-    """The same with their times, and only those up to the time `limit`."""
+    """Like `merged`, but returns (time, line) pairs, and only up to the time `limit`."""
     holding = [source for source in sources if source.waiting]
     # A source without more lines at the moment does not delay the others.
     horizon = min([limit, *(source.waiting[-1][0] for source in holding if not source.finished)])
@@ -204,7 +204,7 @@ def take_until(sources: Iterable[Source], limit: int) -> list[tuple[int, LogMess
 
 
 def parts(messages: Sequence[LogMessage], most: int) -> Iterator[list[LogMessage]]:
-    """Messages in groups of about `most` bytes."""
+    """Split messages into batches of about `most` bytes."""
     group: list[LogMessage] = []
     size = 0
     for message in messages:

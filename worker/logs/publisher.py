@@ -42,47 +42,49 @@ _log = structlog.get_logger("logs")
 _THREADS = 2
 _FIRST_PAUSE = 0.2
 _MAX_PAUSE = 5.0
-# Bytes in one message, about.
+# The approximate maximum size of one message in bytes.
 _MAX_BYTES = 256 << 10
-# Seconds after which a search that has found nothing says that it goes on: the leader gives up on a node that is idle.
+# Seconds between keepalives of a search that finds nothing. The leader gives up on an idle node.
 _KEEPALIVE = 0.3
 
 
 class LogPublisher:
-    """One per worker. `start` it, `run` it with every session's channel, `stop` it; all methods on the event loop."""
+    """Publishes logs, one instance per worker. Call `start`, `run` with each session's channel, and `stop`.
+
+    Call all methods on the event loop.
+    """
 
     def __init__(
         self, logs: Callable[[], Iterable[TaskLog]], archive: Archive, access: Callable[[], Iterable[TaskLog]] = tuple
     ) -> None:
-        """`logs` gives all tasks of this node that there are now; `access` the front door's part of each service."""
+        """`logs` returns the logs of this node's tasks, and `access` the reverse proxy's access log of each service."""
         self._logs, self._archive, self._access = logs, archive, access
         self._changes = Changes()
         self._threads = ThreadPoolExecutor(_THREADS, "logs")
         self._subscriptions: dict[str, tuple[_Subscription, asyncio.Task[None]]] = {}
 
     async def start(self) -> None:
-        """Before `run`."""
+        """Start watching log files. Call it before `run`."""
         await self._changes.start()
 
     async def stop(self) -> None:
-        """After `run` was cancelled."""
+        """Release resources. Call it after `run` has been cancelled."""
         await self._changes.stop()
         self._threads.shutdown(wait=False)
 
     def __len__(self) -> int:
-        """How many subscribers are served."""
+        """The number of active subscriptions."""
         return len(self._subscriptions)
 
     def changed(self) -> None:
-        """The set of tasks changed, or one of them got its container or ended. Cheap."""
+        """Signal that the set of tasks has changed, or that a task got its container or terminated. Cheap."""
         for subscription, _ in self._subscriptions.values():
             subscription.tasks_changed.set()
 
     async def run(self, channel: grpc.aio.Channel, retired: asyncio.Event) -> None:
-        """Serve the managers behind `channel`; runs until cancelled.
+        """Serve the managers' subscriptions on `channel` until cancelled.
 
-        Once `retired`, until they subscribe over another channel: there they repeat the subscriptions that they still
-        need.
+        Once `retired` is set, returns when the managers have switched to another channel, on which they resubscribe.
         """
         stub = LogBrokerStub(channel)
         backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE)
@@ -127,7 +129,7 @@ class LogPublisher:
 
 
 class _Serving:
-    """Tasks that end with the stream that asked for them."""
+    """A group of asyncio tasks that are cancelled when their subscription stream closes."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
@@ -157,7 +159,7 @@ class _Subscription:
         threads: ThreadPoolExecutor,
     ) -> None:
         self.id = message.id
-        # Also when a file has changed: each reader knows whether it was its own.
+        # Also set when a file changes. Each reader's own event shows whether its file changed.
         self.tasks_changed = asyncio.Event()
         self._services = frozenset(message.selector.service_ids)
         self._tasks = set(message.selector.task_ids)
@@ -178,7 +180,7 @@ class _Subscription:
         self._sent_at = time.monotonic()
 
     async def run(self, stub: "LogBrokerAsyncStub") -> None:
-        """Send everything that is wanted. Raises AioRpcError, OSError."""
+        """Send all requested lines. Raises AioRpcError, OSError."""
         self._call = stub.PublishLogs()
         try:
             if self._options.archived:
@@ -194,17 +196,17 @@ class _Subscription:
                 watched.close()
 
     def _select_archived(self, logs: Iterable[ArchivedLog]) -> None:
-        """Choose once among the archived logs, and among the live ones by name. Live readers follow a later move."""
+        """Select the archived logs once, and add live logs by name. A live reader follows its log into the archive."""
         selected = [log for log in logs if self._wants(log) or log.is_named_by(self._selector)]
         self._archived = ArchiveReader(selected, self._archive.path_of, self._options)
         self._archived_ids = {log.task_id for log in selected}
         self._has_logs = bool(selected)
-        # A client follows the services that a stack gets later by their ids, and must not get their lines twice.
+        # A following client subscribes to a stack's later services by ID, and must not get their lines twice.
         live = (log.origin for log in self._logs() if log.ended or not self._follows)
         self._tasks |= {origin.task_id for origin in live if origin is not None and origin.is_named_by(self._selector)}
 
     async def _send_all(self) -> None:
-        """What there is, and with follow what comes; returns when there will be no more of it."""
+        """Send the existing lines and, with follow, new ones. Returns when no more lines can arrive."""
         caught_up = False
         while True:
             self.tasks_changed.clear()
@@ -225,7 +227,7 @@ class _Subscription:
                     reader.end()
 
     def _sync_readers(self) -> bool:
-        """Have a reader for each task there is now; whether there may be more of them."""
+        """Create a reader for each current task, and return whether more tasks or lines may appear."""
         there = {one.task_id: one for one in self._logs() if self._wants(one) and one.task_id not in self._archived_ids}
         for task_id, log in there.items():
             if task_id not in self._readers and log.path.exists():
@@ -251,16 +253,13 @@ class _Subscription:
         return any(not reader.finished for reader in self._readers.values())
 
     def _time_left(self) -> float | None:
-        """Seconds until the last moment of interest; None = for ever."""
+        """Return the seconds left until the `until` option; None if it is not set."""
         if not self._options.HasField("until"):
             return None
         return max(0.0, (self._options.until.ToNanoseconds() - wall_time_ns()) / 1e9)
 
     async def _send_next(self) -> bool:
-        """Read what is needed for the next lines and send them, which waits while the subscriber does not read.
-
-        False if there are none.
-        """
+        """Read and send the next lines, and return whether there were any. Waits for a slow subscriber."""
         loop = asyncio.get_running_loop()
         readers: list[Source] = [self._archived, *self._readers.values()]
         for reader in readers:

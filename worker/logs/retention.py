@@ -1,7 +1,7 @@
-"""What the archive knows of each log, and which logs it deletes first. Pure.
+"""The metadata of archived logs, and the order in which they are evicted. Pure.
 
-Above a limit, the service that uses the most loses its oldest log, so a noisy service displaces only itself. The first
-runs of its crash loops go last, because they have the cause that later runs often lack.
+Above a limit, the service that uses the most loses its oldest log, so a noisy service displaces only its own logs. The
+first runs of crash loops are evicted last, because they often show a cause that later runs lack.
 """
 
 from collections import defaultdict
@@ -15,9 +15,9 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_one_off, is_release, slot_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
 
-# Only so many first runs of a service are preferred, the newest, or a job that always fails would keep nothing else.
+# Only this many of a service's newest first runs are preferred. Otherwise a job that always fails would keep no others.
 MAX_FIRST_RUNS = 10
-# As `flota logs` prints a task's id.
+# The length of a task ID as `flota logs` prints it.
 _SHORT_ID = 12
 
 
@@ -52,17 +52,17 @@ class Origin:
 class ArchivedLog(Origin):
     """The record of one log in the archive."""
 
-    # Nanoseconds since 1970: of its first line, and of its task's removal, which no line is later than.
+    # Nanoseconds since the epoch: the first line's time, and the task's removal, which is later than every line.
     first_line_at: int = 0
     archived_at: int = 0
     is_first_run: bool = False
-    # What it takes on the disk, with its directory and this record.
+    # Disk usage in bytes and inodes, including the directory and this record.
     size: int = 0
     files: int = 0
 
 
 def is_first_run(task: Task, status: TaskStatus) -> bool:
-    """Whether the task crashed, and was not started after a short run: if a crash loop follows, it began here."""
+    """Whether the task crashed and did not follow another short run, so that it is the first of any crash loop."""
     if is_one_off(task):
         return False
     is_to_complete = task.HasField("job_iteration") or is_release(task)
@@ -75,7 +75,7 @@ def victims(logs: Iterable[ArchivedLog], cost: Callable[[ArchivedLog], int], exc
     """The logs to delete so that the sum of their costs, bytes or files, falls by at least `excess`."""
     if excess <= 0:
         return
-    # By name: a service that is created again and again gets no larger share.
+    # Group by name, so that a service which is recreated repeatedly gets no larger share.
     by_service: dict[str, list[ArchivedLog]] = defaultdict(list)
     for log in logs:
         by_service[log.service_name].append(log)

@@ -1,9 +1,10 @@
-"""Rotation: logs that are kept in several files, as Docker's `max-file` says.
+"""Rotates the logs that are kept in several files (Docker's `max-file`).
 
-conmon replaces a full file; this module keeps the full one, makes the next in advance and removes the oldest (chain).
-The file `rotation.json` beside conmon's others stores a log's settings for later workers.
+conmon replaces a full file. This module keeps the full file, creates the next one in advance and removes the oldest
+(chain.py). The file `rotation.json` in the bundle stores a log's settings for later workers.
 
-A small log is arranged at once, a large one when it begins to fill: most never do.
+Rotation is set up immediately for a log with a small size limit. For a large limit it is set up only when the log
+starts to fill, which most never do.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ from flota.worker.logs.changes import Changes
 _log = structlog.get_logger("logs")
 _FILE = "rotation.json"
 _PUT_IN_PLACE = Mask.MOVED_TO | Mask.ONLYDIR
-# How often the sizes of large logs are looked at, and what part of the first file may be full by then.
+# Large logs are polled every `_PERIOD` seconds, and their rotation is set up when they are 1/`_PART` full.
 _PERIOD = 1.0
 _PART = 4
 _SMALL = 16 << 20
@@ -36,20 +37,20 @@ _SMALL = 16 << 20
 
 @dataclass(frozen=True)
 class Rule:
-    """How a log is kept."""
+    """The rotation settings of a log."""
 
-    # Bytes of a file; of how many files at most.
+    # The maximum size of a file in bytes, and the maximum number of files.
     size: int
     files: int
     compress: bool = False
 
     def write(self, bundle: Path) -> None:
-        """For workers that come later. Raises OSError."""
+        """Store the settings for later workers. Raises OSError."""
         small_files.write(f"{bundle}/{_FILE}", json_text(vars(self), indent=None))
 
     @classmethod
     def read(cls, bundle: Path) -> "Rule | None":
-        """None if the log is one file. Raises Unreadable."""
+        """Read the stored settings; None if the log is a single file. Raises Unreadable."""
         found = read_json(bundle / _FILE)
         return to_dataclass(cls, found, bundle / _FILE) if found is not None else None
 
@@ -58,13 +59,13 @@ class Rule:
 class _RotatedLog:
     log: Path
     rule: Rule
-    # Open as long as it is arranged whenever conmon has put a file in place.
+    # Holds the inotify watch that reports conmon's rotations.
     watched: ExitStack = field(default_factory=ExitStack)
     armed: bool = False
 
 
 class Rotation:
-    """All rotated logs of a worker: `start` and `stop` it; all methods on the event loop."""
+    """Rotates all logs of a worker. Call `start` and `stop`, and call all methods on the event loop."""
 
     def __init__(self) -> None:
         self._changes = Changes(_PUT_IN_PLACE)
@@ -76,17 +77,17 @@ class Rotation:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Begin to look after them."""
+        """Start the rotation and compression tasks."""
         self._loop = asyncio.get_running_loop()
         await self._changes.start()
-        # Separate threads, so that other work does not delay them.
+        # Dedicated threads, so that other work does not delay rotation.
         self._threads = ThreadPoolExecutor(2, "log rotation")
         self._stopping.clear()
         parts = ((self._run, "the rotation of logs"), (self._compress, "the compression of logs"))
         self._tasks = [asyncio.create_task(lasting(run, name)) for run, name in parts]
 
     async def stop(self) -> None:
-        """Leave them to conmon, and to the next worker."""
+        """Stop rotating. conmon keeps writing, and the next worker resumes the rotation."""
         self._stopping.set()
         await cancel(*self._tasks)
         for one in self._kept.values():
@@ -104,11 +105,11 @@ class Rotation:
         if rule.size <= _SMALL:
             self._arm(container_id, one)
         elif not waits:
-            # From now on sizes are looked at.
+            # Wake the loop, so that it starts polling sizes.
             self._woken.set()
 
     async def unfollow(self, container_id: str) -> None:
-        """Nothing more will be said, or be of interest."""
+        """Stop rotating the log of a container that will write nothing more."""
         one = self._kept.pop(container_id, None)
         if one is not None:
             one.watched.close()
@@ -152,7 +153,7 @@ class Rotation:
         try:
             await self._loop.run_in_executor(self._threads, function, one)
         except FileNotFoundError:
-            # Its container is being removed.
+            # The container is being removed.
             pass
         except OSError as error:
             _log.warning("cannot rotate a log", log=str(one.log), error=str(error))
@@ -168,7 +169,7 @@ class Rotation:
 
 
 def _filling(waiting: list[tuple[str, _RotatedLog]]) -> list[str]:
-    """Whose first file begins to fill."""
+    """Return the containers whose first log file has started to fill."""
     return [name for name, one in waiting if _size(one.log) * _PART > one.rule.size]
 
 

@@ -20,7 +20,7 @@ MAX_LINE = 1 << 20
 
 
 class LineFilter:
-    """For one log, which it gets block by block. The text is matched literally, and only against a line's content."""
+    """Filters one log block by block. The text is matched literally, and only against a line's content."""
 
     def __init__(self, text: str, *, ignore_case: bool = False) -> None:
         """`ignore_case` applies to ASCII letters."""
@@ -31,7 +31,7 @@ class LineFilter:
         self._split: dict[LogStream.ValueType, tuple[int, bytearray]] = {}
 
     def matches(self, block: bytes) -> list[LogEntry]:
-        """The matching lines, each as one entry. What follows the block's last newline is ignored."""
+        """Return the matching lines, each as one entry. Data after the block's last newline is ignored."""
         end = block.rfind(b"\n") + 1
         starts = [*_entries_with(self._folded(block), self._text, end), *_entries_with(block, _PARTIAL, end)]
         for stream in self._split:
@@ -58,7 +58,7 @@ class LineFilter:
         return found
 
     def unfinished(self) -> list[LogEntry]:
-        """At the end of the log: the matching lines that have no newline."""
+        """Return the matching lines that have no newline. Call it at the end of the log."""
         lines = sorted(LogEntry(time, stream, bytes(data)) for stream, (time, data) in self._split.items())
         self._split.clear()
         return [line for line in lines if self._text in self._folded(line.data)]
@@ -79,7 +79,7 @@ class LineFilter:
 
 
 def _entries_with(block: bytes, text: bytes, end: int) -> Iterator[int]:
-    """Where each entry begins that contains the text, in its header or its content."""
+    """Yield the offset of each entry that contains the text, in its header or its content."""
     at = block.find(text, 0, end)
     while at >= 0:
         yield block.rfind(b"\n", 0, at) + 1
@@ -87,7 +87,7 @@ def _entries_with(block: bytes, text: bytes, end: int) -> Iterator[int]:
 
 
 def _final_entry(block: bytes, stream: "LogStream.ValueType", begin: int, end: int) -> list[int]:
-    """Where the next entry begins that ends a line of the stream; empty if the block has none."""
+    """Return the offset of the next entry that ends a line of the stream, in a list; empty if there is none."""
     while (at := block.find(_FINAL[stream], begin, end)) >= 0:
         start = block.rfind(b"\n", 0, at) + 1
         if block.index(b" ", start) == at:

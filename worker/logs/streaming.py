@@ -8,16 +8,16 @@ from flota.v1.logs_pb2 import LogMessage, LogOptions
 from flota.worker.logs.changes import Changes
 from flota.worker.logs.merging import Reader, TaskLog, merged, parts
 
-# Bytes in one message, about.
+# The approximate maximum size of one message in bytes.
 _MAX_BYTES = 256 << 10
-# Seconds between checks whether a silent container has ended.
+# Seconds between checks of whether a container that writes nothing has exited.
 _PERIOD = 0.5
 
 
 async def follow(changes: Changes, log: Callable[[], TaskLog], options: LogOptions) -> AsyncIterator[list[LogMessage]]:
-    """Lines as `options` want them, in groups; with follow until the container has ended. Raises OSError.
+    """Yield batches of the lines that `options` select. With follow, continues until the container exits.
 
-    `log` says how it is now.
+    `log` returns the log's current state. Raises OSError.
     """
     now = log()
     reader = Reader(now, options)

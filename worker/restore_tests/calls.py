@@ -1,7 +1,7 @@
-"""The NodeRestoreTests service: fills scratch space from backups or copies, and runs a trial on it.
+"""The NodeRestoreTests service: fills scratch space from backups or volume copies, and tests a service on it.
 
-A test has the container restore-test-TOKEN and the directory STATE/volumes/.restore-test-TOKEN. It ends with the
-leader's call. The next worker recognizes by these names what a killed one has left.
+A test uses the container restore-test-TOKEN and the directory STATE/volumes/.restore-test-TOKEN. It is removed when the
+leader's call ends. After a worker is killed, the next one finds the leftovers by these names.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ _WHAT = "the restore test"
 
 
 class RestoreTestServicer:
-    """One per worker. It runs one test at a time."""
+    """The NodeRestoreTests servicer, one per worker. It runs one test at a time."""
 
     def __init__(self, state: Path, runtime: Runtime, parts: TaskDependencies) -> None:
         self._directory = state / "volumes"
@@ -93,7 +93,7 @@ class RestoreTestServicer:
     async def _restore(
         self, backups: Sequence[RestoreSnapshotRequest], scratch: Path, last: RunTestMessage
     ) -> dict[str, Path]:
-        """Records a damaged repository in `last`."""
+        """Restore the backups into `scratch`, and return their directories by volume. Records corruption in `last`."""
         sizes = [await restored.needed_bytes(Repository(one.repository), one.snapshot) for one in backups]
         space.require(scratch, _WHAT, sum(sizes))
         data = {}

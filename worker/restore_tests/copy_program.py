@@ -1,7 +1,8 @@
-"""The helper process that duplicates this node's copies of a task's volumes, as of one round.
+"""The helper process that duplicates this node's copies of a task's volumes, all at the same sync cycle.
 
-Replication continues meanwhile, and a promotion is not delayed. A pass counts only if no round was applied during it;
-the next pass reads only what has changed. A round that is received but not yet applied is applied to the duplicate.
+Replication continues meanwhile, and a promotion is not delayed. A pass is valid only if no sync cycle was applied
+during it, and the next pass reads only the changes. A cycle that is received but not yet applied is applied to the
+duplicate.
 """
 
 import os
@@ -22,13 +23,13 @@ _RETRY_DELAY = 0.5
 
 
 def main(next_order: Callable[[], Order]) -> None:
-    """The order has pairs of a copy's directory and a new directory, which gets `_data`."""
+    """Duplicate the copies. The request has pairs of a copy's directory and a new directory, which gets `_data`."""
     pairs = [(Path(copy), Path(duplicate)) for copy, duplicate in next_order()["copies"]]
     mirrors = [Mirror(copy / "_data", duplicate / "_data", _WHAT) for copy, duplicate in pairs]
     sizes = [mirror.needed() for mirror in mirrors]
     space.require(pairs[0][1], _WHAT, sum(size.bytes for size in sizes), sum(size.files for size in sizes))
     for _ in range(_MAX_ATTEMPTS):
-        # A held round may be applied, and so vanish, at any time.
+        # The journal of a pending sync cycle disappears when the cycle is applied, which may happen at any time.
         with suppress(FileNotFoundError):
             if _duplicate(pairs, mirrors):
                 for _, duplicate in pairs:
@@ -55,7 +56,7 @@ def _duplicate(pairs: list[tuple[Path, Path]], mirrors: list[Mirror]) -> bool:
 
 
 def _applied_serial(copy: Path) -> int:
-    """0 while the copy has no whole state, or a round is being applied."""
+    """Return the serial of the last applied sync cycle; 0 while the copy is incomplete or being updated."""
     return 0 if (copy / journal.JOURNAL).exists() else journal.state(copy)[1]
 
 

@@ -1,8 +1,8 @@
-"""Tells whether a service has used its restored data, or has initialized new data beside it.
+"""Detects whether a service has used its restored data, or has initialized new data instead.
 
-A database image that finds no database creates an empty one, and then passes its health check. Two signs show that:
-the service creates files without reading any restored one, or it adds many files to a volume that had fewer, or that
-it has not read.
+A database image that finds no database creates an empty one, and then passes its health check. There are two signs of
+this. The service creates files without reading any restored file. Or it adds many files to a volume that it has not
+read or that had fewer files than it added.
 """
 
 import stat
@@ -17,7 +17,7 @@ from flota.worker.volumes.transfer import tree
 
 # A service may add this many files, such as locks and journals, to a volume of any size.
 _MAX_NEW_FILES = 20
-# Files in the container's own file system from which they are taken for data, not for caches.
+# More new files than this in the container's writable layer count as data rather than caches.
 _MAX_LAYER_FILES = 500
 _MAX_WATCHES = 2000
 _READ = Mask.ACCESS | Mask.CLOSE_NOWRITE
@@ -26,7 +26,7 @@ _CREATED = Mask.CREATE | Mask.MOVED_TO
 
 @dataclass(frozen=True)
 class FileCounts:
-    """The numbers of files that a container has."""
+    """A container's file counts: in each restored volume, in other volumes, and in its writable layer."""
 
     restored: Mapping[str, int]
     other_volumes: int = 0
@@ -35,7 +35,7 @@ class FileCounts:
 
 @dataclass(frozen=True)
 class Activity:
-    """What a container did in a restored volume."""
+    """Whether a container read or created files in a restored volume."""
 
     has_read: bool
     has_created: bool
@@ -52,7 +52,7 @@ def has_content(root: Path) -> bool:
 
 
 def _entries(root: Path) -> Iterator[tuple[Path, bool]]:
-    """Follows no link, and tolerates a container that changes the tree."""
+    """Walk the tree without following symlinks. Tolerates concurrent changes by a container."""
     if root.exists():
         with tree.opened(root) as descriptor:
             for path, _, _, status in tree.walk(descriptor):
@@ -77,7 +77,7 @@ class Observer:
             raise
 
     def activity(self) -> Activity:
-        """Evaluate the kernel's queue of events. Where events are missing, a read is assumed."""
+        """Evaluate the queued inotify events. If events may be missing, a read is assumed."""
         created: set[Path] = set()
         has_read = not self._is_complete
         while not has_read and (event := self._inotify.sync_get()) is not None:

@@ -23,12 +23,12 @@ class IsolatedTask:
     task: Task
     # The restored directories, by the index of their mount.
     volume_data: dict[int, Path] = field(default_factory=dict)
-    # The paths of mounts that have data in the service, and are empty in the test.
+    # The targets of mounts that have data in the service but are empty in the test.
     emptied: list[str] = field(default_factory=list)
 
 
 def isolate(task: Task, restored: Mapping[str, Path]) -> IsolatedTask:
-    """`task` has its templates expanded; `restored` has the scratch directories by volume. Blocks."""
+    """Return the isolated form of an expanded task. `restored` has the scratch directories by volume. Blocks."""
     result = IsolatedTask(copy.deepcopy(task))
     spec, container = result.task.spec, result.task.spec.container
     # Health checks often address the service by one of its names.
@@ -58,7 +58,10 @@ def isolate(task: Task, restored: Mapping[str, Path]) -> IsolatedTask:
 
 
 def _replacement(bind: Mount) -> Mount:
-    """Keep configuration files, read-only. A socket or a device works even through a read-only mount."""
+    """Return a safe replacement for a bind mount. Only configuration files are kept, read-only.
+
+    Sockets and devices are excluded because they work even through a read-only mount.
+    """
     source = Path(bind.source)
     if source.is_file() or (bind.read_only and source.is_dir() and _has_only_files(source)):
         return Mount(

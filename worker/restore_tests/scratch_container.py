@@ -35,7 +35,7 @@ _MAX_LOG_LINE, _LOG_TAIL = 300, 8192
 
 
 class Trial:
-    """Call `provide_image`, then `run`, and always `remove`."""
+    """One restore test. Call `provide_image`, then `run`, and always `remove`."""
 
     def __init__(self, id: str, request: RunTestRequest, runtime: Runtime, parts: TaskDependencies) -> None:
         self._id, self._request, self._runtime = id, request, runtime
@@ -129,7 +129,7 @@ class Trial:
         """Return the seconds from the start of the test until the service was ready."""
         commands = [("/bin/sh", "-c", command) for command in self._request.commands]
         if check is not None:
-            # A task has as long until it counts as unhealthy.
+            # The same time that a regular task gets before it counts as unhealthy.
             timeout = check.start_period + check.retries * check.interval
             await self._until_success("the health check", partial(self._health_failure, check), timeout)
         elif commands:
@@ -163,7 +163,7 @@ class Trial:
         return f"failed: {done.output}" if done.code else ""
 
     async def _until_success(self, what: str, attempt: Callable[[], Awaitable[str]], retry_for: float) -> None:
-        """Repeat `attempt`, which returns how it failed, for `retry_for` seconds."""
+        """Retry `attempt` for up to `retry_for` seconds. It returns a failure text, or "" on success."""
         deadline = self._time() + retry_for
         while True:
             is_last = self._time() >= deadline

@@ -1,8 +1,8 @@
-"""The default AppArmor profile of containers: as strict as Docker's `docker-default`.
+"""The default AppArmor profile of containers, which is as strict as Docker's `docker-default`.
 
-What it denies follows Docker's documentation (docs.docker.com/engine/security/apparmor) and profile; the syntax is that
-of apparmor.d(5). Capabilities and system calls are limited elsewhere, for each container. The worker loads the profile
-into the kernel at each start. Denials that are silent in Docker's profile appear in the kernel's log here.
+Its denials follow Docker's documentation (docs.docker.com/engine/security/apparmor) and profile, and the syntax is
+described in apparmor.d(5). Capabilities and system calls are limited elsewhere, for each container. The worker loads
+the profile into the kernel at each start. Unlike with Docker's profile, all denials appear in the kernel's log.
 """
 
 import shutil
@@ -74,9 +74,9 @@ def load() -> None:
 
 
 def chosen(wanted: str, *, enabled: bool, default: bool) -> str:
-    """The name of the profile for a container; empty: none. Raises ValueError when it is not available.
+    """Return the name of a container's profile, or "" for none. Raises ValueError if it is not available.
 
-    `enabled`: the kernel has AppArmor; `default`: our profile is loaded.
+    `enabled`: the kernel has AppArmor. `default`: flota's profile is loaded.
     """
     if wanted == UNCONFINED:
         return ""

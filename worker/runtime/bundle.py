@@ -61,7 +61,7 @@ def _kernel_mounts(spec: ContainerSpec) -> list[HostMount]:
 
 
 def _thermal(machine: Machine) -> list[str]:
-    """Files with processor temperatures: a side channel to other processes' computations (GHSA-6fw5-f8r9-fgfm)."""
+    """Return the CPU temperature files to mask, because they are a side channel (GHSA-6fw5-f8r9-fgfm)."""
     processors = sorted(limits.numbers(machine.ability.cpus))
     return [f"/sys/devices/system/cpu/cpu{number}/thermal_throttle" for number in processors]
 
@@ -77,9 +77,9 @@ def arguments(container: Container) -> list[str]:
 
 
 def environment(container: Container) -> list[str]:
-    """KEY=VALUE: the spec overrides the image, which overrides the defaults. A name alone in the spec unsets it.
+    """Return the environment as KEY=VALUE. The spec overrides the image, which overrides the defaults.
 
-    DOCKER_RESOURCE_KIND has the generic resources that the scheduler assigned to the task: a count, or names.
+    A bare name in the spec unsets that variable. DOCKER_RESOURCE_KIND lists the task's generic resources.
     """
     spec = container.task.spec.container
     wanted = [_PATH, f"HOSTNAME={container.hostname}", *(["TERM=xterm"] if spec.tty else []), *container.image.env]
@@ -111,7 +111,7 @@ def directory(container: Container) -> str:
 
 
 def process(container: Container, account: Account, command: list[str], machine: Machine) -> dict[str, Any]:
-    """The `process` part, also for commands run in the container later. Raises BadContainer."""
+    """Return the `process` section of config.json, which later execs also use. Raises BadContainer."""
     spec = container.task.spec.container
     env = environment(container)
     if not any(entry.startswith("HOME=") for entry in env):
@@ -167,7 +167,7 @@ def configuration(
     found: Sequence[devices.Found] = (),
     users: Path | None = None,
 ) -> dict[str, Any]:
-    """The complete config.json; `found` are the devices it uses, `users` is its user namespace. Raises BadContainer."""
+    """Return the complete config.json for these devices (`found`) and user namespace (`users`). Raises BadContainer."""
     spec = container.task.spec.container
     command = arguments(container)
     everything = _kernel_mounts(spec)
@@ -181,7 +181,7 @@ def configuration(
         resources = limits.resources(container.task.spec.resources, machine.ability)
     except ValueError as error:
         raise BadContainer(str(error)) from None
-    # For a privileged container also devices that are plugged in later.
+    # A privileged container may also use devices that are plugged in later.
     resources["devices"] += [_ALL_DEVICES] if spec.privileged else [one.rule for one in found]
     # The user's sysctls; those of the network itself are set in the sandbox's namespace.
     linux: dict[str, Any] = {

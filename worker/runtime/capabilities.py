@@ -1,4 +1,4 @@
-"""The capabilities of a container's processes: Docker's default set, plus and minus what the spec says. Pure."""
+"""The capabilities of a container's processes: Docker's default set with the spec's additions and drops. Pure."""
 
 from collections.abc import Iterable
 
@@ -77,9 +77,10 @@ def from_mask(mask: int) -> frozenset[str]:
 
 
 def effective(add: Iterable[str], drop: Iterable[str], available: frozenset[str]) -> list[str]:
-    """The resulting set, sorted and limited to `available`. ALL means every one; drop ALL leaves only those added.
+    """Return the resulting set, sorted and limited to `available`. Raises ValueError.
 
-    A capability that is both added and dropped by name is kept, as in Docker. Raises ValueError.
+    Adding ALL grants every capability, and dropping ALL leaves only the added ones. As in Docker, a capability that is
+    both added and dropped by name is kept.
     """
     added, dropped = set(map(_name, add)), set(map(_name, drop))
     missing = added - available - {_ALL}

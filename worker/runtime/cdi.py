@@ -119,7 +119,7 @@ def described(file: Json) -> Iterator[tuple[str, Described]]:
 
 
 def offered(catalogue: Catalogue) -> list[GenericResource]:
-    """The resources for the scheduler: each device once, even if it is described under several names."""
+    """Return the generic resources for the scheduler. A device with several names is listed only once."""
     found: dict[tuple[str, object], str] = {}
     for name, device in sorted(catalogue.items()):
         if not name.endswith("=all"):
@@ -129,10 +129,10 @@ def offered(catalogue: Catalogue) -> list[GenericResource]:
 
 
 def chosen(catalogue: Catalogue, given: Iterable[GenericResource], *, of_service: bool) -> list[str]:
-    """Qualified names of the devices for a container.
+    """Return the qualified names of a container's devices. Raises BadContainer.
 
-    For a task the scheduler has chosen them; resources that the operator defined by hand need no CDI description. For a
-    container without a service they are chosen here. Raises BadContainer.
+    For a task the scheduler has already chosen them, and resources that the operator defined by hand need no CDI
+    description. For a standalone container they are chosen here.
     """
     names: list[str] = []
     for one in given:

@@ -1,16 +1,16 @@
-"""Sets the cgroup option `favordynmods`, so that moving a process between control groups does not block other ones.
+"""Sets the cgroup option `favordynmods`, so that moving a process between cgroups does not block other processes.
 
-A write to `cgroup.procs` takes a machine-wide lock: it waits until no process is in the middle of a fork, an exec or an
-exit, and none may begin one meanwhile. The kernel hands the lock to waiting processes before they get a processor. So
-when a container with a small share of the processors forks at its limit, dozens of its processes hold the lock; the
-next move waits for each of them, and every fork and new thread of the machine waits for the move. Measured on two busy
-cores with 100 such processes: 10 s for one move, 2 s for a fork (docs/internals/containers.md).
+A write to `cgroup.procs` takes a machine-wide lock. It waits until no process is in a fork, an exec or an exit, and
+blocks new ones meanwhile. The kernel grants the lock to waiting processes before they get CPU time. So when a container
+with a small CPU share forks at its limit, dozens of its processes hold the lock. The next move waits for each of them,
+and every fork and new thread on the machine waits for that move. Measured on two busy cores with 100 such processes: 10
+s for one move, 2 s for a fork (docs/internals/containers.md).
 
-Since Linux 6.18 the option makes that lock per process, also on all hierarchies of v1, until the next boot. Before 6.18
-it only makes moves quicker and forks slower, so it is left alone.
+Since Linux 6.18 the option makes that lock per process until the next boot, also in all v1 hierarchies. Before 6.18 it
+only makes moves faster and forks slower, so flota does not set it.
 
-The option belongs to the single cgroup v2 tree, wherever that is mounted, if at all. It can only be set from the
-initial cgroup namespace.
+The option belongs to the single cgroup v2 tree, even if that is not mounted. It can be set only from the initial cgroup
+namespace.
 """
 
 import ctypes
@@ -23,7 +23,7 @@ import structlog
 
 _SINCE = (6, 18)
 _OPTION = "favordynmods"
-# Generic mount options, to be told apart from those of the cgroup tree, which a mount sets all at once.
+# Generic mount options, which must be separated from the cgroup tree's own options before those are set again.
 _NOT_ITS_OWN = {"rw", "ro", "sync", "dirsync", "lazytime", "seclabel"}
 # Inode number of the initial cgroup namespace (include/uapi/linux/nsfs.h and proc_ns.h).
 _FIRST_CGROUP_NAMESPACE = 0xEFFFFFFB
@@ -37,7 +37,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def free(proc: Path = Path("/proc")) -> bool:
-    """Set the option if the kernel supports it. Returns whether it is set: then no move needs `Cgroups.warm_up`."""
+    """Set the option if the kernel supports it, and return whether it is set. If so, `Cgroups.warm_up` is unneeded."""
     try:
         options = options_of_tree(proc)
         if _OPTION not in options and can(proc):

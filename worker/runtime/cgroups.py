@@ -23,12 +23,12 @@ from pathlib import Path
 from flota.worker.runtime.machine import CGROUPS, Machine
 
 _MONITORS = "monitors"
-# The v1 hierarchies in which monitors leave the daemon's groups: systemd kills a service's processes by the first; the
-# limits of the daemon's service must not apply to monitors, which outlive it; and monitors of containers that flood
-# their logs would use up the daemon's processor time.
+# The v1 hierarchies in which monitors leave the daemon's groups. systemd: it kills a service's processes through this
+# hierarchy. memory, pids: the daemon's limits must not apply to monitors, which outlive it. cpu: monitors of containers
+# that flood their logs would use up the daemon's CPU time.
 _MONITOR_HIERARCHIES = ("systemd", "memory", "pids", "cpu")
-# The weight of all containers together on a busy machine; other top-level groups, also the daemon's, have 100 (v2) or
-# 1024 (v1). So a node whose containers use all processors still answers its managers.
+# The combined weight of all containers. Other top-level groups, including the daemon's, have 100 (v2) or 1024 (v1), so
+# a node whose containers saturate the CPUs still responds to its managers.
 _WEIGHING_HIERARCHIES = ("cpu", "blkio")
 _WEIGHTS = {"cpu.weight": "50", "io.weight": "default 50", "cpu.shares": "512", "blkio.bfq.weight": "50"}
 
@@ -51,7 +51,7 @@ class Cgroups:
         self._own = own_group(self._hierarchies[0], self._unified)
 
     def prepare(self) -> None:
-        """Make the parent group, with its weight if it is new, and the monitors' group."""
+        """Create the parent group and the monitors' group. A new parent group also gets its weight."""
         for hierarchy in self._hierarchies:
             group = hierarchy / self._parent
             weighs = self._unified or _controls(hierarchy, _WEIGHING_HIERARCHIES)
@@ -71,7 +71,7 @@ class Cgroups:
         self._move_earlier_monitors()
 
     def _move_earlier_monitors(self) -> None:
-        """Releases before 0.3.0 kept monitors below the parent group."""
+        """Move monitors out of the parent group, where releases before 0.3.0 kept them."""
         earlier = self._memory / _MONITORS
         for pid in _text(earlier / "cgroup.procs").split():
             with suppress(ProcessLookupError):
@@ -90,7 +90,7 @@ class Cgroups:
                 _write(group / "cgroup.procs", str(pid))
 
     def warm_up(self) -> None:
-        """Move this process to its own group: that warms up the lock, so moves in the next 10 ms or so do not wait."""
+        """Warm up the cgroup lock with a no-op move, so that moves in the next 10 ms or so do not wait."""
         with suppress(OSError):
             _write(self._own / "cgroup.procs", str(os.getpid()))
 
@@ -104,7 +104,7 @@ class Cgroups:
         return found
 
     def is_frozen(self, container_id: str) -> bool:
-        """Whether its processes are frozen, or about to be."""
+        """Whether the container's processes are frozen or being frozen."""
         if self._unified:
             return _text(self._memory / container_id / "cgroup.freeze") == "1"
         return _text(CGROUPS / "freezer" / self._parent / container_id / "freezer.state") in ("FROZEN", "FREEZING")
@@ -114,12 +114,12 @@ class Cgroups:
         return f"{self._memory if self._unified else CGROUPS / 'freezer' / self._parent}/{container_id}"
 
     def is_all_frozen(self, container_id: str) -> bool:
-        """Whether all of its processes are frozen by now (v2; on v1 freezing is synchronous)."""
+        """Whether all of the container's processes are frozen. Only v2 is checked, because v1 freezes synchronously."""
         events = self._memory / container_id / "cgroup.events"
         return not self._unified or not events.exists() or "frozen 1" in _text(events).splitlines()
 
     def allow_processes(self, container_id: str) -> None:
-        """Lift the container's limit of processes. Raises OSError."""
+        """Remove the container's PID limit. Raises OSError."""
         group = self._memory if self._unified else CGROUPS / "pids" / self._parent
         _write(group / container_id / "pids.max", "max")
 
@@ -169,7 +169,7 @@ def _controls(hierarchy: Path, controllers: Iterable[str]) -> bool:
 def _enable_controllers(group: Path) -> None:
     """Delegate all controllers of a group to its child groups, as far as the kernel allows (v2)."""
     for controller in _text(group / "cgroup.controllers").split():
-        # One write for each, because the kernel accepts a list only as a whole.
+        # Write each controller separately, because the kernel rejects a whole list if one entry fails.
         with suppress(OSError):
             _write(group / "cgroup.subtree_control", f"+{controller}")
 
@@ -210,8 +210,8 @@ def _remove(group: str) -> bool:
         return True
     except OSError:
         pass
-    # The container may have made nested groups. And where no hierarchy is mounted (after cgroup2 was unmounted), crun
-    # leaves plain directories with a plain file in them. A real group's file cannot be unlinked.
+    # The container may have created nested groups. Also, if no hierarchy is mounted (after cgroup2 was unmounted), crun
+    # leaves regular directories with a regular file in them. The unlink fails harmlessly in a real cgroup.
     for directory, _, _ in os.walk(group, topdown=False):
         with suppress(OSError):
             os.unlink(Path(directory, "cgroup.procs"))

@@ -26,7 +26,7 @@ from flota.worker.runtime.processes import Completed
 
 @dataclass
 class Commands:
-    """Commands run with the user and environment of the container's main process."""
+    """Runs commands with the user and environment of the container's main process."""
 
     _containers: KnownContainers
     _directories: Directories
@@ -38,7 +38,7 @@ class Commands:
     async def execute(self, container_id: str, argv: Sequence[str], *, limit: float) -> Completed:
         """Run a command to completion. If the container is paused, wait until it is resumed.
 
-        Raises TimeoutError (the command is killed), ContainerError when the container does not run.
+        Raises TimeoutError (the command is killed), or ContainerError if the container is not running.
         """
         await self._freezer.thawed(container_id)
         known, paths = self._containers.require(container_id), self._directories.paths(container_id)
@@ -53,7 +53,7 @@ class Commands:
         raise ContainerError(f"container {container_id} does not run")
 
     async def run_hook(self, container_id: str, wanted: Execution, *, limit: float) -> Completed:
-        """As `execute`, with the options of an exec. Also raises BadContainer."""
+        """Like `execute`, but with the options of an exec. Also raises BadContainer."""
         await self._freezer.thawed(container_id)
         known, paths = self._containers.require(container_id), self._directories.paths(container_id)
         with suppress(FileNotFoundError):
@@ -87,14 +87,14 @@ class Commands:
                 command = await stack.enter_async_context(run)
             except (CannotRun, FileNotFoundError) as error:
                 if known.has_ended or not paths.config.exists():
-                    # The container ended meanwhile, which the runtime reports in various ways.
+                    # The container exited meanwhile, which the runtime reports in various ways.
                     raise ContainerError(f"container {container_id} does not run (any longer)") from None
                 raise CannotRun(str(error)) from None
             yield command
 
 
 def _own_process(config: Path, pid: int) -> dict[str, Any]:
-    """The `process` part of a container's config.json, with the OOM score that it has now. Raises FileNotFoundError."""
+    """Return the `process` section of config.json, with the container's current OOM score. Raises FileNotFoundError."""
     process: dict[str, Any] = json.loads(config.read_text())["process"]
     with suppress(OSError):
         process["oomScoreAdj"] = int(Path(f"/proc/{pid}/oom_score_adj").read_text())

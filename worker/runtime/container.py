@@ -16,20 +16,20 @@ from flota.worker.logs.shipping.log_config import Order
 
 
 class ContainerError(Exception):
-    """A container could not be made, started or reached. The message is for users."""
+    """A container could not be created, started or reached. The message is for users."""
 
 
 class BadContainer(ContainerError):
-    """The container cannot be made as the spec or the image define it: a retry will not help."""
+    """The spec or the image is invalid for this container, so a retry will not help."""
 
 
 class WrongStorage(BadContainer):
-    """A volume's device or directory is not the storage that it had before. A task waits until that is back."""
+    """A volume's device or directory is not the same storage as before. The task waits until the original is back."""
 
 
 @dataclass(frozen=True)
 class PlacedFile:
-    """A secret or config: a file in memory only, seen in the container at `path`, read-only."""
+    """A secret or config: an in-memory file that is mounted read-only at `path` in the container."""
 
     path: str
     data: bytes
@@ -48,7 +48,7 @@ class Log:
     journal: bool = False
     # Whether a file is written.
     kept: bool = True
-    # Most files, and whether full ones are compressed.
+    # The maximum number of files, and whether rotated files are compressed.
     files: int = 1
     compress: bool = False
 
@@ -57,7 +57,7 @@ class Log:
 class Container:
     """Everything that is needed to create a container."""
 
-    # Expanded, also with the values of secrets in its variables: write it only below RUN.
+    # The task with templates expanded. Its environment may contain secret values, so write it only below RUN.
     task: Task = field(repr=False)
     image: ImageConfig
     # Names of directories in the layer store, lowest first.
@@ -66,18 +66,18 @@ class Container:
     hostname: str
     files: tuple[PlacedFile, ...] = ()
     log: Log = Log()
-    # The collector that its log is also sent to.
+    # The log shipping configuration, if the log is also sent to a collector.
     order: Order | None = None
-    # The container is started again: files from its last run exist, and are kept once more (remove's keep_files).
+    # Whether this is a restart that reuses the files of the previous run (see `keep_files` of `Runtime.remove`).
     again: bool = False
     # Images mounted in the container: name → layers.
     mounted: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    # Its input stays open when an attached client leaves.
+    # Whether stdin stays open when an attached client disconnects.
     keeps_input: bool = False
     options: HostOptions | None = None
     # Directories that anonymous volumes use instead of new ones, by the index of their mount.
     volume_data: Mapping[int, Path] = field(default_factory=dict)
-    # The id of the container whose anonymous volumes it uses; empty = its own.
+    # The ID of the container whose anonymous volumes this one uses; empty for its own.
     volumes_from: str = ""
 
     @property
@@ -88,20 +88,20 @@ class Container:
 
 @dataclass(frozen=True)
 class Exit:
-    """How a container ended. `code` is 128 + signal if one killed it; None = unknown."""
+    """How a container exited. `code` is 128 + the signal number if it was killed, and None if unknown."""
 
     code: int | None
     oom_killed: bool = False
-    # With `oom_killed`: the node's memory ran out, not the container's own limit; and who uses most, for users.
+    # Details of an OOM kill: whether the node's memory ran out (not the container's limit), and the largest consumer.
     node_was_full: bool = False
     largest_user: str = field(default="", compare=False)
-    # It ended because the machine went down.
+    # Whether the container ended because the machine went down.
     by_reboot: bool = False
-    # When it ended (Unix seconds); 0 = unknown. A worker that was stalled or stopped learns of it later.
+    # The exit time (Unix seconds; 0 = unknown). A stalled or stopped worker may notice the exit much later.
     at: float = field(default=0.0, compare=False)
 
     def describe(self) -> str:
-        """For users; empty for a clean end."""
+        """Describe the exit for users; empty for exit code 0."""
         if self.code is None and self.by_reboot:
             return "the machine went down, and the container with it"
         if self.code is None:
@@ -122,7 +122,7 @@ class Exit:
 
 @dataclass(frozen=True)
 class Running:
-    """A container that has been started. `pid` is its first process, in this machine's numbering."""
+    """A container that has been started. `pid` is the host PID of its main process."""
 
     pid: int
     container_id: str
@@ -138,7 +138,7 @@ class Phase(Enum):
 
 @dataclass(frozen=True)
 class ContainerState:
-    """A container that was found after a restart. `pid` is 0 and `exit` set exactly when it has ended."""
+    """A container that was found after a worker restart. If it has exited, `pid` is 0 and `exit` is set."""
 
     phase: Phase
     pid: int = 0
@@ -146,7 +146,7 @@ class ContainerState:
 
 
 def signal_number(name: str, default: int = signal.SIGTERM) -> int:
-    """ "TERM", "SIGTERM" or "15"; empty = default. Raises ValueError."""
+    """Parse "TERM", "SIGTERM" or "15". An empty name gives `default`. Raises ValueError."""
     if not name:
         return default
     if name.isdigit():

@@ -44,7 +44,7 @@ from flota.worker.runtime.users import Account
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.store import Volumes
 
-# Containers created at once: enough for each step to be done in batches (base/threads.py).
+# The maximum number of concurrent creations. It is large enough for each step to be batched (base/threads.py).
 AT_ONCE = 16
 _CREATE_LIMIT = 60.0
 
@@ -68,7 +68,7 @@ class Maker:
     _limiter: FairLimiter = field(init=False, default_factory=lambda: FairLimiter(AT_ONCE))
 
     async def make(self, container: Container, paths: ContainerPaths) -> Record:
-        """Create a container in `paths`. Raises BadContainer, ContainerError, OSError, and does not clean up then."""
+        """Create a container in `paths`. Raises BadContainer, ContainerError or OSError without cleaning up."""
         users = self._users_of(container)
         assemble = partial(rootfs.assemble, container, paths, self.mounter, self._lookups, users)
         write_bundle = partial(self._write_bundle, container, paths)

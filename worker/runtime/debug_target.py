@@ -1,4 +1,4 @@
-"""Puts a debug task's container beside its target: in the same network and process namespaces, as the same user."""
+"""Configures a debug task's container to share its target's network namespace, PID namespace and user."""
 
 import copy
 import json
@@ -13,8 +13,8 @@ from flota.worker.runtime.rootfs import ContainerPaths
 
 
 def beside(container: Container, pid: int, target: ContainerPaths) -> Container:
-    """`container` as it is to be created; `pid` is the target's first process. Blocks. Raises OSError."""
-    # By number, because the debug image does not know the names of the target's image.
+    """Return `container` adjusted to join the target, whose main process is `pid`. Blocks. Raises OSError."""
+    # Use numeric IDs, because the debug image lacks the user names of the target's image.
     user = json.loads(target.config.read_text())["process"]["user"]
     task = copy.deepcopy(container.task)
     task.spec.container.user = f"{user['uid']}:{user['gid']}"

@@ -12,16 +12,16 @@ from flota.worker.runtime.container import BadContainer
 
 _ALL = "rwm"
 _KINDS = {stat.S_IFCHR: "c", stat.S_IFBLK: "b"}
-# Entries of /dev that every container has its own of.
+# Entries of /dev of which every container gets its own instance.
 _OWN = {"pts", "ptmx", "shm", "mqueue", "fd", "console"}
-# Most devices of one directory: a mistake such as /proc would give very many.
+# The maximum number of devices in one directory. A mistake such as /proc would match very many.
 _MAX_DEVICES = 1000
 
 
 class Found(NamedTuple):
-    """A device in config.json: its node (linux.devices), and the permission to use it (resources.devices).
+    """A device in config.json: its device node (linux.devices) and its access rule (resources.devices).
 
-    `source` is the node's own file.
+    `source` is the device's path on the host.
     """
 
     node: dict[str, Any]
@@ -35,7 +35,7 @@ def find(devices: Iterable[Device]) -> list[Found]:
 
 
 def everything() -> list[Found]:
-    """All devices in the node's /dev, for a privileged container, except those that each container has its own of."""
+    """Return all devices in the host's /dev for a privileged container, except the per-container ones (`_OWN`)."""
     result = []
     for directory, inner, names in os.walk("/dev"):
         inner[:] = [name for name in inner if name not in _OWN]

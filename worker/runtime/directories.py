@@ -1,4 +1,4 @@
-"""The directories of a node's containers: where they are, which containers they show, and how they are deleted."""
+"""Locates, scans and deletes the directories of a node's containers."""
 
 import os
 from collections.abc import Set
@@ -38,7 +38,7 @@ class Directories:
             found[name] = Record.lost() if self.paths(name).log.exists() else None
         for name in found.keys() - again:
             if found[name] is None and self.anonymous_volumes(name).exists():
-                # Only the task's controller knows whether these can be deleted.
+                # Only the task's controller knows whether the anonymous volumes can be deleted.
                 found[name] = Record.lost()
         return found
 

@@ -1,7 +1,7 @@
 """Checks before the start whether a container's program can be executed, to give a clear reason if not.
 
-The kernel has the same error for a script without its interpreter, a program without its loader, and one of another
-architecture, and reports it inside the container. Only the image is checked: a program on a mount is not.
+The kernel returns the same error for a missing interpreter, a missing loader and a wrong architecture, and reports it
+only inside the container. Only programs in the image are checked, not those on mounts.
 """
 
 import os
@@ -25,9 +25,9 @@ _ALSO = {"x86_64": {"i386"}, "aarch64": {"arm"}}
 
 
 def check(root: Path, program: str, directory: str, search: Sequence[str], covered: Callable[[str], bool]) -> None:
-    """Look up `program` as a process in `directory` with PATH `search` would, and check it. Raises BadContainer.
+    """Resolve `program` with the working directory `directory` and PATH `search`, and check it. Raises BadContainer.
 
-    `covered` tells whether a path of the container is on a mount, and thus not in the image.
+    `covered` returns whether a container path is on a mount, and thus not in the image.
     """
     places = [posixpath.join(directory, program)] if "/" in program else [f"{one}/{program}" for one in search]
     if any(map(covered, places)):

@@ -1,7 +1,7 @@
-"""Fetches images from other nodes: the leader says which nodes have one, and this node asks them directly.
+"""Fetches images from other nodes. The leader lists the nodes that have an image, and this node calls them directly.
 
-Everything is verified: a configuration against its id, a layer against the configuration; on a mismatch another node is
-asked. A partly received layer is kept, and continued from another node.
+Everything is verified: a configuration against its ID, and a layer against the configuration. On a mismatch another
+node is tried. A partially received layer is kept, and resumed from another node.
 """
 
 import asyncio
@@ -41,9 +41,9 @@ Holder = GetImageHoldersResponse.Holder
 Find = Callable[[GetImageHoldersRequest], Awaitable[GetImageHoldersResponse]]
 Claim = Callable[[ClaimLayerRequest], Awaitable[ClaimLayerResponse]]
 
-# Seconds without a byte after which this node gives up: when the others fail, and when they are busy.
+# Seconds without progress before this node gives up: if the other nodes fail, and if they are busy.
 _TIMEOUT, _LONG_TIMEOUT = 15.0, 300.0
-# Seconds for one answer, and between retries.
+# In seconds: the timeout for one response, and the pause between retries.
 _ANSWER_LIMIT = 20.0
 _PAUSE = 0.5
 # Largest layer, in bytes.
@@ -64,8 +64,9 @@ class OtherNodes:
         self._claim = claim
 
     async def find(self, reference: str, *, or_pulled: bool = False) -> GetImageHoldersResponse | None:
-        """The nodes that have an image, by id, digest or name:tag; None when no manager answers, or only one of an
-        older release. With `or_pulled` a tag also means what nodes have pulled by it.
+        """Return the nodes that have an image, by ID, digest or name:tag; None if no manager responds or supports this.
+
+        With `or_pulled`, a tag also matches images that nodes have pulled with that tag.
         """
         try:
             return await self._find(GetImageHoldersRequest(reference=reference, or_pulled=or_pulled))
@@ -73,7 +74,7 @@ class OtherNodes:
             return None
 
     async def claim(self, request: ClaimLayerRequest) -> Sequence[Holder]:
-        """The nodes to ask for a layer; none when no manager answers, or only one of an older release."""
+        """Return the nodes to fetch a layer from; empty if no manager responds, or only one of an older release."""
         try:
             return (await self._claim(request)).sources
         except FlotaError:
@@ -85,13 +86,13 @@ class OtherNodes:
 
     @asynccontextmanager
     async def source(self, reference: str, image_id: str, *, or_pulled: bool = False) -> "AsyncIterator[Source]":
-        """Access to an image that `find` has found, for as long as the block lasts."""
+        """Provide access to an image that `find` has found, for the duration of the block."""
         async with aclosing(self.peers()) as peers:
             yield Source(reference, image_id, peers, partial(self.find, or_pulled=or_pulled), or_pulled)
 
 
 class Peers:
-    """One connection to each node that is asked."""
+    """A pool with one connection to each peer node."""
 
     def __init__(self, identity: Identity, way_to: WayTo) -> None:
         self._way_to = way_to
@@ -99,7 +100,7 @@ class Peers:
         self._channels: dict[str, grpc.aio.Channel] = {}
 
     def stub(self, holder: Holder) -> "NodeImagesAsyncStub":
-        """The node's service."""
+        """Return a stub for the node's image service."""
         advertised, _, port = holder.address.rpartition(":")
         host = self._way_to(holder.node_id, advertised.strip("[]"))
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -114,7 +115,7 @@ class Peers:
 
 
 class Source:
-    """The nodes that have one image. With `or_pulled`, a tag may be a registry's."""
+    """The nodes that have one image. With `or_pulled`, a tag may also refer to an image pulled from a registry."""
 
     def __init__(
         self,
@@ -132,8 +133,9 @@ class Source:
         self._holders: list[Holder] = []
 
     async def describe(self) -> GetHeldImageResponse:
-        """The original configuration and the sizes of the layers; for a registry's digest also the manifests that lead
-        from it to this image. Raises NodesUnavailable.
+        """Fetch the image's original configuration and layer sizes. Raises NodesUnavailable.
+
+        For a registry digest, the response also has the manifests that link that digest to this image.
         """
         attempts = _Attempts(self._id)
         while True:
@@ -145,10 +147,10 @@ class Source:
                 await attempts.failed(holder, error)
                 continue
             by_registry = self._reference.startswith("sha256:") and self._reference != self._id
-            # With its manifests, the copy of a pulled image is known as the registry's, and does not hide a newer one.
+            # The manifests mark the copy of a pulled image as the registry's, so that it does not shadow a newer image.
             by_tag = self._or_pulled and not self._reference.startswith("sha256:") and len(answer.manifests) > 0
             digest = self._reference if by_registry else digest_of(answer.manifests[0]) if by_tag else ""
-            # The digest may be that of the manifest, where the other node has pulled it through an index.
+            # The digest may be the manifest's own, although the other node pulled the image through an index.
             digests = [digest_of(one) for one in answer.manifests]
             del answer.manifests[: digests.index(digest) if digest in digests else None]
             if digest_of(answer.configuration) == self._id and (
@@ -180,7 +182,7 @@ class Source:
                 await attempts.failed(holder, error)
 
     async def _read(self, holder: Holder, digest: str, size: int, part: Part, note: "Note") -> None:
-        """Read the missing rest of a layer, and not a byte more."""
+        """Read the missing part of a layer, and never more than `size` bytes in total."""
         size = min(size, _LARGEST_LAYER)
         if part.size > size:
             await part.empty()
@@ -198,14 +200,14 @@ class Source:
             call.cancel()
 
     async def _holder(self, attempts: "_Attempts") -> Holder:
-        """A random node that has not failed yet in this round. Raises NodesUnavailable."""
+        """Pick a random node that has not failed in this pass. Raises NodesUnavailable."""
         while True:
             left = [one for one in self._holders if one.node_id not in attempts.passed]
             if left:
                 # Random, so that layers are fetched from several nodes.
                 return random.choice(left)
             if attempts.passed:
-                # All have failed, perhaps at once.
+                # All nodes have failed, perhaps immediately, so pause to avoid a busy loop.
                 await asyncio.sleep(_PAUSE * random.uniform(0.1, 0.2))
             attempts.passed.clear()
             # Other nodes may have the image by now.
@@ -216,7 +218,7 @@ class Source:
 
 
 def _leads(manifests: Sequence[bytes], digest: str, image_id: str) -> bool:
-    """Whether a registry's digest leads to the image: it is that of its manifest, or of an index that names it."""
+    """Whether a registry digest belongs to the image's manifest, or to an index that lists the manifest."""
     with suppress(BadImage):
         manifest = proven_manifest(manifests, digest)
         return manifest is not None and manifest.config == image_id
@@ -229,11 +231,11 @@ class _Attempts:
     def __init__(self, image_id: str) -> None:
         self._id = image_id
         self._began = asyncio.get_running_loop().time()
-        # Nodes that have failed in this round.
+        # Nodes that have failed in this pass.
         self.passed: set[str] = set()
 
     async def failed(self, holder: Holder | None, error: BaseException) -> None:
-        """Note a failure and wait before the next try. Raises NodesUnavailable when the time is up."""
+        """Record a failure and wait before the next attempt. Raises NodesUnavailable after the timeout."""
         said = error_from(error) if isinstance(error, grpc.aio.AioRpcError) else error
         busy = isinstance(said, ResourceExhausted)
         if asyncio.get_running_loop().time() - self._began > (_LONG_TIMEOUT if busy else _TIMEOUT):

@@ -1,7 +1,8 @@
-"""The layers that are arriving on this node, and the rule for which of its layers another node may have.
+"""The layers that this node is downloading, and the rule for which layers another node may fetch.
 
-The leader confirms that the other node needs an image of some name. It gets the layers that this node has by the same
-name; and those of other images of the same registry, if its manifest, proven by the digest in the name, has them too.
+The leader confirms that the other node needs an image of a certain name. That node may fetch the layers that this node
+has under the same name. It may also fetch layers of other images from the same registry, if its manifest lists them and
+matches the digest in the name.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ from flota.worker.images.incoming_layer import ArrivingLayer
 
 @dataclass(frozen=True)
 class Wanted:
-    """The layer `digest` of the image `name`, which has a digest or else a tag. `proven`: its manifest has it."""
+    """A request for the layer `digest` of the image `name`. `proven`: a verified manifest lists the layer."""
 
     name: ImageReference
     digest: str
@@ -27,19 +28,19 @@ class Wanted:
 
     @classmethod
     def of(cls, name: ImageReference, digest: str, manifests: Sequence[bytes]) -> "Wanted":
-        """`manifests` are the other node's proof."""
+        """`manifests` are the other node's proof that the image contains the layer."""
         with suppress(BadImage):
             if (manifest := proven_manifest(manifests, name.digest)) is not None:
                 return cls(name, digest, digest in manifest.layers)
         return cls(name, digest, False)
 
     def may_come_from(self, own: ImageReference) -> bool:
-        """Whether the layer may be given, if this node has it as part of the image of that name."""
+        """Whether the layer may be served from this node's image named `own`."""
         return own == self.name or (self.proven and own.host == self.name.host)
 
 
 def proven_manifest(manifests: Sequence[bytes], digest: str) -> Manifest | None:
-    """The last of `manifests`, if the first has a registry's digest, and each is an index that names the next."""
+    """Return the last of `manifests`, if the first has `digest` and each index lists the next. Otherwise None."""
     if not 0 < len(manifests) <= DEEPEST + 1 or digest_of(manifests[0]) != digest:
         return None
     with suppress(BadImage):
@@ -58,7 +59,7 @@ class Offers:
 
     @contextmanager
     def offering(self, name: ImageReference, layers: Sequence[ArrivingLayer], *, is_private: bool) -> Iterator[None]:
-        """Offer the layers of an image for as long as the block lasts; those of a private one only by its name."""
+        """Offer an image's layers for the duration of the block. A private image's are offered only under its name."""
         offers = [(name, layer, is_private) for layer in layers]
         self._arriving += offers
         try:
@@ -69,12 +70,12 @@ class Offers:
 
     @asynccontextmanager
     async def fetching(self, digest: str) -> AsyncIterator[None]:
-        """One pull at a time fetches a layer that several need."""
+        """Lock a layer, so that only one of the pulls that need it fetches it at a time."""
         async with self._fetching.setdefault(digest, asyncio.Lock()):
             yield
 
     def find(self, wanted: Wanted) -> ArrivingLayer | None:
-        """The layer, if it is arriving and may be given; of several pulls, from the one that fetches it."""
+        """Return the layer if it is being downloaded and may be served. Prefers the pull that is fetching it."""
         found = [
             layer
             for name, layer, is_private in self._arriving

@@ -1,8 +1,8 @@
-"""Fetches a layer from the nodes that the leader names, which pass it on while it arrives there; else from its origin.
+"""Fetches a layer from the nodes that the leader selects, which relay it during their own download.
 
-A node that fails, or sends something else, is passed over, and the next one continues where it stopped. A slow one may
-only be waiting for a slow origin, which all nodes together would make slower still: so the origin is tried for a
-moment, and the node is left only if that was clearly faster.
+If a node fails or sends wrong data, the next node resumes the transfer. The fallback is the layer's origin. A slow node
+may only be waiting for a slow origin, which would get even slower if all nodes used it. The origin is therefore tried
+briefly, and the node is abandoned only if the origin was clearly faster.
 """
 
 import asyncio
@@ -25,17 +25,17 @@ if TYPE_CHECKING:
     from flota.worker.images.registry.fetching import Note
 
 _log = structlog.get_logger("images")
-# Nodes are slow if all layers of an image together come at fewer bytes a second; and bytes that count as nothing.
+# A transfer is slow below `_SLOW` bytes a second for the whole image. Fewer than `_NOTHING` bytes count as no progress.
 _SLOW, _NOTHING = 1 << 20, 64 << 10
-# Seconds over which a node's speed is measured. They double whenever the origin was no faster; a node that sends
-# nothing for the last is left.
+# In seconds: a node's speed is measured over a window, which doubles whenever the origin was no faster. A node that is
+# idle for `_MAX_IDLE_TIME` is abandoned.
 _FIRST_WINDOW, _MAX_IDLE_TIME = 8.0, 60.0
-# Seconds for which the origin is tried, and how many times as fast it has to be.
+# The length in seconds of a trial of the origin, and the factor by which the origin must be faster.
 _TRIAL, _FASTER = 2.0, 2.0
 
 
 class Origin(Protocol):
-    """Where an image is: a registry's repository, or the nodes that have all of it."""
+    """The source of an image: a registry's repository, or the nodes that have the complete image."""
 
     async def layer(self, partial_blobs: PartialBlobs, digest: str, size: int, note: "Note") -> None:
         """Fetch and verify a layer that the caller holds."""
@@ -43,7 +43,7 @@ class Origin(Protocol):
 
 
 class Relay:
-    """For one image: `reference` is its full name, `manifests` lead from the digest in that to its layers."""
+    """Fetches one image's layers from peers. `reference` is its full name, and `manifests` link that to the layers."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Relay:
         self._image_id = image_id
         self._manifests = manifests
         self._peers = nodes.peers()
-        # Nodes that were unreachable, slow or wrong with one layer are not asked for the next.
+        # Nodes that were unreachable, slow or sent corrupt data. They are skipped for the remaining layers.
         self._left: set[str] = set()
         self._received = 0
 
@@ -93,14 +93,14 @@ class Relay:
             if layer.is_verified:
                 return
             tried = _size(layer.packed) - before
-            # An origin that cannot resume has begun anew.
+            # `tried` is negative if an origin that cannot resume has restarted the download.
             is_faster = tried < 0 or (tried >= _NOTHING and tried / _TRIAL > _FASTER * gained / window)
             if is_faster or (gained < _NOTHING and (failed or window >= _MAX_IDLE_TIME)):
                 raise Unavailable(f"it sent {gained} bytes in {window:g} s")
             window *= 2
 
     async def _while_fast(self, source: Holder, layer: ArrivingLayer, note: "Note", window: float) -> int | None:
-        """Read from the node; None if the layer is verified, else the bytes of the window in which it was slow."""
+        """Read from the node while it is fast. Returns None when done, else the bytes received in the slow window."""
         received = 0
 
         def count(size: int) -> None:
@@ -122,7 +122,7 @@ class Relay:
             await cancel(reading)
 
     async def _try_origin(self, layer: ArrivingLayer, note: "Note") -> bool:
-        """Fetch from the origin for a moment; whether it did not fail."""
+        """Fetch from the origin for `_TRIAL` seconds. Returns False if the origin failed."""
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_TRIAL):

@@ -1,7 +1,7 @@
-"""Serves this node's images to other nodes: configurations, and layers as they arrive or as their plain tars.
+"""Serves this node's images to other nodes: configurations, arriving layers, and stored layers as uncompressed tars.
 
-Managers decide whether a node may have an image. Concurrent reads and bandwidth are limited, because this node has
-other work to do; a refused node asks another one, or retries.
+Managers decide whether a node may pull an image. Concurrency and bandwidth are limited, because this node has other
+work to do. A node that is refused tries another node, or retries.
 """
 
 import asyncio
@@ -47,10 +47,10 @@ from flota.worker.images.saving import Images, parts
 _log = structlog.get_logger("images")
 # Docker's swarm mode uses this port between nodes; the next ones are tried if it is taken.
 PORT, _PORTS = IMAGE_PORT, 8
-# Stored layers read at the same time, and bytes a second of all of them together.
+# Limits for serving stored layers: concurrent reads, and total bytes per second.
 _AT_ONCE = 8
 _RATE = 128 << 20
-# Arriving layers passed on at the same time; their own speed limits them.
+# Limit of concurrently relayed layers. They need no rate limit, because their download speed bounds them.
 _RELAYED_AT_ONCE = 32
 _PART = 1 << 20
 _GRACE = 0.5
@@ -114,14 +114,14 @@ class SharedImages:
         return record is not None and any(index.layers[one].diff_id == diff_id for one in record.layers)
 
     async def stored(self, wanted: Wanted) -> str:
-        """The diff id of a layer of this node's images that may be given; empty if there is none."""
+        """Return the diff ID of a stored layer that matches `wanted` and may be served; empty if there is none."""
         catalogue = self._index.catalogue
         index = catalogue.index
 
         def find() -> str:
             for image_id, record in index.images.items():
                 names = map(ImageReference.parse, (*record.tags, *record.digests))
-                # A copy has the name that a task asked for, so the registry in that name says nothing about its origin.
+                # A copy has the name that a task requested, so the registry in that name does not prove its origin.
                 matches = wanted.name.__eq__ if catalogue.is_private(image_id) else wanted.may_come_from
                 if wanted.name.digest != image_id and not any(map(matches, names)):
                     continue
@@ -135,18 +135,18 @@ class SharedImages:
                         return layer.diff_id
             return ""
 
-        # An index is never changed, only replaced.
+        # This is thread-safe because an index is immutable.
         return await asyncio.to_thread(find)
 
     async def layer(self, diff_id: str, offset: int) -> AsyncGenerator[bytes, None]:
-        """A layer's plain tar from `offset` on. Raises ImageNotFound, FailedPrecondition (it cannot be made again)."""
+        """Stream a layer's plain tar from `offset`. Raises ImageNotFound, FailedPrecondition (cannot recreate)."""
         layers = self._index.catalogue.index.layers
         chain_id = next((one for one, layer in layers.items() if layer.diff_id == diff_id and layer.has_recipe), None)
         if chain_id is None:
             raise ImageNotFound(f"no such layer: {diff_id}")
         layer = layers[chain_id]
         with self._layers.pinned([chain_id]), as_api_errors(), reusing_large_blocks():
-            # The caller may disconnect in the middle.
+            # The caller may disconnect during the transfer.
             async with aclosing(
                 parts(lambda write: self._saving.layer(layer, write, offset), self._threads)
             ) as reading:
@@ -165,7 +165,7 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
         self._rate = rate
         self._places = at_once
         self._relay_places = _RELAYED_AT_ONCE
-        # When the data sent so far would be through at that rate.
+        # The time at which the data sent so far would finish at the rate limit.
         self._busy_until = 0.0
 
     async def GetHeldImage(self, request: GetHeldImageRequest, context: Any) -> GetHeldImageResponse:
@@ -183,7 +183,7 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
                 yield LayerPart(data=part)
 
     async def RelayLayer(self, request: RelayLayerRequest, context: Any) -> AsyncGenerator[RelayedPart, None]:
-        """Raises like ReadLayer, and Withdrawn (this node has given the layer up)."""
+        """Raises like ReadLayer, and Withdrawn (this node has abandoned the download)."""
         await self._check(reference=request.reference)
         wanted = Wanted.of(parse_name(request.reference), request.digest, request.manifests)
         if (layer := self._fetches.offers.find(wanted)) is not None:
@@ -218,7 +218,7 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
         self._relay_places -= 1
         try:
             with layer.following(offset) as follower, as_api_errors(), reusing_large_blocks():
-                # The file must not be closed under the thread.
+                # The file must not be closed while the thread is reading it.
                 while (part := await to_the_end(asyncio.to_thread(follower.poll, _PART))) != b"":
                     if part is not None:
                         yield part
@@ -249,11 +249,11 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
 
 
 async def serve(giving: SharedImages, identity: Identity, host: str, access: Access, stack: AsyncExitStack) -> int:
-    """Serve images to other nodes at `host` until `stack` closes; the port, or 0 if all ports are taken."""
+    """Serve images to other nodes at `host` until `stack` closes. Returns the port, or 0 if all ports are in use."""
     shown = Trust(identity.root_pem)
 
     def trust() -> Trust:
-        # The same object while the root is unchanged, so that certificates already checked are not checked again.
+        # Reuse the object while the root is unchanged, so that verified certificates are not verified again.
         nonlocal shown
         if identity.root_pem != shown.root_pem:
             shown = Trust(identity.root_pem)
@@ -279,9 +279,9 @@ def report(giving: SharedImages, port: int) -> HeldImages:
 
 
 def unregistered_tags(image_id: str, record: ImageRecord) -> set[str]:
-    """The tags of an image that did not come from a registry."""
+    """Return the image's tags that did not come from a registry."""
     if not record.pulled:
         return set(record.tags)
-    # An image from another node has its id where others have a registry's digest.
+    # A copy from another node has its image ID in place of a registry digest.
     named = {name for name, _, digest in (one.partition("@") for one in record.digests) if digest != image_id}
     return {tag for tag in record.tags if ImageReference.parse(tag).name not in named}

@@ -12,7 +12,7 @@ from flota.worker.images.json_documents import from_json
 from flota.worker.images.registry.challenges import Challenge
 from flota.worker.images.registry.failures import Failures
 
-# Lifetime in seconds of a token that names none, and how long before its expiry it is renewed.
+# In seconds: the default lifetime of a token, and how long before its expiry a token is renewed.
 _LASTS = 60.0
 _BEFORE = 5.0
 _CLIENT = "flota"
@@ -22,8 +22,11 @@ Ask = Callable[[str, Mapping[str, str], Mapping[str, str], bool], Awaitable[tupl
 
 
 class Authorization:
-    """Authorization for one repository. Every token is requested with `scopes`; without them, with the scope that the
-    registry's challenge names. `ask` raises RegistryUnavailable."""
+    """Authorization for one repository.
+
+    Tokens are requested with `scopes`, or by default with the scope in the registry's challenge. `ask` raises
+    RegistryUnavailable.
+    """
 
     def __init__(
         self, path: str, credentials: Credentials | None, failures: Failures, ask: Ask, scopes: Sequence[str] = ()
@@ -46,13 +49,13 @@ class Authorization:
             return self._value
 
     async def answer(self, challenges: Sequence[Challenge], used: str) -> bool:
-        """React to a 401 for a request with the header `used`: whether there is a new header to retry with.
+        """Handle a 401 for a request that had the header `used`. Returns whether there is a new header to retry with.
 
         Raises PullRefused, RegistryUnavailable.
         """
         async with self._changing:
             if self._value != used:
-                # Another request has renewed it meanwhile.
+                # Another request has renewed the header meanwhile.
                 return True
             if self._credentials is not None and self._credentials.registry_token:
                 self._value = f"Bearer {self._credentials.registry_token}"

@@ -22,9 +22,11 @@ if TYPE_CHECKING:
 
 
 class Registries:
-    """`insecure` are hosts that may use plain HTTP or any certificate, as those on this machine may; `limit` is the
-    read timeout in seconds; `threads` wait for the registries; `stored` blocks, and gives the manifest or
-    configuration of a digest if this node has it."""
+    """This node's registry client.
+
+    `insecure` hosts, like local ones, may use plain HTTP or any certificate. `limit` is the read timeout in seconds.
+    Requests run in `threads`. `stored` blocks, and returns a locally stored manifest or configuration by digest.
+    """
 
     def __init__(
         self, insecure: Collection[str], limit: float, threads: Executor, stored: Callable[[str], bytes] = lambda _: b""
@@ -39,9 +41,9 @@ class Registries:
 
     @asynccontextmanager
     async def repository(self, name: ImageReference, auth: str) -> "AsyncIterator[Repository]":
-        """The repository to pull `name` from, open for as long as the block lasts. `auth` is Docker's X-Registry-Auth.
+        """Open the repository of `name` for pulling, for the duration of the block. `auth` is Docker's X-Registry-Auth.
 
-        Raises InvalidArgument (auth), PullRefused (it is blocked), RegistryUnavailable (a file that cannot be read).
+        Raises InvalidArgument (auth), PullRefused (blocked registry), RegistryUnavailable (unreadable configuration).
         """
         known = credentials(auth)
         async with self._registered():
@@ -54,8 +56,9 @@ class Registries:
     async def destination(
         self, name: ImageReference, auth: str, sources: Sequence[str] = ()
     ) -> "AsyncIterator[Destination]":
-        """The repository to push `name` to, open for as long as the block lasts; blobs may be mounted from the
-        repositories `sources` of the same registry. Raises like `repository`.
+        """Open the repository of `name` for pushing, for the duration of the block. Raises like `repository`.
+
+        Blobs may be mounted from `sources`, which are repositories of the same registry.
         """
         known = credentials(auth)
         scopes = [f"repository:{name.path}:pull,push", *(f"repository:{one}:pull" for one in sources)]
@@ -86,12 +89,12 @@ class Registries:
                 raise PullRefused(f"registry {host} does not take these credentials: {error.said}") from None
 
     async def takes_connections(self, name: ImageReference) -> bool:
-        """Whether the registry or one of its mirrors does. Raises PullRefused (it is blocked), Unavailable."""
+        """Whether the registry or a mirror accepts connections. Raises PullRefused (blocked registry), Unavailable."""
         async with self._registered():
             return await takes_connections(await self._endpoints(name), self._threads)
 
     async def stop(self) -> None:
-        """Requests in progress end with Unavailable."""
+        """Abort requests in progress with Unavailable."""
         self._stopping = True
         tasks = list(self._tasks)
         for task in tasks:
@@ -106,7 +109,7 @@ class Registries:
         def find() -> list[Endpoint]:
             return [with_ranges(one, insecure) for one in Configuration.read().endpoints(name, insecure, mirrors)]
 
-        # Not in the default threads: a name server may take long.
+        # Avoid the default executor, because DNS lookups can be slow.
         return await asyncio.get_running_loop().run_in_executor(self._threads, find)
 
     @asynccontextmanager

@@ -1,7 +1,7 @@
-"""Reads registries.conf(5): the mirrors and other locations of an image name, and which may use plain HTTP.
+"""Reads registries.conf(5): the mirrors and other locations of an image name, and which of them may use plain HTTP.
 
-The file and its drop-ins are those of skopeo and Podman, in the same directories. Short-name aliases are not used:
-our names are always complete. The swarm's own settings are added to it. `Configuration.endpoints` is pure.
+The file and its drop-ins are shared with skopeo and Podman. Short-name aliases are ignored, because flota's names are
+always fully qualified. The swarm's own settings are added on top. `Configuration.endpoints` is pure.
 """
 
 import ipaddress
@@ -30,15 +30,15 @@ class Endpoint:
 
     host: str
     path: str
-    # It may use plain HTTP, or any certificate.
+    # Whether plain HTTP and unverified certificates are allowed.
     insecure: bool = False
-    # What comes before /v2/, if that is not to be found out from the host.
+    # The base URL before /v2/. If empty, it is derived from the host.
     url: str = ""
 
 
 @dataclass(frozen=True)
 class SwarmRegistries:
-    """The swarm's settings, which mean what Docker's do: URLs of mirrors of Docker Hub, and hosts or ranges."""
+    """The swarm's registry settings, as in Docker: URLs of Docker Hub mirrors, and insecure hosts or CIDR ranges."""
 
     mirrors: tuple[str, ...] = ()
     insecure: frozenset[str] = frozenset()
@@ -48,7 +48,7 @@ class SwarmRegistries:
 class _Place:
     location: str
     insecure: bool
-    # Mirrors only: which references it is used for.
+    # For mirrors: the kind of references that the mirror serves (one of `_WHICH`).
     which: str = "all"
 
 
@@ -64,13 +64,13 @@ class _Rule:
 
 @dataclass(frozen=True)
 class Configuration:
-    """The content of the files."""
+    """The parsed registries.conf and its drop-ins."""
 
     rules: tuple[_Rule, ...] = field(default=())
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> "Configuration":
-        """Blocks. Raises RegistryUnavailable that names the file."""
+        """Read the files. Blocks. Raises RegistryUnavailable, which names the invalid file."""
         rules: dict[str, _Rule] = {}
         for file in _files(environment):
             try:
@@ -85,10 +85,9 @@ class Configuration:
     def endpoints(
         self, name: ImageReference, insecure: Collection[str], mirrors: Collection[str] = ()
     ) -> list[Endpoint]:
-        """The endpoints to try, in order, the registry itself last; `insecure` are hosts that may be so, `mirrors`
-        those of the swarm.
+        """Return the endpoints to try in order, with the registry itself last. Raises PullRefused (blocked registry).
 
-        Raises PullRefused (it is blocked).
+        `insecure` hosts may use plain HTTP or any certificate. `mirrors` are the swarm's mirrors of Docker Hub.
         """
         *own, last = self._endpoints(name, insecure)
         for url in mirrors if name.host == HUB else ():
@@ -119,7 +118,7 @@ class Configuration:
 
 
 def is_insecure(host: str, named: Collection[str]) -> bool:
-    """Whether HOST[:PORT] may use plain HTTP or any certificate: it is `named`, or on this machine."""
+    """Whether HOST[:PORT] may use plain HTTP or any certificate: it is listed in `named`, or is a loopback host."""
     address = re.sub(r":\d+$", "", host)
     if host in named or address in named or address == "localhost":
         return True
@@ -129,7 +128,7 @@ def is_insecure(host: str, named: Collection[str]) -> bool:
 
 
 def with_ranges(endpoint: Endpoint, insecure: Collection[str]) -> Endpoint:
-    """The endpoint as an insecure one, if its host has an address in one of the ranges among `insecure`. Blocks."""
+    """Mark the endpoint as insecure if its host resolves into one of the CIDR ranges in `insecure`. Blocks."""
     ranges = [ipaddress.ip_network(one, strict=False) for one in insecure if "/" in one]
     if ranges and not endpoint.insecure:
         with suppress(OSError, ValueError):
@@ -140,7 +139,7 @@ def with_ranges(endpoint: Endpoint, insecure: Collection[str]) -> Endpoint:
 
 
 def _files(environment: Mapping[str, str]) -> list[Path]:
-    """Later files override earlier ones."""
+    """Return the configuration files. Later files override earlier ones."""
     for key in ("CONTAINERS_REGISTRIES_CONF", "REGISTRIES_CONFIG_PATH"):
         if environment.get(key):
             return [Path(environment[key])]
@@ -180,7 +179,7 @@ def _rules(document: Mapping[str, Any]) -> list[_Rule]:
         if any(not one.location for one in mirrors):
             raise ValueError(f"a [[registry.mirror]] of {prefix} without location")
         found.append(_Rule(prefix, place, _flag(entry, "blocked"), mirrors))
-    # The format of before 2018.
+    # The legacy format from before 2018.
     for key in ("insecure", "block"):
         old = document.get("registries", {})
         for host in old.get(key, {}).get("registries", ()) if isinstance(old, Mapping) else ():

@@ -41,7 +41,7 @@ _TUNNEL = "Tunnel connection failed: "
 Body = bytes | Callable[[], Iterable[bytes]] | None
 
 T = TypeVar("T")
-# Raised for registries that may use any certificate.
+# urllib3 would warn on every request to an insecure registry.
 urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)
 # The exchange of the current thread, for connections that urllib3 opens in the middle of a request.
 _current = threading.local()
@@ -57,7 +57,7 @@ class Exchange:
         self.target = ""
         # The SOCKS proxy that new connections go through, if any.
         self.socks: SplitResult | None = None
-        # What the response is read from.
+        # The socket that the response is read from.
         self.reading: socket.socket | None = None
         self.limit = limit
         self._threads = threads
@@ -70,7 +70,7 @@ class Exchange:
     async def read(self, take: Callable[[bytes], bool]) -> None:
         """Call `take` in a thread with each received part, until it returns False.
 
-        Raises OSError, http.client.HTTPException, and what `take` raises.
+        Raises OSError, http.client.HTTPException, and the errors of `take`.
         """
 
         response = self.response
@@ -78,7 +78,8 @@ class Exchange:
 
         def pour() -> None:
             while part := response.read1(_PIECE, decode_content=False):
-                # Only the first byte may take longer. After the last one the connection may be closed or reused.
+                # Only the first byte gets a longer timeout. After the last byte, the connection may be closed or
+                # reused.
                 if self.reading is not None and not response.closed:
                     self.reading.settimeout(self.limit)
                 self.reading = None
@@ -90,13 +91,13 @@ class Exchange:
         await self.in_thread(pour)
 
     async def in_thread(self, function: Callable[[], T]) -> T:
-        """Run `function` in a thread; its result. Raises what it raises."""
+        """Run `function` in a thread and return its result. Cancellation interrupts the thread."""
         work = asyncio.ensure_future(self._loop.run_in_executor(self._threads, self._raw, function))
         try:
             return await asyncio.shield(work)
         except asyncio.CancelledError:
             self.interrupt()
-            # The thread ends at once now, and its error does not matter.
+            # The interrupted thread exits immediately, and its error is irrelevant.
             await to_the_end(asyncio.gather(work, return_exceptions=True))
             raise
 
@@ -123,14 +124,14 @@ class Exchange:
 
     def use(self, handle: socket.socket) -> None:
         """Called in the thread: remember the connection that the request uses, for `interrupt`."""
-        # A descriptor of its own: the connection closes its one before the content of its last response is read.
+        # Duplicate the descriptor: the connection closes its own before the body of its last response is read.
         self._handle = handle.dup()
         self._handles.append(self._handle)
         if self._interrupted:
             raise ConnectionFailed("the request was cancelled")
 
     def close(self) -> None:
-        """Call it when no thread works for this exchange any longer."""
+        """Close the duplicated descriptors. Call this only when no thread is using the exchange."""
         for handle in self._handles:
             handle.close()
 
@@ -201,7 +202,7 @@ class _SecurePool(HTTPSConnectionPool):
 
 
 class Connections:
-    """Connections to a registry and the servers it redirects to. `limit` is the timeout in seconds without a byte."""
+    """Connections to a registry and the servers it redirects to. `limit` is the idle timeout in seconds."""
 
     def __init__(self, trusted: ssl.SSLContext, limit: float, threads: Executor) -> None:
         self._trusted = trusted
@@ -217,10 +218,10 @@ class Connections:
     async def ask(
         self, method: str, url: SplitResult, headers: Mapping[str, str], body: Body, timeout_factor: float = 1
     ) -> Exchange:
-        """Send a request; returns when the headers have come. Call `done` after reading the content.
+        """Send a request, and return when the response headers have arrived. Call `done` after reading the body.
 
-        The first byte of the content may take `timeout_factor` times the limit.
-        Raises ConnectionFailed, OSError, http.client.HTTPException.
+        The first byte of the body may take `timeout_factor` times the idle timeout. Raises ConnectionFailed, OSError,
+        http.client.HTTPException.
         """
         proxy = proxy_for(url)
         through = _socks_proxy(proxy)
@@ -230,7 +231,7 @@ class Connections:
         if proxy and url.scheme == "http":
             target = f"http://{host_header(url)}{target}"
         headers = {"Host": host_header(url), **headers}
-        # Retries after each stale connection from the pool, until the request goes over a new one.
+        # Retry after each stale pooled connection, until the request uses a new connection.
         while True:
             exchange = Exchange(self._threads, self._limit)
             exchange.target, exchange.socks = target, through
@@ -253,11 +254,11 @@ class Connections:
                 raise
             except (OSError, http.client.HTTPException):
                 exchange.close()
-                # A reused connection was closed by the server meanwhile: retry, unless the body came in parts.
+                # The server may have closed a reused connection. Retry, unless the body is streamed.
                 if not exchange.used_before or callable(body):
                     raise
             except asyncio.CancelledError:
-                # The answer may have come at the same moment.
+                # The response may have arrived just as the request was cancelled.
                 if exchange.response is not None:
                     exchange.response.close()
                 exchange.close()
@@ -307,7 +308,7 @@ async def _connected(host: str, port: int, limit: float, what: str) -> socket.so
 
 
 def _socks_proxy(proxy: str) -> SplitResult | None:
-    """The proxy's URL if it is one for SOCKS. Raises ConnectionFailed."""
+    """Return the parsed URL of a SOCKS proxy; None for an HTTP proxy or no proxy. Raises ConnectionFailed."""
     if not proxy:
         return None
     with suppress(ValueError):
@@ -315,7 +316,7 @@ def _socks_proxy(proxy: str) -> SplitResult | None:
         # `port` raises ValueError if it is invalid.
         if found.scheme in ("http", "https", *socks.SCHEMES) and found.hostname and found.port != 0:
             return found if found.scheme in socks.SCHEMES else None
-    # The value may contain a password.
+    # The message does not quote the value, which may contain a password.
     raise ConnectionFailed("invalid HTTPS_PROXY or HTTP_PROXY: http://, https:// or socks5://HOST[:PORT] is needed")
 
 

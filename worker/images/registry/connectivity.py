@@ -1,4 +1,4 @@
-"""Whether a registry takes connections: a question that needs neither the HTTP client nor the system's authorities."""
+"""Checks whether a registry accepts TCP connections, without loading the HTTP client or the CA certificates."""
 
 import asyncio
 import socket
@@ -13,7 +13,7 @@ from flota.worker.images.registry.proxies import port, proxy_for
 
 
 async def takes_connections(endpoints: Sequence[Endpoint], threads: Executor) -> bool:
-    """Whether any of them does; one behind a proxy is taken to. It has no time limit of its own."""
+    """Whether any endpoint accepts connections. One behind a proxy is assumed to. The caller sets the timeout."""
     try:
         urls = [urlsplit(url) for one in endpoints for url in _urls(one)]
         if any(map(proxy_for, urls)):
@@ -30,7 +30,7 @@ def _urls(endpoint: Endpoint) -> list[str]:
 
 async def _reaches(url: SplitResult, threads: Executor) -> bool:
     try:
-        # Not in the default threads: a name server may take long.
+        # Avoid the default executor, because DNS lookups can be slow.
         look_up = partial(socket.getaddrinfo, url.hostname, port(url), type=socket.SOCK_STREAM)
         found = await asyncio.get_running_loop().run_in_executor(threads, look_up)
     except (OSError, ValueError):

@@ -14,7 +14,7 @@ _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}
 # Transient errors of a gateway in front of the registry.
 _PASSING = {408, 500, 502, 503, 504}
 _LONGEST = 300
-# distribution's message for every failure of its own storage, and the one such failure that is not temporary.
+# The message that the distribution registry sends for any storage failure, and the only such failure that is permanent.
 _NOTHING_SAID, _FULL = "unknown error", "no space left on device"
 # OpenSSL's reasons for an answer that is not TLS.
 _NO_TLS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"}
@@ -25,8 +25,7 @@ class ConnectionFailed(Exception):
 
 
 class TemporaryFailure(RegistryUnavailable):
-    """A temporary failure: a retry may succeed. `wait` is the registry's Retry-After in seconds; `silent`: it timed
-    out."""
+    """A failure that a retry may fix. `wait` is the Retry-After in seconds, and `silent` marks a timeout."""
 
     def __init__(self, message: str, *, wait: float = 0.0, unreachable: bool = False) -> None:
         super().__init__(message)
@@ -35,12 +34,14 @@ class TemporaryFailure(RegistryUnavailable):
 
 
 class TooManyRequests(TemporaryFailure, RateLimited):
-    """A rate limit, which a retry may or may not pass."""
+    """A rate limit. A retry may succeed."""
 
 
 class Failures:
-    """Errors of requests to `host` about an image. `limit` is the timeout in seconds without a byte; `doing` says what
-    failed (default: pulling IMAGE from)."""
+    """Builds the errors for requests to `host` about an image.
+
+    `limit` is the idle timeout in seconds. `doing` describes the operation (default: "pulling IMAGE from").
+    """
 
     def __init__(self, image: str, host: str, limit: float, doing: str = "") -> None:
         self._image = image
@@ -49,18 +50,18 @@ class Failures:
         self._doing = doing or f"pulling {image} from"
 
     def refusal(self, said: str) -> PullRefused:
-        """The registry denies access to the image."""
+        """Return the error for denied access to the image."""
         message = (
             f"registry {self._host} refuses {self._image}: {said} (credentials: flota login, --with-registry-auth)"
         )
         return PullRefused(message, said)
 
     def other(self, said: str) -> RegistryUnavailable:
-        """The registry fails or answers incorrectly."""
+        """Return the error for a failing registry or an invalid response."""
         return RegistryUnavailable(self._failed(said))
 
     def broken(self, said: str) -> TemporaryFailure:
-        """The transfer was interrupted."""
+        """Return the error for an interrupted transfer."""
         return TemporaryFailure(self._failed(said))
 
     def answer(self, status: int, body: bytes, *, wait: float = 0.0, manifest: bool = False) -> FlotaError:
@@ -80,7 +81,7 @@ class Failures:
     def trouble(
         self, error: OSError | http.client.HTTPException | ConnectionFailed, timeout_factor: float = 1
     ) -> FlotaError:
-        """The error for a missing or incomplete answer, which was awaited for `timeout_factor` times the limit."""
+        """Return the error for a missing or incomplete response. The timeout was `timeout_factor` times the limit."""
         if isinstance(error, ConnectionFailed):
             return RegistryUnreachable(f"registry {self._host} cannot be reached: {error}")
         if isinstance(error, TimeoutError):

@@ -1,7 +1,7 @@
-"""Fetches a blob; after an interruption, a new request resumes where the last one stopped (RFC 9110, 14: ranges).
+"""Fetches a blob, and resumes an interrupted download with a range request (RFC 9110, section 14).
 
-Data from before a crash, or from a server without range support, is not trusted: only the digest of the whole blob
-proves it. If the digest is wrong and the blob was put together from several responses, it is fetched once more.
+Data from before a crash, or from a server without range support, is trusted only once the whole blob matches its
+digest. If a blob that was assembled from several responses has the wrong digest, it is fetched once more.
 """
 
 import asyncio
@@ -15,19 +15,20 @@ from flota.worker.images.registry.failures import TemporaryFailure
 from flota.worker.images.registry.partial_blobs import Part
 from flota.worker.images.registry.transport import Answer, Transport
 
-# Tries in a row that may make no progress, and the bytes that count as progress.
+# The maximum number of consecutive attempts without progress, and the bytes that count as progress.
 ATTEMPTS = 5
 _SOMETHING = 64 << 10
 # Exponential backoff in seconds, with jitter.
 FIRST_WAIT = 0.2
 _MAX_WAIT = 10.0
-# Backoff in seconds for documents, unless the registry asks for more; they are small, so a retry fetches all of it.
+# Backoff in seconds for small documents such as manifests, unless the registry asks for more. A retry refetches the
+# whole document.
 WAITS = (0.3, 1.0, 2.0)
-# Seconds of a Retry-After that a pull waits for: the user is told of a longer rate limit at once.
+# The longest Retry-After, in seconds, that a pull waits for. A longer rate limit is reported immediately.
 MAX_RETRY_AFTER = 3.0
-# Seconds after which a layer or a push is tried again, whatever Retry-After says.
+# The maximum pause in seconds before a layer or a push is retried, regardless of Retry-After.
 MAX_PAUSE = 30.0
-# A cache may fetch or scan a whole layer before it sends the first byte: that may take this many times the limit.
+# Timeout multiplier for the first byte: a caching proxy may first fetch or scan the whole layer.
 _TIMEOUT_FACTOR = 30
 # Seconds between progress reports.
 _TELL_EVERY = 0.1
@@ -45,7 +46,7 @@ def retry_delay(earlier_failures: int) -> float:
 
 
 async def fetch(transport: Transport, digest: str, size: int, part: Part, note: Note) -> None:
-    """Fetch the whole blob into `part`; `size` is that of the manifest, 0 = unknown.
+    """Fetch the whole blob into `part`. `size` comes from the manifest (0 = unknown).
 
     Raises BadImage (wrong digest), PullRefused, RegistryUnavailable, OSError (the file).
     """
@@ -87,7 +88,7 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
 
 
 async def _read(transport: Transport, digest: str, size: int, part: Part, note: Note) -> None:
-    """One request, from the end of the file on. Raises TemporaryFailure and what `fetch` does."""
+    """Send one request for the rest of the blob. Raises TemporaryFailure and the errors of `fetch`."""
     headers = {"Range": f"bytes={part.size}-"} if part.size else {}
     async with transport.get(f"blobs/{digest}", headers, also=(416,), timeout_factor=_TIMEOUT_FACTOR) as answer:
         if part.size and (answer.status != 206 or not _begins_at(answer, part.size)):

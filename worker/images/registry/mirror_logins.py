@@ -19,9 +19,9 @@ _OF_MACHINE = Path("/etc/containers/auth.json")
 
 
 def login_for(mirror: Endpoint, environment: Mapping[str, str] = os.environ) -> Credentials | None:
-    """The entry of the first file that has one. Blocks. Raises RegistryUnavailable that names the file."""
+    """Return the mirror's credentials from the first file that has them. Blocks. Raises RegistryUnavailable."""
     parts = f"{mirror.host}/{mirror.path}".split("/")
-    # The longest first: a key may name a part of the registry.
+    # Try the longest key first, because a key may include a repository path.
     keys = ["/".join(parts[:count]) for count in range(len(parts), 0, -1)]
     for file in _files(environment):
         try:
@@ -51,5 +51,5 @@ def _files(environment: Mapping[str, str]) -> list[Path]:
 
 
 def _plain(key: str) -> str:
-    """A key that is a URL stands for its host."""
+    """Normalize a key: a URL is reduced to its host."""
     return key.partition("://")[2].partition("/")[0] if "://" in key else key.rstrip("/")

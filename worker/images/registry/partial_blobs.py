@@ -1,10 +1,10 @@
 """Files of partly fetched blobs, which survive interrupted pulls and restarts.
 
-    STATE/images/partial/HEX            the blob of that digest, or its beginning
+    STATE/images/partial/HEX            the blob with that digest, or a prefix of it
                         /private-HEX    the same for an image that was built for a stack
 
-A file's size is the progress; its digest is checked once it is complete. It is kept until the image that needed it is
-stored, for a day if the pull is not retried, and not at all when the disk is full.
+A file's size is the download's progress, and its digest is checked once it is complete. A file is kept until its image
+is stored. If the pull is not retried, the file is deleted after a day, or sooner if the disk is full.
 """
 
 import asyncio
@@ -35,15 +35,15 @@ T = TypeVar("T")
 
 @dataclass(eq=False)
 class Blob:
-    """A blob that pulls hold: its reference count, and the lock for writing it."""
+    """A blob that pulls reference, with its reference count and write lock."""
 
     digest: str
     path: Path
     users: int = 0
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
-    # Its digest was verified.
+    # Whether the blob has matched its digest.
     proved: bool = False
-    # Rises before and after its file is emptied, for those who read along.
+    # Incremented before and after each truncation, so that concurrent readers can detect it.
     truncations: int = 0
 
 
@@ -77,7 +77,7 @@ class Part:
             rest = rest[written:]
 
     async def add(self, data: bytes) -> None:
-        """The same without blocking."""
+        """Like `append`, but in a thread."""
         await self._in_thread(self.append, data)
 
     async def empty(self) -> None:
@@ -104,7 +104,7 @@ class Part:
         return True
 
     async def _in_thread(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        # A thread cannot be interrupted, and the file must not be closed under it.
+        # A thread cannot be interrupted, and the file must not be closed while the thread uses it.
         return await to_the_end(_in_thread(self._threads, lambda: function(*args, **kwargs)))
 
 
@@ -118,7 +118,7 @@ class PartialBlobs:
         self._prefix = ""
 
     def private(self) -> "PartialBlobs":
-        """A view with files of its own, so that no pull gets one of its blobs by naming the digest."""
+        """Return a view with separate files, so that no other pull can obtain a private blob by naming its digest."""
         view = copy.copy(self)
         view._prefix = "private-"
         return view
@@ -137,11 +137,11 @@ class PartialBlobs:
             self._held.setdefault(self.path(digest), Blob(digest, self.path(digest))).users += 1
 
     def blob(self, digest: str) -> Blob:
-        """A held blob."""
+        """Return a blob that the caller holds."""
         return self._held[self.path(digest)]
 
     async def release(self, digests: Collection[str], *, keep: bool) -> None:
-        """Drop a reference to each blob; without `keep`, those without other references are deleted."""
+        """Drop a reference to each blob. Unless `keep` is set, blobs that become unreferenced are deleted."""
         gone = []
         for digest in digests:
             held = self._held[self.path(digest)]
@@ -173,7 +173,7 @@ class PartialBlobs:
         self._held[self.path(digest)].proved = True
 
     async def collect(self, age: float) -> int:
-        """Remove unreferenced blobs that have not grown for `age` seconds; the bytes freed. Raises OSError."""
+        """Remove unreferenced blobs that have not grown for `age` seconds. Returns the bytes freed. Raises OSError."""
         held = {path.name for path in self._held}
         before = date_before(age)
 

@@ -1,6 +1,6 @@
-"""Which proxy a request goes through: HTTP_PROXY, HTTPS_PROXY and NO_PROXY as Docker's daemon reads them. Pure.
+"""Selects a request's proxy from HTTP_PROXY, HTTPS_PROXY and NO_PROXY, as Docker's daemon does. Pure.
 
-The rules are those that Go documents for golang.org/x/net/http/httpproxy.
+The rules are documented in Go's golang.org/x/net/http/httpproxy.
 """
 
 import ipaddress
@@ -17,7 +17,7 @@ _WITH_PORT = re.compile(r"(?:\[(.*)\]|([^:]*))(?::(\d*))?")
 
 
 def proxy_for(url: SplitResult, environment: Mapping[str, str] = os.environ) -> str:
-    """The proxy's URL; empty if there is none, and always for this machine itself."""
+    """Return the proxy's URL, or "" if none applies. Loopback hosts never use a proxy."""
 
     def variable(name: str) -> str:
         return (environment.get(name.upper()) or environment.get(name.lower(), "")).strip()
@@ -36,7 +36,7 @@ def port(url: SplitResult) -> int:
 
 
 def _covers(entry: str, host: str, number: int) -> bool:
-    """Whether an entry of NO_PROXY is for this server. Names are not looked up: ranges cover only addresses."""
+    """Whether a NO_PROXY entry matches this server. Names are not resolved, so ranges match only IP addresses."""
     if entry == "*":
         return True
     found = _WITH_PORT.fullmatch(entry)

@@ -2,8 +2,8 @@
 
     does the repository have it? ──► can it be mounted from another repository of the registry? ──► upload it
 
-A blob is sent in one request. After an interruption it is sent again from the beginning: distribution's registry, the
-most common one, forgot an upload whose connection broke (2.8.2, a PATCH that was cut).
+A blob is sent in one request, and an interrupted upload restarts from the beginning. The most common registry,
+distribution, discards an upload whose connection breaks (seen in 2.8.2 with an interrupted PATCH).
 """
 
 import asyncio
@@ -50,7 +50,7 @@ class Destination:
             return answer.status == 200
 
     async def mount(self, digest: str, source: str) -> bool:
-        """Try to mount a blob from the repository `source` of the same registry; whether that worked."""
+        """Try to mount a blob from the repository `source` of the same registry. Returns whether it worked."""
         path = f"blobs/uploads/?mount={quote(digest)}&from={quote(source, safe='')}"
         try:
             async with self._transport.request("POST", path, {"Content-Length": "0"}) as answer:
@@ -62,7 +62,7 @@ class Destination:
                 async with self._transport.request("DELETE", begun, {}, also=_NOT_TOLD):
                     pass
         except FlotaError:
-            # The caller then sends the blob, which reports a lasting error.
+            # The caller then uploads the blob, and that upload reports any permanent error.
             return False
         return False
 
@@ -84,7 +84,7 @@ class Destination:
                 await asyncio.sleep(max(wait, pause))
 
     async def manifest(self, tag: str, kind: str, data: bytes) -> None:
-        """Upload a manifest as `tag`, after all blobs that it names. Raises PullRefused, RegistryUnavailable."""
+        """Upload a manifest as `tag`. Its blobs must be uploaded first. Raises PullRefused, RegistryUnavailable."""
         headers = {"Content-Type": kind}
         for wait in (*fetching.WAITS, None):
             try:

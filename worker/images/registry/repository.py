@@ -26,7 +26,7 @@ _log = structlog.get_logger("images")
 _LARGEST_DOCUMENT = 16 << 20
 _MAX_TAGS = 10_000
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
-# A registry that is a cache may take this many times the limit for a document; a mirror that does is passed over.
+# Timeout multiplier for documents from the registry itself, which may be a cache. A slow mirror is skipped instead.
 _TIMEOUT_FACTOR = 5
 _MANIFESTS = ", ".join(
     (
@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 
 class Repository:
-    """See the module's docstring. `stack` closes the connections; `stored` blocks, and gives this node's documents."""
+    """See the module's docstring. `stack` closes the connections. `stored` blocks, and reads a local document."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Repository:
         stored: Callable[[str], bytes] = lambda _: b"",
     ) -> None:
         self._stored = stored
-        # Whether the registry has shown the caller a manifest: only then may stored documents stand in for its own.
+        # Whether the registry has granted the caller access to a manifest. Only then may local documents be used.
         self._is_admitted = False
         self._name = name
         self._endpoints = list(endpoints)
@@ -66,7 +66,7 @@ class Repository:
         self._chosen: Endpoint | None = None
 
     async def manifest(self, name: ImageReference) -> bytes:
-        """The manifest or index of a tag or digest, unparsed. The endpoint that had it is asked first from then on.
+        """Fetch the raw manifest or index of a tag or digest. Later requests try the successful endpoint first.
 
         Raises ImageNotFound, PullRefused, RegistryUnavailable.
         """
@@ -75,7 +75,7 @@ class Repository:
         path = f"manifests/{name.digest or name.tag}"
 
         async def ask(transport: Transport) -> bytes:
-            # Limits of pulls count GET, but not HEAD.
+            # Pull rate limits count GET requests, but not HEAD requests.
             if not name.digest and (digest := await self._head(transport, path)):
                 self._is_admitted = True
                 if known := await self._known(digest):
@@ -106,13 +106,13 @@ class Repository:
         return tags
 
     async def configuration(self, digest: str, largest: int = _LARGEST_DOCUMENT) -> bytes:
-        """The configuration of that digest, or another document of up to `largest` bytes. Raises like `manifest`."""
+        """Fetch a configuration, or another document of up to `largest` bytes, by digest. Raises like `manifest`."""
         if known := await self._known(digest):
             return known
         return await self._first(lambda transport: self._document(transport, f"blobs/{digest}", {}, largest))
 
     async def layer(self, partial_blobs: PartialBlobs, digest: str, size: int, note: Note) -> None:
-        """Fetch a layer into `partial_blobs`, where the caller holds it; `size` is that of the manifest.
+        """Fetch a layer that the caller holds in `partial_blobs`. `size` comes from the manifest.
 
         Raises BadImage, PullRefused, RegistryUnavailable, OSError (the file).
         """
@@ -156,9 +156,9 @@ class Repository:
         return _TIMEOUT_FACTOR if transport is self._open.get(self._endpoints[-1]) else 1
 
     async def _head(self, transport: Transport, path: str) -> str:
-        """The digest that the registry names for a manifest; empty if it does not: GET then says why, or works.
+        """Return a manifest's digest from a HEAD request, or "" if the caller must fall back to GET.
 
-        Raises RegistryUnavailable if there is no answer.
+        Raises RegistryUnavailable if the registry does not respond.
         """
         try:
             headers, timeout_factor = {"Accept": _MANIFESTS}, self._timeout(transport)
@@ -179,7 +179,7 @@ class Repository:
                 async with transport.get(path, headers, timeout_factor=self._timeout(transport)) as answer:
                     return await answer.document(largest)
             except TemporaryFailure as error:
-                # A limit that outlasts a short wait is reported, not waited for.
+                # Report a long rate limit instead of waiting for it.
                 is_lasting = waited + error.wait > MAX_RETRY_AFTER or (isinstance(error, RateLimited) and waited > 1)
                 if wait is None or error.silent or is_lasting:
                     raise

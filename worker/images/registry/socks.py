@@ -9,12 +9,12 @@ from flota.worker.images.registry.failures import ConnectionFailed
 
 SCHEMES = ("socks5", "socks5h")
 PORT = 1080
-# Bytes of an address in a reply, by its type; a name has its length in front.
+# Address length in a reply, by address type. A domain name is prefixed with its length instead.
 _ADDRESS_SIZES = {1: 4, 4: 16}
 
 
 def shake_hands(connected: socket.socket, proxy: SplitResult, host: str, port: int) -> None:
-    """Have the proxy at the other end connect to a server. Blocks. Raises ConnectionFailed, OSError."""
+    """Perform the SOCKS5 handshake to connect to a server. Blocks. Raises ConnectionFailed, OSError."""
     talk, methods = socks5.SOCKS5Connection(), socks5.SOCKS5AuthMethod
 
     def read(size: int) -> bytes:

@@ -1,7 +1,7 @@
 """Requests to one repository: HTTPS or HTTP, proxies, authorization, redirects.
 
-Credentials go to the registry and its token server, never to a server that a request is redirected to (blobs are often
-elsewhere), unless the whole registry has moved there.
+Credentials are sent only to the registry and its token server. They are not sent to the target of a redirect (blobs are
+often stored elsewhere), unless the whole registry has moved to that server.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ _LARGEST_TOKEN = 1 << 20
 _REDIRECTS = (301, 302, 303, 307, 308)
 # Redirects that keep method and body.
 _REPEATED = (307, 308)
-# Of gateways that check a client's certificate after the handshake.
+# Statuses from gateways that check the client certificate after the handshake.
 _WRONG_CERTIFICATE = (400, 403, 495, 496)
 # Longest Retry-After that is respected, in seconds.
 _MAX_WAIT = 7 * 86_400.0
@@ -49,7 +49,7 @@ _Origin = tuple[str, str, int]
 
 
 class Answer:
-    """A response whose content is not read yet. `url` is that after redirects."""
+    """A response whose body has not been read yet. `url` is the final URL after redirects."""
 
     def __init__(self, exchange: Exchange, url: str, failures: Failures) -> None:
         assert exchange.response is not None
@@ -70,7 +70,7 @@ class Answer:
     async def into(self, take: Callable[[bytes], bool]) -> None:
         """Call `take` in a thread with each received part, until it returns False.
 
-        Raises TemporaryFailure, and what `take` raises; its own OSErrors would pass for network errors.
+        Raises TemporaryFailure and the errors of `take`. An OSError from `take` would be mistaken for a network error.
         """
         try:
             await self._exchange.read(take)
@@ -86,7 +86,7 @@ class Answer:
             return len(data) <= largest
 
         await self.into(take)
-        # Some caches send what they have stored for another client, whatever the request accepts.
+        # Some caches send a compressed copy that they stored for another client, ignoring Accept-Encoding.
         if self.header("Content-Encoding").lower() == "gzip" and len(data) <= largest:
             with suppress(OSError, EOFError, zlib.error):
                 data[:] = gzip.GzipFile(fileobj=io.BytesIO(data)).read(largest + 1)
@@ -96,7 +96,7 @@ class Answer:
 
 
 class Transport:
-    """Access to one endpoint, open for as long as the block lasts. `limit` is the timeout in seconds without a byte."""
+    """A context manager for requests to one endpoint. `limit` is the idle timeout in seconds."""
 
     def __init__(
         self,
@@ -147,10 +147,10 @@ class Transport:
         also: Collection[int] = (),
         timeout_factor: float = 1,
     ) -> AsyncIterator[Answer]:
-        """Send a request to a path below v2/NAME/, or to a URL from an earlier response. Statuses from 400 on are
-        errors, except those in `also`. The first byte of the content may take `timeout_factor` times the limit.
+        """Send a request to a path below v2/NAME/, or to a URL from an earlier response.
 
-        Raises ImageNotFound (a manifest), PullRefused, RegistryUnavailable.
+        Statuses of 400 and above are errors unless listed in `also`. The first byte of the body may take
+        `timeout_factor` times the idle timeout. Raises ImageNotFound (a manifest), PullRefused, RegistryUnavailable.
         """
         base = await self._opened()
         url = path if "://" in path else f"{base}/v2/{self._endpoint.path}/{path}"
@@ -196,9 +196,9 @@ class Transport:
             return self._base
 
     async def _choose_certificate(self, base: str) -> None:
-        """Use the first client certificate that the registry takes, or else the very first.
+        """Use the first client certificate that the registry accepts, or else the first in the list.
 
-        Docker chooses by the authorities that the server names, which Python's TLS does not show.
+        Docker chooses by the server's list of acceptable CAs, but Python's ssl module does not expose that list.
         """
         for one in self._untried:
             self._use(one)
@@ -217,7 +217,7 @@ class Transport:
         self._connections = Connections(context, self._limit, self._threads)
 
     async def _authorization(self, origin: _Origin) -> Authorization:
-        """For a server that asks for one. Only the registry gets the credentials; others get anonymous tokens."""
+        """Return the authorization for a server. Only the registry gets credentials; others get anonymous tokens."""
         if origin not in self._authorizations:
             is_registry = origin == _origin(urlsplit(self._base)) or await self._has_moved_to(origin)
             known = self._credentials if is_registry else None
@@ -226,7 +226,7 @@ class Transport:
         return self._authorizations[origin]
 
     async def _has_moved_to(self, origin: _Origin) -> bool:
-        """Whether the registry redirects its API as a whole to that server, and not from TLS to plain HTTP."""
+        """Whether the registry redirects its whole API to `origin`, without downgrading from TLS to plain HTTP."""
         if self._credentials is None or (origin[0] == "http" and self._base.startswith("https:")):
             return False
         with suppress(FlotaError):
@@ -248,9 +248,9 @@ class Transport:
         *,
         secret_body: bool = False,
     ) -> AsyncIterator[Answer]:
-        """Follow redirects: the final response. Each origin gets its own Authorization header, if it has one.
+        """Follow redirects and provide the final response. Each origin gets only its own Authorization header.
 
-        `secret_body`: only to the origins of `authorizations`.
+        With `secret_body`, the body is sent only to the origins in `authorizations`.
         """
         redirects = _REDIRECTS if method in ("GET", "HEAD") else _REPEATED
         for _ in range(_MAX_REDIRECTS):
@@ -265,7 +265,7 @@ class Transport:
                     yield answer
                     return
                 await self._refusal(answer)
-            # Otherwise unchanged: it may be signed. Headers are decoded as Latin-1.
+            # Change the URL as little as possible, because it may be signed. Headers are decoded as Latin-1.
             location = quote(location, safe=string.punctuation, encoding="latin-1", errors="replace")
             try:
                 url = urljoin(url, location)
@@ -322,7 +322,7 @@ class Transport:
 
 
 def _same_server(url: str) -> list[_Origin]:
-    """The origin of a URL, and the one that a server of plain HTTP sends its clients to for TLS."""
+    """Return the URL's origin and, for plain HTTP, the HTTPS origin to which the server may redirect."""
     found = _split(url)
     if found is None:
         return []

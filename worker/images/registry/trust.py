@@ -20,9 +20,9 @@ _PLACES = ("/etc/containers/certs.d", "/etc/docker/certs.d")
 
 
 def contexts(host: str, *, insecure: bool) -> tuple[ssl.SSLContext, ...]:
-    """A TLS context for each client certificate of `host`, or one without; with `insecure`, any server passes.
+    """Return one TLS context per client certificate of `host`, or a single context if it has none.
 
-    Blocks. Raises RegistryUnavailable.
+    With `insecure`, server certificates are not verified. Blocks. Raises RegistryUnavailable.
     """
     files: list[Path] = []
     for directory in _directories(host):
@@ -35,7 +35,7 @@ def contexts(host: str, *, insecure: bool) -> tuple[ssl.SSLContext, ...]:
     return _contexts(tuple(files), insecure, versions)
 
 
-# Reading the system's authorities takes a tenth of a second, and every start of a task may ask a registry.
+# Cached, because loading the system's CA certificates takes 0.1 s and every task start may contact a registry.
 @lru_cache(maxsize=4)
 def _contexts(files: tuple[Path, ...], insecure: bool, versions: object) -> tuple[ssl.SSLContext, ...]:
     trusted = [file for file in files if file.suffix == ".crt"]
@@ -52,7 +52,7 @@ def _context(files: list[Path], insecure: bool) -> ssl.SSLContext:
         made = ssl.create_default_context()
     # Many private registries have a bare self-signed certificate as their authority, which the strict check rejects.
     made.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    # As in Docker, any certificate can be the trusted one: an issuing authority, or the server's own.
+    # As in Docker, any certificate in the chain can be the trust anchor: an intermediate CA, or the server's own.
     made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     for file in files:
         try:
@@ -66,7 +66,7 @@ def _context(files: list[Path], insecure: bool) -> ssl.SSLContext:
 
 
 def _trust(made: ssl.SSLContext, file: Path) -> None:
-    """A file without a certificate is skipped, as in Docker. Raises OSError."""
+    """Trust the certificates in `file`. As in Docker, a file without any is skipped. Raises OSError."""
     try:
         made.load_verify_locations(file)
     except ssl.SSLError as error:
@@ -80,7 +80,7 @@ def _directories(host: str) -> list[Path]:
 
 
 def _version(path: str) -> object:
-    """Differs after the file has changed."""
+    """Return a value that changes whenever the file changes."""
     with suppress(OSError):
         status = os.stat(path)
         return path, status.st_ino, status.st_ctime_ns, status.st_size

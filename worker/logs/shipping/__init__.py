@@ -1,9 +1,9 @@
-"""Sends containers' logs to collectors, from the log files that are kept anyway, so that no program is blocked.
+"""Ships containers' logs to collectors. It reads the log files, so a slow collector never blocks a container.
 
-order        the destination and the labels: a file beside the log's position
-reading      a log's whole lines, from a place that is remembered
-wires        TCP, TLS, UDP and sockets of this machine, as far as one can know that something has arrived
+log_config   a container's destination and labels, stored next to the read position
+reading      reads whole lines from a saved position
+transports   TCP, TLS, UDP and Unix sockets, with delivery confirmation where possible
 syslog, gelf, fluentd, loki    the protocols
-destination  one collector: takes lines of many logs in turn, is away, comes back
-shipper      all of it in one thread; what is left of a container that has gone
+destination  one collector: batches the lines of many logs fairly, and retries during outages
+shipper      runs everything in one thread, and buffers the unsent logs of removed containers
 """

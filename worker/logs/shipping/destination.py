@@ -1,6 +1,6 @@
-"""One collector: gets lines of several logs in batches; the read position is saved only once it has accepted them.
+"""Sends the lines of several logs to one collector in batches, and saves read positions only after delivery.
 
-While it is unreachable nothing is read: one batch waits in memory, the rest in the log files.
+While the collector is unreachable nothing is read: one batch waits in memory, and the rest stays in the log files.
 """
 
 import asyncio
@@ -24,28 +24,28 @@ from flota.worker.logs.shipping.reading import Line, Spool
 from flota.worker.logs.shipping.syslog import Syslog
 
 _log = structlog.get_logger("logs")
-# Seconds; longer than an attempt and the pause after it.
+# Lifetime of the node condition in seconds. It must exceed one attempt plus the backoff after it.
 _REFUSAL_TTL = 90.0
-# Bytes of one group, about; seconds for which lines are gathered, and between attempts.
+# The approximate batch size in bytes, the batching delay in seconds, and the range of the retry backoff in seconds.
 _MAX_BYTES = 512 << 10
 _GATHERED = 0.1
 _FIRST_PAUSE, _MAX_PAUSE = 0.25, 30.0
 
 
 class Collector(Protocol):
-    """A protocol's side of it."""
+    """The client of a log collector's protocol."""
 
     async def take(self, parts: Sequence[tuple[Order, Sequence[Line]]]) -> None:
-        """Returns when it has them all. When it raises (OSError, TimeoutError), it is given the same ones again."""
+        """Deliver the lines. After an OSError or TimeoutError, the caller retries with the same lines."""
         ...
 
     def close(self) -> None:
-        """Let go of connections until the next lines."""
+        """Close the connections. The next `take` reconnects."""
         ...
 
 
 def _loki(order: Order) -> Collector:
-    # The library for HTTP takes more than a megabyte: only nodes that need it have it in memory.
+    # Imported lazily, because the HTTP library takes more than a megabyte of memory.
     from flota.worker.logs.shipping.loki import Loki
 
     return Loki(order)
@@ -60,33 +60,33 @@ _COLLECTORS: dict[str, Callable[[Order], Collector]] = {
 
 
 class Source:
-    """One container's log, on its way."""
+    """One container's log that is being shipped."""
 
     def __init__(self, order: Order, spool: Spool, *, ended: bool) -> None:
         self.order = order
         self.spool = spool
         self.ended = ended
         self.news = True
-        # The collector has everything, and nothing more will come.
+        # Whether the log is complete and the collector has received all of it.
         self.arrived = False
         self.watched = ExitStack()
-        # Called then.
+        # Called when `arrived` becomes true.
         self.done: Callable[[], None] = lambda: None
 
     def again(self) -> None:
-        """What was read and not remembered is read once more."""
+        """Rewind to the last saved position."""
         self.spool.close()
         self.spool = Spool(self.spool.path, self.spool.memory)
         self.news = True
 
     def close(self) -> None:
-        """Read no more."""
+        """Stop watching and reading the log."""
         self.watched.close()
         self.spool.close()
 
 
 class Destination:
-    """Run it; `woken` when a source has news."""
+    """Ships logs to one collector. Keep `run` running, and set `woken` when a source has new lines."""
 
     def __init__(self, order: Order) -> None:
         self._order = order
@@ -99,12 +99,12 @@ class Destination:
         self._collector: Collector | None = None
 
     def finish(self) -> None:
-        """Have `run` end once the collector has what it is given just now, or when it is away."""
+        """Make `run` return after the current batch is delivered, or fails."""
         self._stopping.set()
         self.woken.set()
 
     async def run(self) -> None:
-        """Until `finish`, or cancelled."""
+        """Ship lines until `finish` is called or the task is cancelled."""
         while not self._stopping.is_set():
             try:
                 await self._work()
@@ -127,7 +127,7 @@ class Destination:
                 if not read:
                     await self.woken.wait()
                 elif not any(source.news for source in self.sources.values()):
-                    # Of those that say a little now and then, several lines go together.
+                    # Pause, so that the lines of low-volume logs are batched.
                     await self._pause(_GATHERED)
         finally:
             if self._collector is not None:
@@ -151,7 +151,7 @@ class Destination:
         return read
 
     def _lines(self, source: Source, most: int) -> list[Line]:
-        """About as many bytes of one log; it has no news any longer when that is all there is."""
+        """Read about `most` bytes from one log. Clears `source.news` at the current end of the log."""
         lines: list[Line] = []
         while most > 0:
             ended = source.ended
@@ -173,7 +173,7 @@ class Destination:
                 await self._stopping.wait()
 
     async def _bring(self, parts: list[tuple[Order, list[Line]]]) -> bool:
-        """Until the collector has them; False if it has not, and this is to end."""
+        """Retry until the collector has the lines. Returns False if `finish` was called before delivery."""
         backoff, since = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0.5), 0
         driver = self._order.driver
         while True:

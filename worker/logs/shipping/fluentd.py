@@ -20,18 +20,18 @@ _ANSWER = 4096
 
 
 class EventTime(int):
-    """Nanoseconds, as the protocol's own type for times."""
+    """A time in nanoseconds that is encoded as the protocol's EventTime type."""
 
 
 class Fluentd:
-    """A collector; `order` is any of those that lead there."""
+    """A Fluentd client. `order` is the log configuration of any container that uses this collector."""
 
     def __init__(self, order: Order) -> None:
         address = log_drivers.fluentd_address(order.options)
         self._wire = Stream(address, trusted("", "", "") if address.scheme == "tls" else None)
         self._acknowledges = _said(order, "fluentd-request-ack")
         self._precise = _said(order, "fluentd-sub-second-precision")
-        # Which lines were put last, and how many parts of them the collector has.
+        # The last batch, and how many of its parts the collector has acknowledged.
         self._asked: object = None
         self._taken = 0
 
@@ -51,7 +51,7 @@ class Fluentd:
             self._taken += 1
 
     def close(self) -> None:
-        """Until the next lines."""
+        """Close the connection. The next `take` reconnects."""
         self._wire.close()
 
     def _events(self, order: Order, lines: Sequence[Line]) -> list[object]:
@@ -66,7 +66,7 @@ class Fluentd:
 
 
 async def _until(reader: asyncio.StreamReader, chunk: bytes) -> None:
-    """The answer is {"ack": chunk}, in whatever form; nothing else has a name by chance that is in it."""
+    """Wait for the response {"ack": chunk}. The chunk ID is random, so a substring search suffices."""
     answer = b""
     while chunk not in answer:
         more = await reader.read(_ANSWER)
@@ -80,13 +80,13 @@ def _said(order: Order, option: str) -> bool:
 
 
 def packed(value: object) -> bytes:
-    """MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md), as far as it is needed here."""
+    """Encode a value in the subset of MessagePack used here (https://github.com/msgpack/msgpack/blob/master/spec.md)."""
     if isinstance(value, EventTime):
         return b"\xd7\x00" + struct.pack(">II", value // _SECOND, value % _SECOND)
     if isinstance(value, int):
         return b"\xcf" + struct.pack(">Q", value)
     if isinstance(value, str | bytes):
-        # Texts that are none in UTF-8 go as they are, too: Docker's driver does the same.
+        # Invalid UTF-8 is sent unchanged, as Docker's driver does.
         text = value.encode() if isinstance(value, str) else value
         return b"\xdb" + struct.pack(">I", len(text)) + text
     if isinstance(value, Mapping):

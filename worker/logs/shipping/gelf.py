@@ -1,4 +1,4 @@
-"""GELF 1.1, Graylog's: a JSON object for each line; in datagrams compressed and in chunks, over TCP with a zero behind.
+"""Graylog's GELF 1.1: one JSON object per line, compressed and chunked over UDP, or null-terminated over TCP.
 
 https://go2docs.graylog.org/current/getting_in_log_data/gelf.html
 """
@@ -16,7 +16,7 @@ from flota.worker.logs.shipping.transports import wire_to
 
 _ERROR, _INFORMATION = 3, 6
 _MILLION = 1_000_000
-# Bytes in one datagram, and what each chunk begins with; more chunks than that no collector takes.
+# The datagram size in bytes, a chunk's magic number and header size, and the most chunks that collectors accept.
 _DATAGRAM = 1420
 _MAGIC = b"\x1e\x0f"
 _HEAD = 12
@@ -24,7 +24,7 @@ _MAX_CHUNKS = 128
 
 
 class Gelf:
-    """A collector; `order` is any of those that lead there."""
+    """A GELF client. `order` is the log configuration of any container that uses this collector."""
 
     def __init__(self, order: Order) -> None:
         address = log_drivers.gelf_address(order.options)
@@ -32,7 +32,7 @@ class Gelf:
         self._kind = order.options.get("gelf-compression-type", "gzip")
         self._level = int(order.options.get("gelf-compression-level", "1"))
         self._wire = wire_to(address)
-        # What was made of lines that are put again: chunks have to be the same ones.
+        # The encoded form of the current batch. A retry must resend identical chunks.
         self._made: list[bytes] = []
         self._made_of: object = None
 
@@ -45,11 +45,11 @@ class Gelf:
         self._made, self._made_of = [], None
 
     def close(self) -> None:
-        """Until the next lines."""
+        """Close the connection. The next `take` reconnects."""
         self._wire.close()
 
     def _pieces(self, order: Order, line: Line) -> Iterator[bytes]:
-        # As Docker has it; GELF wants a message to say something.
+        # Skip empty lines as Docker does, because GELF requires a non-empty message.
         if not line.text:
             return
         message = json.dumps(_fields(order, line), ensure_ascii=False, separators=(",", ":")).encode()
@@ -69,7 +69,7 @@ class Gelf:
 
 
 def _fields(order: Order, line: Line) -> dict[str, object]:
-    """Docker's, and those that GELF asks for."""
+    """Return the fields that GELF requires, plus the ones that Docker's driver adds."""
     return {
         "version": "1.1",
         "host": order.host,

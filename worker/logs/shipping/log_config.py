@@ -1,4 +1,4 @@
-"""Where and how a container's logs are sent: an order, written when the container is made, for all later workers."""
+"""A container's log shipping configuration (`Order`). It is written at creation, so that later workers can read it."""
 
 import json
 import os
@@ -23,7 +23,7 @@ _SHORT = 12
 
 @dataclass(frozen=True)
 class Order:
-    """Plain data, all of it in words of Docker's drivers."""
+    """A container's log shipping configuration, as plain data in the terms of Docker's log drivers."""
 
     driver: str
     options: dict[str, str]
@@ -35,21 +35,21 @@ class Order:
     image_name: str
     command: str
     created: str
-    # What `labels` and `env` ask for.
+    # The extra fields that the options `labels` and `env` select.
     extra: dict[str, str] = field(default_factory=dict)
-    # Loki's, already expanded.
+    # Loki's labels, with templates already expanded.
     labels: dict[str, str] = field(default_factory=dict)
-    # The stack whose turn the log uses at its collector.
+    # The stack that the log counts towards when stacks share a collector.
     owner: str = ""
 
     @property
     def destination(self) -> tuple[str, ...]:
-        """Orders that have it in common share a connection."""
+        """The key of the collector. Logs with the same key share a connection."""
         own = sorted(f"{key}={value}" for key, value in self.options.items() if key.startswith(f"{self.driver}-"))
         return (self.driver, *(one for one in own if not one.startswith("loki-external-labels=")))
 
     def write(self, directory: Path) -> None:
-        """Values of variables may stand in it: for root alone. Raises OSError."""
+        """Write the configuration, readable only by root because it may contain environment values. Raises OSError."""
         fields = asdict(self)
         (directory / _OWNER_FILE).write_text(fields.pop("owner"))
         temporary = directory / f"{_FILE}.new"
@@ -59,7 +59,7 @@ class Order:
 
     @classmethod
     def read(cls, directory: Path) -> "Order | None":
-        """None if the log is not sent."""
+        """Read the configuration; None if the log is not shipped."""
         try:
             return cls(**json.loads((directory / _FILE).read_text()), owner=owner_of(directory))
         except (FileNotFoundError, NotADirectoryError, ValueError, TypeError):
@@ -67,7 +67,7 @@ class Order:
 
 
 def owner_of(directory: Path) -> str:
-    """The owner of the order in `directory`; empty for an order of an earlier release."""
+    """Return the owning stack of the configuration in `directory`; empty if an earlier release wrote it."""
     try:
         return (directory / _OWNER_FILE).read_text()
     except OSError:
@@ -77,7 +77,7 @@ def owner_of(directory: Path) -> str:
 def order_of(
     task: Task, image_id: str, image_env: Sequence[str], image_labels: Mapping[str, str], command: str, host: str
 ) -> Order | None:
-    """None for drivers that send nothing. Raises ValueError for a tag that cannot be read."""
+    """Build a task's log shipping configuration; None for a local driver. Raises ValueError for an invalid template."""
     driver = task.log_driver
     if driver.name not in log_drivers.REMOTE:
         return None
@@ -123,7 +123,7 @@ def order_of(
 
 
 def _chosen(options: Mapping[str, str], option: str, there: Mapping[str, str]) -> dict[str, str]:
-    """Those that are named, and those that match the pattern."""
+    """Return the entries of `there` that `option` lists by name, or that its "-regex" option matches."""
     named = [name for name in options.get(option, "").split(",") if name in there]
     if pattern := options.get(f"{option}-regex"):
         named += [name for name in there if re.search(pattern, name)]
@@ -137,7 +137,7 @@ def _loki_labels(
     host: str,
     expanded: Callable[[str], str],
 ) -> dict[str, str]:
-    """Those that Loki's driver for Docker gives."""
+    """Return the same labels as Loki's Docker driver."""
     found = {name: expanded(value) for name, value in log_drivers.external_labels(options).items()}
     found |= {re.sub(r"[^a-zA-Z0-9_]", "_", name): value for name, value in extra.items()}
     for name, key in (

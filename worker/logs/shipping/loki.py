@@ -1,7 +1,7 @@
-"""Loki's push API: many lines in one request, compressed; 204 says that Loki has them.
+"""Loki's push API: many lines in one compressed request. Status 204 confirms delivery.
 
-https://grafana.com/docs/loki/latest/reference/loki-http-api/#ingest-logs. A request whose answer was lost is made
-again: Loki keeps one of two lines that are the same at the same nanosecond.
+https://grafana.com/docs/loki/latest/reference/loki-http-api/#ingest-logs. A request whose response was lost is resent,
+which is safe because Loki deduplicates identical lines with the same nanosecond timestamp.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ _SHOWN = 300
 
 
 class Loki:
-    """A collector; `order` is any of those that lead there."""
+    """A Loki client. `order` is the log configuration of any container that uses this collector."""
 
     def __init__(self, order: Order) -> None:
         """Raises OSError for certificates that cannot be read."""
@@ -54,7 +54,7 @@ class Loki:
         await asyncio.to_thread(self._push, gzip.compress(body, _COMPRESSION))
 
     def close(self) -> None:
-        """Until the next lines."""
+        """Close the connections. The next `take` reconnects."""
         self._pool.clear()
 
     def _push(self, body: bytes) -> None:
@@ -68,7 +68,7 @@ class Loki:
             return
         said = f"{answer.status}: {answer.data[:_SHOWN].decode(errors='replace').strip()}"
         if 400 <= answer.status < 500 and answer.status not in (401, 403, 404, _TOO_MANY):
-            # It will say the same of the same lines: too old for it, or too long.
+            # A retry would be rejected too: the lines are too old or too long.
             _log.warning("Loki rejected some lines", url=self._url, answer=said)
             return
         raise OSError(f"Loki answers {said}")

@@ -1,9 +1,9 @@
-"""Reads a log's whole lines, from a position that outlives the worker.
+"""Reads whole lines of a log from a position that survives worker restarts.
 
-A place is a file of the log, known by how it begins (its name and inode change), how far it was read, and the
-beginnings of lines that had no end by then. What a program says without a newline is put together, up to Docker's
-16 KiB.
-Everything here blocks.
+A position consists of a log file, an offset in it, and the unfinished lines read so far. The file is identified by its
+first bytes, because its name and inode change. Partial lines are joined up to Docker's limit of 16 KiB.
+
+All methods block.
 """
 
 import json
@@ -19,14 +19,14 @@ from flota.worker.logs.entries import LogEntry
 from flota.worker.logs.files import LogFile
 
 _FILE = "position.json"
-# Enough of a file's beginning to know it by: a time in nanoseconds.
+# The number of leading bytes that identify a file. They contain a timestamp in nanoseconds.
 _HEAD = 48
 LONGEST = 16 << 10
 _STDERR = LogStream.LOG_STREAM_STDERR
 
 
 class Line(NamedTuple):
-    """What a program said, without the newline."""
+    """A line of a container's output, without the newline."""
 
     # Nanoseconds since 1970.
     time: int
@@ -35,7 +35,7 @@ class Line(NamedTuple):
 
 
 class Spool(LogFile):
-    """The log of one container, read in parts; `save` remembers how far."""
+    """The log of one container, read in batches. `save` stores the read position."""
 
     def __init__(self, path: Path, memory: Path) -> None:
         """`memory`: the directory for the position."""
@@ -45,16 +45,16 @@ class Spool(LogFile):
         # Lines were removed before they were read.
         self.lost = False
         self._open_lines: dict[int, Line] = {}
-        # The beginning of the file that was read last, and how far it was.
+        # The first bytes of the file that was read last, and the offset reached in it.
         self._head, self._offset = b"", 0
         self._saved: object = None
         self._was_finished = False
         self._remember()
 
     def lines(self, *, ended: bool) -> list[Line] | None:
-        """The next ones; empty if they have no end yet, None if there are no more now. Raises OSError.
+        """Return the next whole lines: empty if none is complete yet, None at the current end. Raises OSError.
 
-        `ended`: nothing more will be written, so what has no end is a line, too.
+        `ended` means that nothing more will be written, so unterminated text counts as a line too.
         """
         entries = self.read()
         if entries is not None:
@@ -67,7 +67,7 @@ class Spool(LogFile):
         return None
 
     def save(self) -> None:
-        """What was read until now is not to be read again. Raises OSError."""
+        """Save the read position, so that these lines are not sent again. Raises OSError."""
         place = {
             "head": self._head.decode("latin-1"),
             "offset": self._offset,
@@ -101,7 +101,7 @@ class Spool(LogFile):
         for number, path in there:
             if self._take(number, path, begin):
                 return
-            # Removed just now.
+            # The file has just been removed, so read the next one from its beginning.
             begin = 0
 
     def _take(self, number: int, path: Path, position: int = 0) -> bool:
@@ -121,7 +121,7 @@ class Spool(LogFile):
         return entries
 
     def _whole(self, entry: LogEntry) -> Iterator[Line]:
-        """The line that ends with this part of it, if one does."""
+        """Add an entry to its stream's current line, and yield any lines that it completes."""
         begun = self._open_lines.pop(entry.stream, None)
         text = (begun.text if begun else b"") + entry.data
         line = Line(begun.time if begun else entry.time, entry.stream == _STDERR, text)

@@ -1,10 +1,10 @@
-"""Shipper: one thread sends the lines of all containers of this node that have an order.
+"""Shipper: one thread sends the logs of all containers on this node that have a remote log driver.
 
-    SHIPPING/ID/order.json, position.json    of a container
-    SHIPPING/ID/log…                         what a container that has gone still had to say
+    SHIPPING/ID/order.json, position.json    a container's configuration and read position
+    SHIPPING/ID/log…                         the unsent log of a removed container
 
-The unsent log of a removed container moves there, and is deleted when the collector has it. Above MAX_LEFT, the stack
-with the most unsent bytes loses its oldest logs. The thread starts with the first log to send.
+The unsent log of a removed container is moved here, and deleted after delivery. Above MAX_LEFT, the stack with the most
+unsent bytes loses its oldest logs. The thread starts with the first log to send.
 """
 
 import asyncio
@@ -28,18 +28,18 @@ from flota.worker.logs.shipping.log_config import Order, owner_of
 from flota.worker.logs.shipping.reading import Spool
 
 _log = structlog.get_logger("logs")
-# Bytes that containers which have gone may leave here.
+# The maximum total size in bytes of the unsent logs of removed containers.
 MAX_LEFT = 1 << 30
 _LOG = "log"
-# Seconds for what is on its way when the worker stops.
+# Seconds that batches in flight get to finish when the worker stops.
 _GRACE = 1.0
 
 
 class Shipper:
-    """`start` and `stop` it; all methods are for the worker's loop."""
+    """Ships logs from a background thread. Call `start` and `stop`, and call all methods on the worker's loop."""
 
     def __init__(self, directory: Path, containers: Path) -> None:
-        """`containers`: where each has a directory with its log, by its id."""
+        """`containers` has one subdirectory per container ID, which holds the container's log."""
         self._directory = directory
         self._containers = containers
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -47,13 +47,13 @@ class Shipper:
         self._thread: threading.Thread | None = None
 
     async def start(self) -> None:
-        """Go on with what earlier workers had not sent of containers that have gone."""
+        """Resume sending the logs of removed containers that earlier workers did not finish."""
         await asyncio.to_thread(self._remove_leftovers)
         if left := await asyncio.to_thread(_left, self._directory):
             await self._call(lambda inside: inside.resume(left))
 
     async def stop(self) -> None:
-        """Leave the rest to the next worker."""
+        """Stop the thread. The next worker sends the remaining lines."""
         if self._loop is not None and self._thread is not None and self._inside is not None:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._inside.finish(), self._loop))
             self._loop.call_soon_threadsafe(self._loop.stop)
@@ -71,7 +71,7 @@ class Shipper:
         await asyncio.to_thread(write)
 
     def follow(self, container_id: str, log: Path, exit: "asyncio.Future[Any]") -> None:
-        """Follow the log of a container, if there is an order for it, until `exit` and the log's end."""
+        """Ship a container's log, if it is configured for shipping, until `exit` is done and all lines are sent."""
         if not (self._directory / container_id).exists():
             return
         self._post(lambda inside: inside.follow(container_id, log))
@@ -83,12 +83,12 @@ class Shipper:
         exit.add_done_callback(ended)
 
     async def detach(self, container_id: str, log: Path) -> None:
-        """The container is being removed, and its log with it: what is still to be sent moves here."""
+        """Move the unsent log of a container that is being removed into the shipping directory."""
         if (self._directory / container_id).exists():
             await self._call(lambda inside: inside.detach(container_id, log))
 
     def _remove_leftovers(self) -> None:
-        """A worker that died while it removed a container may have left its order."""
+        """Delete the configurations left behind by a worker that crashed while removing a container."""
         for directory in self._directory.glob("*"):
             if not any(directory.glob(f"{_LOG}*")) and not (self._containers / directory.name).exists():
                 shutil.rmtree(directory, ignore_errors=True)
@@ -117,7 +117,7 @@ class Shipper:
 
 
 def _run(loop: asyncio.AbstractEventLoop, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """A thread's work, until its loop is stopped."""
+    """Run the shipping thread's event loop until it is stopped."""
     asyncio.set_event_loop(loop)
     loop.set_default_executor(_Threads())
     running = loop.create_task(work())
@@ -128,13 +128,13 @@ def _run(loop: asyncio.AbstractEventLoop, work: Callable[[], Coroutine[Any, Any,
 
 
 class _Threads(ThreadPoolExecutor):
-    """For what waits for names, and for Loki: a thread for each, at most one for a collector.
+    """An executor with one daemon thread per call, for DNS lookups and Loki requests (at most one per collector).
 
-    A worker that ends does not wait for them.
+    A worker that exits does not wait for these threads.
     """
 
     def submit(self, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> "Future[Any]":
-        """Run it now."""
+        """Run the function in a new thread."""
         future: Future[Any] = Future()
 
         def run() -> None:
@@ -149,7 +149,7 @@ class _Threads(ThreadPoolExecutor):
 
 
 class _ShippingLoop:
-    """What lives in the thread."""
+    """The state of the shipping thread. All methods run in that thread."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -159,10 +159,10 @@ class _ShippingLoop:
         self._listens = False
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Watch the log files until cancelled."""
         await self._changes.start()
         self._listens = True
-        # Those that came before.
+        # Watch the sources that were added before the watcher started.
         for source, destination in self._sources.values():
             self._watch(source, destination)
         try:
@@ -175,14 +175,14 @@ class _ShippingLoop:
             await self._changes.stop()
 
     async def finish(self) -> None:
-        """What collectors are given just now is remembered when they have it: it is not sent again."""
+        """Let batches in flight finish and save their positions, so that they are not sent again."""
         for destination, _ in self._destinations.values():
             destination.finish()
         if tasks := [task for _, task in self._destinations.values()]:
             await asyncio.wait(tasks, timeout=_GRACE)
 
     def follow(self, container_id: str, log: Path) -> None:
-        """A log that is written, or was."""
+        """Start shipping a container's log."""
         memory = self._directory / container_id
         order = Order.read(memory)
         if order is None:
@@ -197,14 +197,14 @@ class _ShippingLoop:
         destination.woken.set()
 
     def ended(self, container_id: str) -> None:
-        """Nothing more will be written."""
+        """Record that the container will write nothing more."""
         if known := self._sources.get(container_id):
             source, destination = known
             source.ended = source.news = True
             destination.woken.set()
 
     def detach(self, container_id: str, log: Path) -> None:
-        """Have what is left of a log here."""
+        """Move the unsent part of a log into the shipping directory."""
         here = self._directory / container_id
         known = self._sources.get(container_id)
         if known is None or known[0].arrived:
@@ -223,7 +223,7 @@ class _ShippingLoop:
         self._make_room()
 
     def resume(self, left: list[str]) -> None:
-        """What earlier workers have left."""
+        """Resume shipping the logs of removed containers that earlier workers left."""
         for container_id in left:
             self.follow(container_id, self._directory / container_id / _LOG)
             if known := self._sources.get(container_id):
@@ -273,7 +273,7 @@ class _ShippingLoop:
 
 
 def _left(directory: Path) -> list[str]:
-    """Containers that have gone, and whose log is here."""
+    """Return the IDs of the removed containers whose logs are buffered in `directory`."""
     try:
         return [name for name in os.listdir(directory) if any((directory / name).glob(f"{_LOG}*"))]
     except FileNotFoundError:

@@ -1,6 +1,6 @@
-"""syslog: RFC 5424, RFC 3164, or the form of this machine's own, as Docker's driver writes them.
+"""syslog in RFC 5424, RFC 3164 or the local format, as Docker's driver writes them.
 
-Over streams a message ends with a newline, over TLS with RFC 5424 its length stands in front (RFC 5425).
+Over streams, a message ends with a newline. With RFC 5424 over TLS, it is prefixed with its length (RFC 5425).
 """
 
 import os
@@ -19,7 +19,7 @@ _SECOND = 1_000_000_000
 
 
 class Syslog:
-    """A collector; `order` is any of those that lead there."""
+    """A syslog client. `order` is the log configuration of any container that uses this collector."""
 
     def __init__(self, order: Order) -> None:
         options = order.options
@@ -35,7 +35,7 @@ class Syslog:
         await self._wire.put([self._message(order, line) for order, lines in parts for line in lines])
 
     def close(self) -> None:
-        """Until the next lines."""
+        """Close the connection. The next `take` reconnects."""
         self._wire.close()
 
     def _message(self, order: Order, line: Line) -> bytes:

@@ -1,7 +1,7 @@
-"""Transports to a collector. `put` returns when messages have arrived, as far as is known; else it raises OSError.
+"""Transports to a collector. `put` returns once delivery is confirmed as far as possible, or raises OSError.
 
-Over TCP that is when the other machine's kernel has acknowledged everything: what a connection that breaks had not
-brought there is put again, over the next one. Of datagrams only those are known to be lost that a machine refuses.
+Over TCP, delivery means that the peer's kernel has acknowledged all data. If the connection breaks, the messages are
+resent over a new one. For datagrams, a loss is detected only if the destination refuses them.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from flota.base.backoff import Backoff
 from flota.v1.log_drivers import Address
 
 _CONNECT_LIMIT = 10.0
-# For everything that was put to be acknowledged.
+# Timeout in seconds for all sent data to be acknowledged.
 _ARRIVAL_LIMIT = 30.0
 _SHORTEST, _LONGEST = 0.001, 0.05
 _TCP_STATE_CLOSED = 7
@@ -27,19 +27,19 @@ _SIOCOUTQ = termios.TIOCOUTQ
 
 
 class Wire(Protocol):
-    """What a protocol puts its messages on."""
+    """A transport for a protocol's encoded messages."""
 
     async def put(self, messages: Sequence[bytes]) -> None:
-        """All of them; when it raises, the same ones are put again."""
+        """Send all messages. After an error, the caller retries with the same messages."""
         ...
 
     def close(self) -> None:
-        """Let go of the connection; the next `put` makes another."""
+        """Close the connection. The next `put` reconnects."""
         ...
 
 
 class Stream:
-    """TCP, TLS, or a stream socket of this machine."""
+    """A stream transport: TCP, TLS or a Unix socket."""
 
     def __init__(self, address: Address, context: "ssl.SSLContext | None" = None) -> None:
         self._address = address
@@ -55,7 +55,7 @@ class Stream:
             await _acknowledged(writer.get_extra_info("socket"))
 
     async def connection(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """The one there is, unless its other end has closed it. Raises OSError, TimeoutError."""
+        """Return the connection, reconnecting if the peer has closed it. Raises OSError, TimeoutError."""
         if self._ends is not None and (self._ends[0].at_eof() or self._ends[1].is_closing()):
             self.close()
         if self._ends is None:
@@ -65,19 +65,19 @@ class Stream:
                 else:
                     host, port = self._address.host, self._address.port
                     self._ends = await asyncio.open_connection(host, port, ssl=self._context)
-            # Drained is what the kernel has.
+            # Make `drain` wait until all data has been handed to the kernel.
             self._ends[1].transport.set_write_buffer_limits(0)
         return self._ends
 
     def close(self) -> None:
-        """What had not arrived is forgotten."""
+        """Abort the connection and discard unsent data."""
         if self._ends is not None:
             self._ends[1].transport.abort()
             self._ends = None
 
 
 async def _acknowledged(connection: socket.socket) -> None:
-    """Until nothing is on its way any longer. Raises ConnectionResetError."""
+    """Wait until the socket's send queue is empty. Raises ConnectionResetError."""
     backoff = Backoff(_SHORTEST, _LONGEST, jitter=0)
     while True:
         waiting = struct.unpack("i", fcntl.ioctl(connection.fileno(), _SIOCOUTQ, b"\0" * 4))[0]
@@ -91,12 +91,12 @@ async def _acknowledged(connection: socket.socket) -> None:
 
 
 class Datagrams:
-    """UDP, or a datagram socket of this machine."""
+    """A datagram transport: UDP or a Unix socket."""
 
     def __init__(self, address: Address) -> None:
         self._address = address
         self._socket: socket.socket | None = None
-        # Of the messages that are put, those that were not refused.
+        # The number of messages of the current batch that were sent successfully. A retry resumes after them.
         self._sent = 0
 
     async def put(self, messages: Sequence[bytes]) -> None:
@@ -109,8 +109,8 @@ class Datagrams:
             except OSError as error:
                 if error.errno != errno.EMSGSIZE:
                     raise
-                # No datagram holds it, however often it is tried.
-            # A machine without a listener there refuses it; on this machine, before `send` returns.
+                # The message is too large for a datagram, so a retry would not help. Drop it.
+            # A host without a listener refuses the datagram. On loopback, the error is set before `send` returns.
             if refused := self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 raise OSError(refused, os.strerror(refused))
             self._sent += 1
@@ -137,19 +137,19 @@ class Datagrams:
         return made
 
     def close(self) -> None:
-        """The next message looks the address up again."""
+        """Close the socket. The next `put` resolves the address again."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
 
 
 def wire_to(address: Address, context: "ssl.SSLContext | None" = None) -> Wire:
-    """By the address's scheme."""
+    """Return the transport for the address's scheme."""
     return Datagrams(address) if address.scheme in ("udp", "unixgram") else Stream(address, context)
 
 
 def trusted(authority: str, certificate: str, key: str, *, anybody: bool = False) -> ssl.SSLContext:
-    """Files of this machine; without an authority the system's. Raises OSError (also for files that make no sense)."""
+    """Build a TLS context from local files, by default with the system's CAs. Raises OSError, also for bad files."""
     context = ssl.create_default_context(cafile=authority or None)
     if certificate:
         context.load_cert_chain(certificate, key or None)
