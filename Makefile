@@ -4,13 +4,14 @@ SHELL := /bin/bash
 
 PYTHON := .venv/bin/python
 PROTOS := $(wildcard proto/flota/v1/*.proto)
-# Labs wait for much of their time: two cores carry three.
-JOBS ?= 3
-# Slow tests mostly wait for timeouts, so more of them fit.
-SLOW_JOBS ?= 4
+# Cluster tests that run at a time. They mostly wait, so two cores are enough for these.
+JOBS ?= 5
+# Unit tests and simulations that run at a time.
+UNIT_JOBS ?= 2
+RUNNER = $(PYTHON) -m tests.runner --jobs $(JOBS) --unit-jobs $(UNIT_JOBS)
 SEEDS ?= 2000
 
-.PHONY: help python runtime setup packaging demo check test test-slow lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test machine-test man screenshots clean
+.PHONY: help python runtime setup packaging demo quick check test test-slow ci durations lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test machine-test man screenshots clean
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -36,17 +37,20 @@ demo: runtime ## a swarm of five on this machine: deploy, scale, update, lose a 
 	@tools/setup/environment.sh --runtime
 	@$(PYTHON) -m tools.demo $(if $(KEEP),--keep)
 
-check: lint types ## ruff, mypy, unit tests and simulations, without root or Debian packages
-	@$(PYTHON) -m pytest -n $(JOBS) --dist loadgroup -m "not slow and not soak" tests/unit tests/simulation
-
-# A failed cluster test is run once more, alone, and named at the end (tests/again.py).
-RERUN = { [ $$? = 1 ] && $(PYTHON) -m tests.again; }
+check: lint types ## ruff, mypy, unit tests and simulations, without root or Debian packages (TESTS=tests/unit/cli)
+	@$(RUNNER) --kind short --no-cluster $(TESTS)
 
 test: setup ## unit tests, simulations and the short tests with real daemons
-	@$(PYTHON) -m pytest --cache-clear -n $(JOBS) --dist loadgroup -m "not slow and not soak" $(TESTS) || $(RERUN)
+	@$(RUNNER) --kind short $(TESTS)
 
 test-slow: setup ## the long failure tests
-	@$(PYTHON) -m pytest --cache-clear -n $(SLOW_JOBS) --dist loadgroup -m "slow and not soak" $(TESTS) || $(RERUN)
+	@$(RUNNER) --kind slow $(TESTS)
+
+ci: setup ## all tests of `test` and `test-slow` in one run, with lint, types and site beside them
+	@$(RUNNER) --beside "make --no-print-directory --keep-going lint types site"
+
+durations: python ## update the table that puts long tests first from the last run, and show where its CPU time went
+	@$(PYTHON) -m tests.runner.durations $(RECORD)
 
 lint: python ## ruff
 	@.venv/bin/ruff check .
@@ -60,7 +64,7 @@ bench: setup ## the same workload on flota and on a real Docker Swarm, side by s
 	@$(PYTHON) -m bench.swarm
 
 soak: setup ## more seeds and repetitions of the same tests: make soak SEEDS=20000
-	@FLOTA_SEEDS=$(SEEDS) $(PYTHON) -m pytest -n $(JOBS) -m soak --timeout 0
+	@FLOTA_SEEDS=$(SEEDS) $(PYTHON) -m pytest -n 3 -m soak --timeout 0
 
 storm: setup ## real programs on 3 + 3 nodes under a seeded series of faults: make storm SEED=7 MINUTES=20 PART=volumes
 	@$(if $(filter year,$(PART)),tools/setup/packages.sh tools/setup/debian-packages-year.txt)

@@ -1,7 +1,7 @@
 """Labs for tests: `make_lab` for one's own, `lab` for a swarm of 3 + 2 that tests of one xdist worker share.
 
 A test that uses `lab` leaves services, partitions and dead nodes as it likes: all is put right before the next one.
-Tests that share it carry `pytest.mark.xdist_group("lab")`, so that it is booted once.
+These tests form the xdist group "lab", so that the lab boots once.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -21,6 +21,13 @@ from tests.needs import require
 _MAX_SHOWN = 20
 _shown = 0
 ManagerProcess.forked = True
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if "_shared_lab" in getattr(item, "fixturenames", ()) and not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group("lab"))
 
 
 @pytest.hookimpl(tryfirst=True)

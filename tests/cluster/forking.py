@@ -243,18 +243,19 @@ def _serve(requests: socket.socket) -> None:
         importlib.import_module(module)
     importlib.import_module("flota.node.__main__").prepare()
     gc.freeze()
-    # Nobody waits for those that wait for the programs.
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:
         text, descriptors, _, _ = socket.recv_fds(requests, 1 << 17, 250)
         if not text:
             return
         if not os.fork():
             requests.detach()
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             _watch(json.loads(text), descriptors)
         for one in descriptors:
             os.close(one)
+        # Ignoring SIGCHLD would also reap the children, but would discard their CPU time (tests/runner/cpu.py).
+        with suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
 
 
 def _watch(request: dict[str, Any], descriptors: Sequence[int]) -> None:

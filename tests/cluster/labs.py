@@ -4,11 +4,13 @@ import itertools
 import os
 import subprocess
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
-from flota.lab import Lab, layout, machine
+from flota.lab import Lab, cgroups, layout, machine
 from flota.lab.lab import LabNode
 from tests.cluster import forking
+from tests.runner import cpu
 
 Run = Callable[[Sequence[str], str | None, float | None], subprocess.CompletedProcess[str]]
 
@@ -46,3 +48,27 @@ def _run(
     if argv[0] != "flota" or layout.interpreter(node.disk):
         return run(argv, input, timeout)
     return forking.run("flota.cli", argv, input, timeout, node.variables(), node.pid)
+
+
+def _cpu_seconds() -> float:
+    """Return the CPU seconds of all labs that this process has had, including removed ones."""
+    for tree in _ACCOUNTING_TREES:
+        for group in (tree.path / layout.CGROUP).glob(f"{PREFIX}*"):
+            with suppress(OSError):
+                if tree.unified:
+                    _cpu_by_lab[group.name] = int((group / "cpu.stat").read_text().split()[1]) / 1e6
+                else:
+                    _cpu_by_lab[group.name] = int((group / "cpuacct.usage").read_text()) / 1e9
+    return sum(_cpu_by_lab.values())
+
+
+def _down(lab: Lab, down: Callable[[Lab], None] = Lab.down) -> None:
+    """Lab.down, after a last reading of the lab's CPU time."""
+    _cpu_seconds()
+    down(lab)
+
+
+_ACCOUNTING_TREES = [tree for tree in cgroups.hierarchies() if tree.unified or "cpuacct" in tree.options.split(",")][:1]
+_cpu_by_lab: dict[str, float] = {}
+Lab.down = _down  # type: ignore[method-assign]
+cpu.other_sources.append(_cpu_seconds)

@@ -1,0 +1,95 @@
+"""The runner's pytest plugin. It puts long tests first, and records the outcome and cost of each test."""
+
+import re
+from collections import Counter
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+
+from tests.runner import cpu, durations, records
+from tests.runner.records import Result
+
+_CPU_AT_START = pytest.StashKey[float]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--record", type=Path, required=True, help="append a line of JSON for each test to this file")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    # Workers of pytest-xdist send their reports to the main process, which alone writes the record.
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(_Recorder(config.getoption("record").absolute()))
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Sort by expected duration. The tests of a group or file share fixtures, so they stay together and in order."""
+    table = durations.load()
+    seconds: Counter[object] = Counter()
+    batches: dict[object, list[pytest.Item]] = {}
+    for item in items:
+        batch: object = (item.nodeid.partition("::")[0], _is_slow(item))
+        expected = durations.estimate(table, *batch)
+        if group := item.get_closest_marker("xdist_group"):
+            # One worker runs all tests of a group.
+            batch = group.args[0]
+            seconds[batch] += expected.average
+        else:
+            seconds[batch] = expected.longest
+        batches.setdefault(batch, []).append(item)
+    items[:] = [item for batch, _ in seconds.most_common() for item in batches[batch]]
+
+
+def _is_slow(item: pytest.Item) -> bool:
+    return item.get_closest_marker("slow") is not None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    item.stash[_CPU_AT_START] = cpu.used_seconds()
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    report.slow = _is_slow(item)
+    if report.when == "teardown":
+        report.cpu_seconds = max(0.0, cpu.used_seconds() - item.stash[_CPU_AT_START])
+    return report
+
+
+class _Recorder:
+    """Writes each result as soon as the test ends, and the report of each failure to a file beside the record."""
+
+    def __init__(self, record: Path) -> None:
+        self._record = record
+        self._running: dict[str, Result] = {}
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        if report.failed:
+            self._save_failure(report)
+            records.append(self._record, Result(report.nodeid, outcome="failed"))
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        # pytest-xdist appends the group's name to a test's id.
+        test = re.sub(r"@[\w.-]+$", "", report.nodeid)
+        result = self._running.setdefault(test, Result(test, getattr(report, "slow", False)))
+        result.seconds += report.duration
+        if not report.passed and result.outcome != "failed":
+            result.outcome = report.outcome
+        if report.failed:
+            self._save_failure(report)
+        if report.when == "setup":
+            result.setup_seconds = report.duration
+        elif report.when != "call":
+            # The report is of the teardown, or of a worker that crashed.
+            result.cpu_seconds = getattr(report, "cpu_seconds", 0.0)
+            records.append(self._record, self._running.pop(test))
+
+    def _save_failure(self, report: pytest.CollectReport | pytest.TestReport) -> None:
+        sections = [f"--- {title}\n{text}" for title, text in report.sections]
+        with self._record.with_suffix(".failures").open("a", errors="backslashreplace") as file:
+            print(f"=== {report.nodeid}", report.longreprtext, *sections, sep="\n", file=file)
