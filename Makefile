@@ -4,7 +4,7 @@ SHELL := /bin/bash
 
 PYTHON := .venv/bin/python
 PROTOS := $(wildcard proto/flota/v1/*.proto)
-# Cluster tests that run at a time. They mostly wait, so two cores are enough for these.
+# The most cluster tests that run at a time. More than three run only while the cores have spare time.
 JOBS ?= 5
 # Unit tests and simulations that run at a time.
 UNIT_JOBS ?= 2
@@ -36,6 +36,9 @@ demo: runtime ## a swarm of five on this machine: deploy, scale, update, lose a 
 	@tools/setup/packages.sh tools/demo/debian-packages.txt
 	@tools/setup/environment.sh --runtime
 	@$(PYTHON) -m tools.demo $(if $(KEEP),--keep)
+
+quick: python ## ruff, mypy and the unit tests of the packages that differ from main, without root (PKG=manager/raft)
+	@$(PYTHON) -m tests.runner.quick $(PKG)
 
 check: lint types ## ruff, mypy, unit tests and simulations, without root or Debian packages (TESTS=tests/unit/cli)
 	@$(RUNNER) --kind short --no-cluster $(TESTS)

@@ -11,12 +11,12 @@ import argparse
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -26,8 +26,9 @@ from tests.runner.records import FOLDER, Result
 
 _CLUSTER_FOLDERS = ("tests/cluster", "tests/released")
 _MARKERS = {"short": "not slow and not soak", "slow": "slow and not soak", "all": "not soak"}
-# Not lower: some unit tests start real programs, and wait for them with a timeout.
-_LOW_PRIORITY = ("nice", "-n", "5")
+# A background command has a low priority, and ends with the runner. It also has its own session: where the kernel shares
+# the cores by session (autogroup), it then keeps a share under any load, which unit tests with timeouts need.
+_BACKGROUND = ("setpriv", "--pdeathsig", "TERM", "nice", "-n", "5")
 
 
 def _parse() -> tuple[argparse.Namespace, list[str]]:
@@ -37,7 +38,7 @@ def _parse() -> tuple[argparse.Namespace, list[str]]:
         allow_abbrev=False,
     )
     parser.add_argument("--kind", choices=_MARKERS, default="all")
-    parser.add_argument("--jobs", default="4", help="how many cluster tests run at a time")
+    parser.add_argument("--jobs", default="5", help="the most cluster tests that run at a time")
     parser.add_argument("--unit-jobs", default="2", help="how many unit tests and simulations run at a time")
     parser.add_argument("--no-cluster", action="store_true", help="run only unit tests and simulations")
     parser.add_argument("--beside", metavar="COMMAND", help="a command that runs beside the tests, and must succeed")
@@ -74,30 +75,46 @@ def _queues(settings: argparse.Namespace, arguments: Sequence[str]) -> dict[str,
     else:
         cluster = [one for one in paths if _is_cluster_test(one)]
         unit = [one for one in paths if one not in cluster]
+        if cluster and settings.no_cluster:
+            sys.exit(f"{cluster[0]} needs root and real daemons: run it with make test")
     queues = {}
     if cluster and not settings.no_cluster:
-        distribution = "-n", settings.jobs, "--dist=loadgroup", "--no-loadscope-reorder"
+        distribution = "-n", settings.jobs, "--dist=loadgroup", "--no-loadscope-reorder", f"--slots={FOLDER}/slots"
         queues["cluster"] = _pytest("cluster", *distribution, *options, *cluster)
+        # Beside busy labs, a simulation gets only a fraction of a core.
+        unit = unit and ["--override-ini=timeout=900", *unit]
     if unit:
         queues["unit"] = _pytest("unit", "-n", settings.unit_jobs, "--dist=worksteal", *options, *unit)
     return queues
 
 
-def _run_in_background(name: str, command: Sequence[str]) -> int:
-    """Run a command at a low priority. Its output is printed when it exits, so that outputs do not mix."""
-    log = FOLDER / f"{name}.log"
-    with log.open("w") as output:
-        status = subprocess.call([*_LOW_PRIORITY, *command], stdout=output, stderr=output)
-    print(f"\n{name}:\n{log.read_text(errors='replace')}", flush=True)
-    return status
-
-
 def _run_together(commands: dict[str, list[str]]) -> dict[str, int]:
-    """Run the first command in the foreground and the others in the background. Return their exit statuses."""
+    """Run the first command in the foreground and the others in the background. Return their exit statuses.
+
+    The output of a background command is printed when the command exits, so that outputs do not mix.
+    """
     first, *others = commands
-    with ThreadPoolExecutor() as threads:
-        running = {name: threads.submit(_run_in_background, name, commands[name]) for name in others}
-        return {first: subprocess.call(commands[first])} | {name: one.result() for name, one in running.items()}
+    processes = {first: subprocess.Popen(commands[first])}
+    for name in others:
+        with (FOLDER / f"{name}.log").open("w") as log:
+            command = [*_BACKGROUND, *commands[name]]
+            processes[name] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
+    statuses: dict[str, int] = {}
+    try:
+        while len(statuses) < len(processes):
+            # Sleeps until a child has exited, and leaves it for `poll`.
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
+            for name, process in processes.items():
+                if name not in statuses and process.poll() is not None:
+                    statuses[name] = process.returncode
+                    if name != first:
+                        print(f"\n{name}:\n{(FOLDER / f'{name}.log').read_text(errors='replace')}", flush=True)
+    except KeyboardInterrupt:
+        # The terminal has interrupted the foreground command, which now removes its labs.
+        for name in set(others) - set(statuses):
+            os.killpg(processes[name].pid, signal.SIGINT)
+        return {name: process.wait() or pytest.ExitCode.INTERRUPTED for name, process in processes.items()}
+    return statuses
 
 
 def _failed(results: Sequence[Result]) -> list[str]:
@@ -113,8 +130,6 @@ def main() -> int:
     settings, arguments = _parse()
     started = time.monotonic()
     queues = _queues(settings, arguments)
-    if not queues:
-        sys.exit("cluster tests need root and real daemons: run them with make test")
     shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True)
     statuses = _run_together(queues | ({"beside": shlex.split(settings.beside)} if settings.beside else {}))

@@ -1,4 +1,4 @@
-"""The runner's pytest plugin. It puts long tests first, and records the outcome and cost of each test."""
+"""The runner's pytest plugin. It puts long tests first, admits tests by load, and records each outcome and cost."""
 
 import re
 from collections import Counter
@@ -7,20 +7,24 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner import cpu, durations, records
+from tests.runner import admission, cpu, durations, records
 from tests.runner.records import Result
 
 _CPU_AT_START = pytest.StashKey[float]()
+_SLOT = pytest.StashKey[admission.Slot]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record", type=Path, required=True, help="append a line of JSON for each test to this file")
+    parser.addoption("--slots", type=Path, help="start tests only as the load allows, with lock files in this folder")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # Workers of pytest-xdist send their reports to the main process, which alone writes the record.
     if not hasattr(config, "workerinput"):
         config.pluginmanager.register(_Recorder(config.getoption("record").absolute()))
+    elif folder := config.getoption("slots"):
+        config.stash[_SLOT] = admission.Slot(Path(folder).absolute())
 
 
 @pytest.hookimpl(trylast=True)
@@ -32,9 +36,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         batch: object = (item.nodeid.partition("::")[0], _is_slow(item))
         expected = durations.estimate(table, *batch)
-        if group := item.get_closest_marker("xdist_group"):
+        if group := _group(item):
             # One worker runs all tests of a group.
-            batch = group.args[0]
+            batch = group
             seconds[batch] += expected.average
         else:
             seconds[batch] = expected.longest
@@ -46,10 +50,23 @@ def _is_slow(item: pytest.Item) -> bool:
     return item.get_closest_marker("slow") is not None
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+def _group(item: pytest.Item | None) -> str | None:
+    marker = item.get_closest_marker("xdist_group") if item else None
+    return marker.args[0] if marker else None
+
+
+# As the outermost wrapper, this waits for a slot before the test's timeout starts.
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, object, object]:
+    if slot := item.config.stash.get(_SLOT, None):
+        slot.acquire()
     item.stash[_CPU_AT_START] = cpu.used_seconds()
-    return (yield)
+    try:
+        return (yield)
+    finally:
+        # A group keeps its slot, because its lab keeps running between the tests.
+        if slot and not (_group(item) and _group(item) == _group(nextitem)):
+            slot.release()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,0 +1,67 @@
+"""Limits how many cluster tests run at a time, by the load of the machine.
+
+Some cluster tests keep a core busy, and others only wait for a timeout. A fixed number of jobs would either leave the
+cores idle or cause timeouts. So a few tests may always run, and one more starts only while the cores have spare time.
+"""
+
+import fcntl
+import time
+from pathlib import Path
+from typing import IO
+
+ALWAYS_ADMITTED = 3
+# A further test starts if the cores were less busy than this for `_WINDOW` seconds.
+_MAX_LOAD = 0.6
+_WINDOW = 3.0
+_POLL = 0.05
+
+
+class Slot:
+    """One worker's permission to run tests. The workers of a run coordinate through lock files in `folder`."""
+
+    def __init__(self, folder: Path, stat: Path = Path("/proc/stat")) -> None:
+        folder.mkdir(exist_ok=True)
+        self._folder, self._stat = folder, stat
+        self._lock: IO[str] | None = None
+        self._admitted = False
+
+    def acquire(self) -> None:
+        """Block until this worker may run a test. Return at once if it already may."""
+        if self._admitted:
+            return
+        with (self._folder / "queue").open("w") as queue:
+            # Workers wait in line, so that a worker that releases a slot cannot take it back at once.
+            fcntl.flock(queue, fcntl.LOCK_EX)
+            since, before = time.monotonic(), self._ticks()
+            while not self._lock_a_slot():
+                time.sleep(_POLL)
+                if time.monotonic() - since >= _WINDOW:
+                    busy, total = (now - then for now, then in zip(self._ticks(), before, strict=True))
+                    if busy < _MAX_LOAD * total:
+                        break
+                    since, before = time.monotonic(), self._ticks()
+        self._admitted = True
+
+    def release(self) -> None:
+        if self._lock:
+            # Closing is not enough if a test has forked this process.
+            fcntl.flock(self._lock, fcntl.LOCK_UN)
+            self._lock.close()
+        self._lock, self._admitted = None, False
+
+    def _lock_a_slot(self) -> bool:
+        for number in range(ALWAYS_ADMITTED):
+            lock = (self._folder / str(number)).open("w")
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                lock.close()
+            else:
+                self._lock = lock
+                return True
+        return False
+
+    def _ticks(self) -> tuple[int, int]:
+        """Return the busy and the total time of all cores. Time at a low priority, as of unit tests, counts as idle."""
+        _, nice, _, idle, iowait, *_ = ticks = [int(word) for word in self._stat.read_text().split()[1:9]]
+        return sum(ticks) - nice - idle - iowait, sum(ticks)
