@@ -8,6 +8,7 @@ is set only while the peer is silent. Until a peer is heard, its traffic goes th
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from ipaddress import ip_address, ip_network
 
 from flota.overlay.addresses import version_of
 from flota.overlay.wireguard.keys import SESSION_LIFE, tunnel_mtu
@@ -19,6 +20,8 @@ from flota.v1.node_reach import MAX_UNREACHED, TUNNEL_RANGES, is_private, probe_
 PROBE_EVERY, UNREACHABLE_TIMEOUT = 2.0, 16.0
 # Seconds for a new peer to answer at its private address; later for each of its addresses: two handshakes.
 _FIRST_TRY, _TRY = 1.0, 11.0
+# For a new peer that may be a neighbour. A retry is lost if it crosses a packet of the peer on the public path.
+_PRIVATE_RETRIES = 3
 _INTERNET_MTU = 1500
 # Bytes of one to three initiations of a handshake (section 5.4.2); those of short data messages are multiples of 16.
 _ONLY_ATTEMPTS = (148, 296, 444)
@@ -53,9 +56,10 @@ class _Link:
     endpoints: tuple[str, ...] = ()
     attempts: int = 0
     tried: float = -math.inf
-    # Where it was heard last, and whether it was heard at its private address before.
+    # The endpoint from which the peer's last packet came.
     heard_at: str = ""
-    was_near: bool = False
+    # How many more times the private address is tried while the peer answers at its public address.
+    private_retries: int = 0
 
     def is_unreachable(self, now: float) -> bool:
         return now - max(self.began, self.heard) > UNREACHABLE_TIMEOUT
@@ -85,6 +89,12 @@ def endpoints_of(own: WanNode, peer: WanNode) -> tuple[str, ...]:
     near = peer.local_address if may_be_near and peer.local_address != own.local_address else ""
     hosts = dict.fromkeys(filter(None, (near, peer.open_address)))
     return tuple(f"[{host}]:{peer.key.port}" if ":" in host else f"{host}:{peer.key.port}" for host in hosts)
+
+
+def _may_share_network(own: WanNode, peer: WanNode) -> bool:
+    """Whether two private addresses are close enough for one cloud network: the same /16, or the same /48 in IPv6."""
+    prefix = 16 if version_of(own.local_address) == 4 else 48
+    return ip_address(peer.local_address) in ip_network((own.local_address, prefix), strict=False)
 
 
 @dataclass
@@ -206,13 +216,21 @@ class Links:
         if now - link.tried < (_FIRST_TRY if link.attempts == 1 and len(endpoints) > 1 else _TRY):
             return ""
         link.attempts, link.tried = link.attempts + 1, now
+        if link.attempts == 1 and len(endpoints) > 1 and _may_share_network(self.own, peer):
+            link.private_retries = _PRIVATE_RETRIES
         return endpoints[(link.attempts - 1) % len(endpoints)]
 
     def _returns(self, peer: WanNode, link: _Link) -> bool:
-        """Whether to try a neighbour's private address once more: after an outage its public one may answer first.
+        """Whether to try a neighbour's private address once more, because its public address has answered first.
 
-        Only one of the two does, so if that address is dead, the other's next packet restores the endpoint.
+        This happens after an outage, and when the first handshake is slow or lost. Only one of the two nodes tries
+        again. If the private address does not work, the next packet of the other node restores the endpoint.
         """
         assert self.own is not None
-        was_near, link.was_near = link.was_near, link.heard_at == link.endpoints[0]
-        return was_near and not link.was_near and (not self.own.open_address or self.own.id < peer.id)
+        if link.heard_at == link.endpoints[0]:
+            link.private_retries = 1
+            return False
+        if not link.private_retries:
+            return False
+        link.private_retries -= 1
+        return not self.own.open_address or self.own.id < peer.id

@@ -64,9 +64,9 @@ class WireGuard:
         self.links, self.seen, self.endpoints = Links(), {}, {}
         self.links.follow(name, leader.held[name])
 
-    def step(self, now, heard=()):
+    def step(self, now, heard=(), endpoint=""):
         for key in (name.encode().ljust(32) for name in heard):
-            self.seen[key] = Seen(self.seen[key].allowed, 0.0, self.seen[key].received + 1)
+            self.seen[key] = Seen(self.seen[key].allowed, 0.0, self.seen[key].received + 1, endpoint)
         self.links.observe(self.seen, now)
         for one in self.links.settings(self.seen, now)[0]:
             old = self.seen.get(one.key, Seen())
@@ -143,7 +143,7 @@ def test_the_private_address_is_tried_first_and_kept_if_it_answers():
     near, far = WireGuard(leader, "c2"), WireGuard(leader, "c2")
     for one, heard in ((near, ["c3"]), (far, [])):
         one.step(0)
-        one.step(1, heard)
+        one.step(1, heard, "172.16.0.3:51822")
     assert near.endpoints["c3"] == ["172.16.0.3"]
     assert far.endpoints["c3"] == ["172.16.0.3", "203.0.113.3"]
 
@@ -155,6 +155,24 @@ def test_one_of_two_neighbours_returns_to_the_private_address_once(name, other, 
     here.endpoints[other].clear()
     for now, prefix in enumerate(("172.16.0", "203.0.113", "203.0.113", "203.0.113"), 1):
         here.seen[key] = Seen(here.seen[key].allowed, 0.0, now, f"{prefix}.{other[1]}:51822")
+        here.step(now)
+    assert here.endpoints[other] == tried
+
+
+@pytest.mark.parametrize(
+    ("name", "other", "network", "tried"),
+    [("c2", "c3", "172.16", 3 * ["172.16.0.3"]), ("c3", "c2", "172.16", []), ("c2", "c3", "172.17", [])],
+    ids=["lower id", "higher id", "another network"],
+)
+def test_a_neighbour_that_first_answers_in_public_is_tried_again_at_its_private_address(name, other, network, tried):
+    peer = node(other, f"203.0.113.{other[1]}", local=f"{network}.0.{other[1]}")
+    own = node(name, f"203.0.113.{name[1]}", local=f"172.16.0.{name[1]}")
+    here, key = WireGuard(Leader(PUBLIC, own, peer), name), other.encode().ljust(32)
+    here.step(0)
+    here.step(1)
+    here.endpoints[other].clear()
+    for now in range(2, 30):
+        here.seen[key] = Seen(here.seen[key].allowed, 0.0, now, f"203.0.113.{other[1]}:51822")
         here.step(now)
     assert here.endpoints[other] == tried
 
