@@ -37,6 +37,8 @@ pytestmark = [
 ]
 RPC = "rpc.example.com"
 LIVE = "live.example.com"
+# The prefix under which the answers of each kind of client are counted.
+KINDS = ("", "gRPC ", "websocket ", "HTTP/2 ")
 
 
 def trust(swarm: Swarm, *names: str) -> bytes:
@@ -87,7 +89,7 @@ def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm: Swarm
     answers, errors = asyncio.run(visit_during_update(swarm, secure, trusted))
     assert not errors, Counter(errors)
     print(answers)
-    for kind in ("", "gRPC ", "websocket ", "HTTP/2 "):
+    for kind in KINDS:
         for version in ("v1", "v2"):
             assert answers[f"{kind}{version}"] > 0, (kind, version)
 
@@ -266,6 +268,9 @@ async def visit_during_update(swarm: Swarm, visitor: Visitor, trusted: bytes) ->
                 curl.terminate()
             await curl.communicate()
 
+    def wait_for_answers(version: str) -> None:
+        wait_until(lambda: errors or all(answers[kind + version] for kind in KINDS), f"all clients reach {version}")
+
     def update() -> None:
         # A worker that dies takes nobody's connection with it, and its front door leads to no task that has gone
         # meanwhile: all are replaced at once.
@@ -295,8 +300,10 @@ async def visit_during_update(swarm: Swarm, visitor: Visitor, trusted: bytes) ->
                 group.create_task(talk(node.address))
                 group.create_task(stay_with_http2(node.address))
             try:
+                await asyncio.to_thread(wait_for_answers, "v1")
                 await asyncio.to_thread(update)
-                await asyncio.sleep(0.2)
+                # An open websocket stays with its old task, so the first answer of a new one can come much later.
+                await asyncio.to_thread(wait_for_answers, "v2")
             finally:
                 done.set()
     return answers, errors
