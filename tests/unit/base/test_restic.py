@@ -1,6 +1,7 @@
 """What restic is given, and how its end is handled."""
 
 import asyncio
+import socket
 from pathlib import Path
 
 import pytest
@@ -56,6 +57,23 @@ async def test_a_program_without_progress_is_ended(tmp_path: Path) -> None:
         await program.run(["sh", "-c", script], {"PATH": "/usr/bin:/bin"}, timeout=1)
     pid = await asyncio.to_thread((tmp_path / "pid").read_text)
     assert not await asyncio.to_thread(Path(f"/proc/{pid.strip()}").exists)
+
+
+@pytest.mark.needs("ssh")
+async def test_the_message_of_ssh_is_reported_even_if_restic_drops_it() -> None:
+    """restic forwards ssh's standard error from a goroutine, and may exit before that has run."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        access = BackupRepository(
+            url=f"sftp://ann@127.0.0.1:{closed.getsockname()[1]}/backups",
+            password=b"x",
+            credentials=b"-----BEGIN OPENSSH PRIVATE KEY-----",
+            server_keys="ssh-ed25519 AAAAC3Nz",
+        )
+        with pytest.raises(ResticError, match="Connection refused"), restic_settings(access) as (options, environment):
+            await program.run(
+                ["sh", "-c", f"{options[-1].removeprefix('sftp.command=')} 2>/dev/null"], environment, timeout=60
+            )
 
 
 def test_the_newest_backup_is_the_default_only_if_all_have_one_origin() -> None:
