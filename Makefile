@@ -11,6 +11,9 @@ UNIT_JOBS ?= 2
 RUNNER = $(PYTHON) -m tests.runner --jobs $(JOBS) --unit-jobs $(UNIT_JOBS)
 SEEDS ?= 2000
 
+# Without cached bytecode, every process of a test run compiles its modules again.
+unexport PYTHONDONTWRITEBYTECODE
+
 .PHONY: help python runtime setup packaging demo quick check test test-slow ci durations lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test machine-test man screenshots clean
 
 help: ## this list

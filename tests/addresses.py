@@ -1,23 +1,23 @@
-"""Addresses for servers of tests: nobody else on this machine has them, or gets them while this process lives.
+"""Addresses for test servers, reserved against other test processes for as long as this process runs.
 
-A port that the kernel gives to whoever binds 0 is anybody's as soon as it is let go of: another test's, or the own end
-of a connection. A server that is started by another process, or started again, may then find it taken.
+A port from bind(0) is free again as soon as its socket closes. Another test or an outgoing connection can then take it
+before a server in a child process, or a restarted server, binds it.
 """
 
 import random
 import socket
 from contextlib import suppress
 
-# Connections take their own ends from 32768 on (net.ipv4.ip_local_port_range).
+# Below the ephemeral ports, which begin at 32768 (net.ipv4.ip_local_port_range).
 _PORTS = range(20000, 32000)
 _held: list[socket.socket] = []
 
 
 def reserve(name: str) -> bool:
-    """Take a name for this process, for as long as it lives. False when another process, or this one, has it."""
+    """Reserve a name until this process exits. Return False if any process has already reserved it."""
     holder = socket.socket(socket.AF_UNIX)
     try:
-        # Bound to no file, so nothing is left by whoever dies.
+        # An abstract socket leaves no file behind when the process dies.
         holder.bind(f"\0flota-tests/{name}")
     except OSError:
         holder.close()
@@ -27,7 +27,7 @@ def reserve(name: str) -> bool:
 
 
 def free_address(host: str = "127.0.0.1") -> str:
-    """HOST:PORT where nobody listens, each time another one."""
+    """Return an unused HOST:PORT, a different one on each call."""
     while True:
         port = random.choice(_PORTS)
         with socket.socket() as probe, suppress(OSError):

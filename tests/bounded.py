@@ -1,7 +1,7 @@
-"""Tests that may take only so much memory and processor time: each runs in a process of its own.
+"""Runs a test in a child process with limits on memory and CPU time.
 
-What comes from images, containers or the network must cost no more than its limit says. A reader that takes more fails
-its test here with a MemoryError or by the kernel's signal, and does no harm to the machine.
+Code that reads data from images, containers or the network must stay within its documented limits. If it does not, its
+test fails with a MemoryError or SIGXCPU, without exhausting the machine.
 """
 
 import asyncio
@@ -19,16 +19,16 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[1]
-# Seconds by the clock on the wall: another machine's load is no failure, a test that waits for ever is.
+# Wall-clock seconds: long enough for a busy machine, so that only a hanging test times out.
 TIMEOUT = 120
-# Libraries have more threads where there are more processors: with the usual stacks of 8 MiB they would fill the cap.
+# Libraries start a thread for each core. With the default stacks of 8 MiB, the threads would use up the memory limit.
 _COMMAND = ["prlimit", f"--stack={1 << 20}:", sys.executable, "-m", "tests.bounded"]
 
 
 def bounded(*, mebibytes: int, seconds: int = 10) -> Callable[[Callable[..., Any]], Callable[..., None]]:
-    """For a test function of a module: so much memory beyond what its imports took, so many seconds of processor time.
+    """Limit a module-level test to `mebibytes` of memory beyond its imports, and to `seconds` of CPU time.
 
-    Its fixtures must be such that another process can have them, as `tmp_path`.
+    The test's fixtures must be picklable, as `tmp_path` is.
     """
 
     def around(test: Callable[..., Any]) -> Callable[..., None]:
@@ -57,7 +57,7 @@ def _main() -> None:
 
 
 def _limit(kind: int, most: int) -> None:
-    # Below the hard limit, which would end the process by a signal that says nothing.
+    # Set only the soft limit: the hard limit sends SIGKILL, which does not show the cause.
     resource.setrlimit(kind, (most, resource.getrlimit(kind)[1]))
 
 

@@ -1,4 +1,4 @@
-"""Certificates for tests: signed by themselves, with their keys."""
+"""Self-signed certificates for tests, and a channel that uses a user's certificate."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -15,7 +15,7 @@ from flota.rpc.channels import managers_channel
 def certificate_for(
     *names: str, days: tuple[float, float] = (-1, 7), rsa_bits: int = 0, addresses: Sequence[x509.IPAddress] = ()
 ) -> bytes:
-    """PEM of a certificate and of its key. `days`: its validity, counted from now."""
+    """Return a certificate and its key as PEM. `days` is the start and end of its validity, relative to now."""
     key = rsa.generate_private_key(65537, rsa_bits) if rsa_bits else ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, names[0])])
     now = datetime.now(UTC)

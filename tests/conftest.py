@@ -1,9 +1,7 @@
-"""Hooks for all tests: what they need (needs.py), a list of those skipped, and profiles of property tests.
+"""Hooks for all tests: prerequisites (needs.py), the list of skipped tests, and Hypothesis profiles.
 
-Property tests are the same on every run of `make test`, and look for something new in every `make soak`.
-
-`FLOTA_SEEDS=5000 pytest -m soak` (what `make soak SEEDS=5000` does) tries that many examples of each,
-other ones each time.
+Property tests use the same examples in every `make test`. `make soak SEEDS=5000` tries 5000 new random examples for
+each of them.
 """
 
 import os
@@ -18,34 +16,34 @@ from tests import needs
 from tests.examples import EXPLORED
 
 # Characters of a parameter in a test's id. pytest-xdist sends all ids between its processes, several times each.
-_LONGEST = 60
-# How long an example takes says something about the machine, not about the property.
-_PATIENT = [HealthCheck.too_slow, HealthCheck.filter_too_much]
+_MAX_ID_LENGTH = 60
+# The speed of generating examples depends on the machine's load, and must not fail a test.
+_IGNORED_CHECKS = [HealthCheck.too_slow, HealthCheck.filter_too_much]
 
-# No test's command follows the developer's context to a real swarm, and no test's daemon can reboot this machine.
+# Keep commands in tests from using the developer's context of a real swarm, and daemons from rebooting this machine.
 os.environ["FLOTA_IN_LAB"] = "1"
 for _variable in ("FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "FLOTA_REBOOT_COMMAND"):
     os.environ.pop(_variable, None)
 
 settings.register_profile(
-    "steady", derandomize=True, deadline=None, database=None, max_examples=100, suppress_health_check=_PATIENT
+    "steady", derandomize=True, deadline=None, database=None, max_examples=100, suppress_health_check=_IGNORED_CHECKS
 )
 settings.register_profile(
-    "explore", deadline=None, database=None, max_examples=max(1, EXPLORED), suppress_health_check=_PATIENT
+    "explore", deadline=None, database=None, max_examples=max(1, EXPLORED), suppress_health_check=_IGNORED_CHECKS
 )
 settings.load_profile("explore" if EXPLORED else "steady")
 
 
 def pytest_configure() -> None:
-    """A shell ignores SIGINT in what it starts with `&`, and the commands that tests interrupt would inherit that."""
+    """Restore SIGINT. A shell ignores it in background jobs, and commands that tests interrupt would inherit that."""
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_make_parametrize_id(val: object) -> str | None:
-    """A long text is named by its beginning and its length; of several alike pytest numbers the ids."""
-    if isinstance(val, str | bytes) and len(val) > _LONGEST:
-        return f"{val[:_LONGEST]!a}... of {len(val)}"
+    """Shorten a long parameter to its beginning and its length. pytest numbers ids that are then equal."""
+    if isinstance(val, str | bytes) and len(val) > _MAX_ID_LENGTH:
+        return f"{val[:_MAX_ID_LENGTH]!a}... of {len(val)}"
     return None
 
 
@@ -60,7 +58,7 @@ def pytest_pycollect_makeitem(name: str) -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Property tests are soaks too, when examples are asked for."""
+    """Mark property tests `soak` if FLOTA_SEEDS is set."""
     if not EXPLORED:
         return
     for item in items:
@@ -74,7 +72,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Name every skipped test, by reason."""
+    """List the skipped tests, grouped by reason."""
     by_reason: dict[str, list[str]] = {}
     for report in terminalreporter.stats.get("skipped", []):
         by_reason.setdefault(report.longrepr[2].removeprefix("Skipped: "), []).append(report.nodeid)

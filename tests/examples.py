@@ -6,12 +6,12 @@ from collections.abc import Iterable
 import pytest
 from hypothesis import settings
 
-# Asked for by `make soak SEEDS=…`; 0 in `make test`.
+# The number set by `make soak SEEDS=…`; 0 in `make test`.
 EXPLORED = int(os.environ.get("FLOTA_SEEDS", "0"))
 
 
 def fewer() -> settings:
-    """For tests whose examples are whole files, at some hundredths of a second each."""
+    """Hypothesis settings for tests with expensive examples, such as whole files."""
     return settings(max_examples=EXPLORED or 40)
 
 

@@ -1,4 +1,4 @@
-"""Find what objects still remember of things that were removed."""
+"""Finds ids of removed objects that are still held in memory."""
 
 from collections import deque
 from collections.abc import Collection, Iterable

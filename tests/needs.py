@@ -1,7 +1,7 @@
-"""What tests need beside Python: root, and programs that `make setup` installs or fetches.
+"""Test prerequisites other than Python: root, and programs that `make setup` installs or fetches.
 
-A test declares them with `@pytest.mark.needs("haproxy")`; a fixture or helper calls `require("haproxy")`. Where one is
-missing the test is skipped, and named at the end of the run. In CI (the variable CI is set) it fails.
+A test declares them with `@pytest.mark.needs("haproxy")`; a fixture or helper calls `require("haproxy")`. If one is
+missing, the test is skipped and listed at the end of the run. In CI (the variable CI is set), the test fails instead.
 """
 
 import os
@@ -64,7 +64,7 @@ def is_there(name: str) -> bool:
 
 
 def require(*names: str) -> None:
-    """Skip the current test, or fail it in CI, unless all of `names` are there."""
+    """Skip the current test, or fail it in CI, unless all of `names` are available."""
     if missing := [name for name in names if not is_there(name)]:
         lacking(", ".join(missing))
 

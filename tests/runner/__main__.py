@@ -26,8 +26,8 @@ from tests.runner.records import FOLDER, Result
 
 _CLUSTER_FOLDERS = ("tests/cluster", "tests/released")
 _MARKERS = {"short": "not slow and not soak", "slow": "slow and not soak", "all": "not soak"}
-# A background command has a low priority, and ends with the runner. It also has its own session: where the kernel shares
-# the cores by session (autogroup), it then keeps a share under any load, which unit tests with timeouts need.
+# A background command has a low priority, and ends with the runner. It also has its own session: where the kernel
+# shares the cores by session (autogroup), it then keeps a share under any load, which unit tests with timeouts need.
 _BACKGROUND = ("setpriv", "--pdeathsig", "TERM", "nice", "-n", "5")
 
 

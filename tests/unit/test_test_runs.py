@@ -1,4 +1,4 @@
-"""A test run hides nothing: missing tools and second attempts, in a small project with this one's conftest.py."""
+"""The test runner hides no skip, failure or second attempt. Most tests run it in a small project."""
 
 import os
 import re
@@ -6,8 +6,13 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+
+from tests.runner import admission, durations, quick, records
+from tests.runner.durations import Duration
+from tests.runner.records import Result
 
 ROOT = Path(__file__).parents[2]
 FAILS_ONCE = """
@@ -25,16 +30,23 @@ NEEDS = "import pytest\n@pytest.mark.needs('haproxy')\ndef test_proxy(): pass\n"
 def project(tmp_path: Path) -> Path:
     for folder in ("unit", "cluster"):
         (tmp_path / "tests" / folder).mkdir(parents=True)
-    for name in ("__init__", "again", "conftest", "examples", "needs"):
+    for name in ("__init__", "conftest", "examples", "needs"):
         shutil.copy(ROOT / f"tests/{name}.py", tmp_path / "tests")
-    (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\nmarkers =\n needs\n soak\n")
+    shutil.copytree(ROOT / "tests/runner", tmp_path / "tests/runner")
+    (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\nmarkers =\n needs\n soak\n slow\n")
     return tmp_path
 
 
-def run(project: Path, module: str, ci: str = "") -> tuple[int, str]:
-    environment = os.environ | {"CI": ci, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
-    done = subprocess.run([sys.executable, "-m", module], cwd=project, env=environment, capture_output=True, text=True)
+def run(project: Path, module: str, *arguments: str, ci: str = "") -> tuple[int, str]:
+    plugins = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin,pytest_timeout"}
+    environment = os.environ | plugins | {"CI": ci, "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, "-m", module, *arguments]
+    done = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True)
     return done.returncode, done.stdout
+
+
+def run_queues(project: Path, *arguments: str, jobs: int = 0) -> tuple[int, str]:
+    return run(project, "tests.runner", f"--jobs={jobs}", "--unit-jobs=0", *arguments)
 
 
 def test_a_missing_tool_is_a_named_skip_and_a_failure_in_ci(project: Path) -> None:
@@ -49,16 +61,106 @@ def test_a_missing_tool_is_a_named_skip_and_a_failure_in_ci(project: Path) -> No
 
 def test_a_unit_test_is_not_run_again(project: Path) -> None:
     (project / "tests/unit/test_it.py").write_text(FAILS_ONCE)
-    assert run(project, "pytest")[0] == 1
-    assert run(project, "tests.again")[0] == 1
+    status, output = run_queues(project)
+    assert status == 1
+    assert re.search(r"\n0 run again.*\n0 passed, 1 failed, 0 skipped\n$", output)
 
 
-def test_a_cluster_test_is_run_again_and_named(project: Path) -> None:
-    (project / "tests/cluster/test_it.py").write_text(FAILS_ONCE)
-    assert run(project, "pytest")[0] == 1
-    status, output = run(project, "tests.again")
+def test_a_cluster_test_is_run_again_named_and_counted(project: Path) -> None:
+    grouped = "import pytest\npytestmark = pytest.mark.xdist_group('lab')\n"
+    (project / "tests/cluster/test_it.py").write_text(grouped + FAILS_ONCE)
+    status, output = run_queues(project, jobs=1)
     assert status == 0
-    assert output.rpartition("FLAKY")[2].endswith("\n  tests/cluster/test_it.py::test_fails_once\n")
+    assert "\n  tests/cluster/test_it.py::test_fails_once\n" in output.rpartition("FLAKY")[2]
+    assert re.search(r"\n1 run again.*\n1 passed, 0 failed, 0 skipped\n$", output)
+
+
+@pytest.mark.parametrize(
+    ("source", "arguments"),
+    [
+        ("def test_it(): assert False", ()),
+        ("import no_such_module", ()),
+        ("def test_it(): pass", ("--beside=false",)),
+        ("def test_it(): pass", ("-k", "another")),
+        (FAILS_ONCE + "def test_never_reached(): assert False", ("-x",)),
+    ],
+    ids=["fails twice", "import error", "command beside", "no test selected", "stopped early"],
+)
+def test_the_run_fails(project: Path, source: str, arguments: tuple[str, ...]) -> None:
+    (project / "tests/cluster/test_it.py").write_text(source)
+    assert run_queues(project, "tests/cluster", *arguments)[0] == 1
+
+
+def test_long_files_run_first_and_the_cpu_time_of_children_is_recorded(project: Path) -> None:
+    child = "import time\\nwhile time.process_time() < 0.2: pass"
+    source = f"import subprocess, sys\ndef test_it(): subprocess.run([sys.executable, '-c', '{child}'])\n"
+    (project / "tests/cluster/test_a.py").write_text("def test_it(): pass")
+    (project / "tests/cluster/test_b.py").write_text(source)
+    (project / "tests/runner/durations.txt").write_text("#\ntests/cluster/test_b.py short 9 9\n")
+    assert run_queues(project, "tests/cluster")[0] == 0
+    first, second = records.read(project / records.FOLDER / "cluster.jsonl")
+    assert (first.file, second.file) == ("tests/cluster/test_b.py", "tests/cluster/test_a.py")
+    assert first.cpu_seconds >= 0.15
+
+
+def test_a_run_updates_only_the_durations_of_its_own_files() -> None:
+    table = {("a.py", False): Duration(9, 9), ("b.py", False): Duration(5, 5), ("c.py", False): Duration(5, 5)}
+    results = [Result("a.py::x", seconds=2), Result("a.py::y", seconds=6), Result("c.py::x", seconds=0.1)]
+    assert durations.updated(table, results) == {("a.py", False): Duration(4, 6), ("b.py", False): Duration(5, 5)}
+
+
+@pytest.mark.parametrize(("column", "admitted"), [(0, False), (1, True), (3, True)], ids=["user", "nice", "idle"])
+def test_a_further_test_starts_only_while_the_cores_have_spare_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, column: int, admitted: bool
+) -> None:
+    stat, polls = tmp_path / "stat", []
+    stat.write_text("cpu" + " 0" * 8)
+    slots = [admission.Slot(tmp_path, stat) for _ in range(admission.ALWAYS_ADMITTED + 1)]
+
+    def pass_a_second(_: float) -> None:
+        polls.append(None)
+        stat.write_text(" ".join(["cpu", *(str(100 * len(polls) * (index == column)) for index in range(8))]))
+        if len(polls) == 100:
+            slots[0].release()
+
+    monkeypatch.setattr(admission, "time", SimpleNamespace(sleep=pass_a_second, monotonic=lambda: len(polls)))
+    for slot in slots:
+        slot.acquire()
+    assert (len(polls) < 100) == admitted
+    for slot in slots:
+        slot.release()
+
+
+@pytest.mark.parametrize(
+    ("change", "typed", "tests"),
+    [
+        ("manager/raft/core.py", {"flota.manager.raft"}, {"unit/manager/raft/test_core.py"}),
+        ("manager/process.py", {"flota.manager"}, {"unit/manager/test_process.py"}),
+        ("flota/manager", {"flota.manager"}, {"unit/manager/test_process.py", "unit/manager/raft/test_core.py"}),
+        ("manager/volumes/homes.py", {"flota.manager.volumes"}, {"simulation/test_homes.py"}),
+        ("manager/changes/feed.py", {"flota.manager.changes"}, {"unit/manager/test_process.py"}),
+        ("flota/lab/init.py", {"flota.lab"}, set()),
+        ("tests/unit/manager/raft/test_core.py", set(), {"unit/manager/raft/test_core.py"}),
+        ("tests/unit/manager/raft/disks.py", set(), {"unit/manager/raft/test_core.py"}),
+        ("tests/unit/manager/test_deleted.py", set(), set()),
+        ("tests/cluster/test_labs.py", set(), set()),
+    ],
+)
+def test_make_quick_chooses_the_checks_for_a_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str, typed: set[str], tests: set[str]
+) -> None:
+    packages = ("", "lab", "manager", "manager/raft", "manager/volumes", "manager/changes")
+    files = {f"flota/{package}/__init__.py": "" for package in packages} | {
+        "tests/unit/manager/test_process.py": "",
+        "tests/unit/manager/raft/test_core.py": "from tests.unit.manager.raft import (\n    clocks,\n    disks,\n)",
+        "tests/simulation/test_homes.py": "from flota.manager.volumes.homes import Homes",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.chdir(tmp_path)
+    untested = [] if tests else [Path(change)]
+    assert quick.plan([Path(change)]) == quick.Plan(typed, {Path("tests", name) for name in tests}, untested)
 
 
 @pytest.mark.parametrize(
