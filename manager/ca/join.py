@@ -108,7 +108,7 @@ def probe(address: str, token: JoinToken, certificate_pem: bytes, key_pem: bytes
         try:
             with_deadline(connection, raw, lambda: connection.recv(1), deadline)
         except (SSL.Error, OSError):
-            # It refuses what is not good yet, or no longer, just as it does a wrong token.
+            # The manager rejects a not yet valid or expired certificate just like a wrong token, so check the clocks.
             ours, theirs = made_at(certificate_pem), clock_at(address)
             if theirs is not None and abs(ours - theirs) > SKEW - _MARGIN:
                 raise FailedPrecondition(clocks_differ(ours, theirs, address)) from None
@@ -125,10 +125,10 @@ async def request_certificate(
     availability: "NodeAvailability.ValueType" = NodeAvailability.NODE_AVAILABILITY_ACTIVE,
     address_ranges: Sequence[str] = (),
 ) -> IssuedIdentity:
-    """Join: turn a token into an identity through the first manager that can be reached.
+    """Exchange a join token for an identity, through the first reachable manager.
 
-    Raises InvalidArgument (malformed token), and what `probe` raises; when several addresses were given, the error of
-    the last one that could be reached.
+    Raises InvalidArgument (malformed token), and the errors of `probe`. If no manager is reachable, the error is that
+    of the last address.
     """
     token = JoinToken.parse(token_text)
     certificate_pem, key_pem = joiner_certificate(token)
@@ -140,13 +140,13 @@ async def request_certificate(
             failure = error
             continue
         async with join_channel(root_pem, certificate_pem, key_pem, address) as channel:
-            # It answered just now. A busy manager may hang up in the middle of a handshake: then connect again.
+            # The manager has just answered, so wait for the connection: a busy manager may drop a handshake.
             return await _issue(NodeCaStub(channel), root_pem, availability, address_ranges, patient=True)
     raise failure
 
 
 async def renew_certificate(identity: Identity, managers: Sequence[str]) -> IssuedIdentity:
-    """A new certificate for a node, with the role that the store now has for it. Raises Unavailable."""
+    """Request a new certificate for this node, with the role that is now in the store. Raises Unavailable."""
     failure: FlotaError = Unavailable("no manager is known")
     for address in managers:
         async with node_channel(identity, address) as channel:

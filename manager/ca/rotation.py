@@ -1,13 +1,13 @@
-"""Root rotation: replaces a running cluster's root (SwarmKit's ca/reconciler.go has the same steps).
+"""Root rotation: replaces the root CA of a running cluster. The steps are those of SwarmKit's ca/reconciler.go.
 
-1. A rotation begins: the coming root stands beside the trusted one, which signs its name and key, too (cross-signed).
-2. Every node is told to renew its certificate and gets one of the coming root. Nodes that trust the old root accept it
-   through the cross-signed certificate in its chain; managers accept certificates of both.
-3. Once every node has told that it has one, also those that were down, the coming root becomes the root: join tokens
-   change with it, and nodes learn over their sessions which root to trust from then on.
+1. The rotation begins. The new root is stored next to the trusted root, which cross-signs it.
+2. Every node is asked to renew its certificate, and gets one issued by the new root. Nodes that trust the old root
+   accept it through the cross-signed certificate in its chain. Managers accept certificates from both roots.
+3. Once every node, including any that were down, has reported such a certificate, the new root becomes the trusted
+   root. The join tokens change, and nodes learn the new root over their sessions.
 
-Another root may be asked for meanwhile, also the one that is trusted: then that is the coming one, and step 2 begins
-anew.
+A different root, even the currently trusted one, may be requested during a rotation. It then becomes the new root, and
+step 2 restarts.
 """
 
 import copy
@@ -29,17 +29,16 @@ _log = structlog.get_logger("ca")
 
 
 def begin(root: RootCa, asked: CaConfig, now: datetime.datetime) -> None:
-    """Change `root` so that another one takes over: the one in `asked`, or a new one.
+    """Begin a rotation in `root`, to the root in `asked` or to a newly generated one.
 
-    A rotation that is under way is abandoned. Nodes that already have a certificate of the abandoned root are still
-    accepted through the trusted root, and are told to renew like the others. So one can also go back.
-
-    Raises InvalidArgument (a certificate or key that will not do).
+    A rotation in progress is abandoned. Nodes with a certificate from the abandoned root are still accepted through the
+    trusted root, and are asked to renew like the others. Rotating back to the trusted root is therefore possible.
+    Raises InvalidArgument for an unusable certificate or key.
     """
     if asked.signing_certificate or asked.signing_key:
         certificate, key = given_root(asked.signing_certificate, asked.signing_key, now)
     else:
-        # A unique name: chains are built by names.
+        # Use a unique name, because certificate chains are built by matching names.
         certificate, key = create_root(f"swarm-ca-{new_id()[:8]}")
     if certificate == root.certificate and not root.HasField("rotation"):
         raise InvalidArgument("invalid CA certificate: it is the root already: another one, or none, is needed")
@@ -52,13 +51,13 @@ def begin(root: RootCa, asked: CaConfig, now: datetime.datetime) -> None:
 
 
 def is_newest(root: RootCa, asked: CaConfig, now: datetime.datetime) -> bool:
-    """Whether `asked` has the root that the swarm has, or is getting. Raises InvalidArgument."""
+    """Whether the root in `asked` is the swarm's root or, during a rotation, its new root. Raises InvalidArgument."""
     certificate, _ = given_root(asked.signing_certificate, asked.signing_key, now)
     return certificate == (root.rotation.certificate or root.certificate)
 
 
 def finish(root: RootCa) -> None:
-    """Make the coming root of a rotation the root."""
+    """Complete a rotation: make its new root the trusted root."""
     coming = root.rotation
     if coming.certificate == root.certificate:
         root.ClearField("rotation")
@@ -72,7 +71,7 @@ def finish(root: RootCa) -> None:
 
 
 class RootRotator:
-    """A loop of the leader: takes a rotation to its end."""
+    """A leader loop that drives a root rotation to completion."""
 
     name = "root rotator"
 
@@ -91,14 +90,14 @@ class RootRotator:
 
 
 def _advance(tx: Transaction) -> None:
-    """Tell nodes that have not renewed to do so, or finish."""
+    """Ask the nodes that have not renewed their certificate to do so. Finish the rotation if none are left."""
     cluster = next(iter(tx.clusters), None)
     if cluster is None or not cluster.root_ca.HasField("rotation"):
         return
     coming = cluster.root_ca.rotation.certificate
     behind = [node for node in tx.nodes if not _is_there(node, coming)]
     for node in behind:
-        # One that has a new certificate, and has not told of it yet, is told nothing.
+        # Skip a node that was issued a new certificate but has not reported it yet.
         if node.certificate.state != Certificate.STATE_ROTATE and not _was_given(node, coming):
             told = copy.deepcopy(node)
             told.certificate.state = Certificate.STATE_ROTATE
@@ -111,12 +110,12 @@ def _advance(tx: Transaction) -> None:
 
 
 def _is_there(node: Node, coming: bytes) -> bool:
-    """Whether the node uses a certificate of the coming root, and was given none of another one since."""
+    """Whether the node uses a certificate from the new root, and was not issued one from another root since."""
     return x509_facts.is_issuer(coming, node.description.tls_info) and _was_given(node, coming)
 
 
 def _was_given(node: Node, coming: bytes) -> bool:
-    """Whether the node's newest certificate is of the coming root."""
+    """Whether the node's newest certificate was issued by the new root."""
     try:
         issuer = x509_facts.read_issuer(node.certificate.certificate_chain)
     except ValueError:

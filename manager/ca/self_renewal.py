@@ -1,9 +1,9 @@
-"""A manager signs its own certificate: the way back after it was off for longer than a certificate's lifetime.
+"""Lets a manager sign its own certificate, to recover after being off for longer than a certificate's lifetime.
 
-Other managers refuse an expired certificate, so it cannot renew there; when all managers were off, none could renew.
-But each has the root's key in its Raft directory. This gives it no new rights: what it may do depends on the other
-managers' stores (manager/access/trust.py), and the certificate begins no later than the one before it, so it does not
-count as newer.
+Other managers reject an expired certificate, so the manager cannot renew through them. If all managers were off, none
+could renew. However, each has the root's key in its Raft directory. Self-signing grants no new rights: the other
+managers' stores decide what the manager may do (manager/access/trust.py), and the new certificate starts no later than
+the previous one, so it does not count as newer.
 """
 
 import datetime
@@ -25,10 +25,10 @@ from flota.v1.raft_pb2 import Entry
 def sign_for_itself(
     raft: Path, unlock_keys: Sequence[bytes], identity: Identity, now: datetime.datetime
 ) -> IssuedIdentity:
-    """Another certificate for the manager whose Raft directory this is, while its manager process does not run.
+    """Issue a new certificate to the manager that owns this Raft directory. Its manager process must not be running.
 
-    It is good at all times at which the one before was, and now: should `now` be wrong, the clock may be put right.
-    Blocking. Raises StorageCorrupt, StorageLocked, OSError, FailedPrecondition (there is no root's key).
+    The certificate is valid now and throughout the previous one's validity, so it survives a correction of the clock.
+    Blocks. Raises StorageCorrupt, StorageLocked, OSError, FailedPrecondition (the directory has no root key).
     """
     cluster = cluster_on_disk(raft, unlock_keys)
     if cluster is None or not cluster.root_ca.private_key:
@@ -43,7 +43,10 @@ def sign_for_itself(
 
 
 def cluster_on_disk(raft: Path, unlock_keys: Sequence[bytes]) -> Cluster | None:
-    """As the directory has it, with what may not have been committed yet: the root is the same."""
+    """Read the cluster object from a Raft directory.
+
+    Uncommitted entries are included, which is harmless for the root.
+    """
     storage, loaded = Storage.open(raft, unlock_keys)
     try:
         store = Store()

@@ -1,4 +1,4 @@
-"""The CA's service on the leader: certificates for joiners and renewals for nodes (see proto/flota/v1/ca.proto)."""
+"""The CA service on the leader: issues certificates to joining nodes, and renews them (proto/flota/v1/ca.proto)."""
 
 import copy
 import datetime
@@ -28,12 +28,13 @@ from flota.v1.node_reach import share_an_address
 from flota.v1.objects_pb2 import Certificate, Cluster, Node
 from flota.v1.types_pb2 import NodeRole
 
-# Removed nodes that stay refused after their certificates seem to have expired: the leader's clock may be ahead.
+# The number of removed nodes that stay blocked after their certificates appear to have expired, in case the leader's
+# clock is ahead.
 KEPT_REMOVALS = 100
 
 
 class NodeCa(ca_pb2_grpc.NodeCaServicer):
-    """Signs; every certificate it gives out stands in the node's object first."""
+    """The NodeCa service. Every node certificate is stored in the node's object before it is returned."""
 
     def __init__(self, store: Store, clock: WallClock | None = None) -> None:
         self._store = store
@@ -42,7 +43,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
     async def IssueNodeCertificate(
         self, request: IssueNodeCertificateRequest, context: Any
     ) -> IssueNodeCertificateResponse:
-        """A joiner becomes a node of its token's role; a node gets the role that the store has for it."""
+        """Issue a node certificate. A joining node gets its token's role; an existing node gets its stored role."""
         caller = current_caller()
         joins, id = caller.kind == Kind.CALLER_JOINER, new_id()
         while joins and any(share_an_address(id, node.id) for node in self._store.nodes):
@@ -52,7 +53,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
             cluster = next(iter(tx.clusters), None)
             if cluster is None:
                 raise FailedPrecondition("this swarm has no certificate authority yet")
-            # Another root, or another life of certificates, may be on its way.
+            # A pending write may be changing the root or the certificate lifetime.
             tx.require(cluster)
             node = Node(id=id, role=caller.role)
             if joins:
@@ -81,7 +82,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
         )
 
     async def WithdrawNode(self, request: WithdrawNodeRequest, context: Any) -> WithdrawNodeResponse:
-        """Forget the calling node, and refuse its certificate."""
+        """Remove the calling node, and block its certificate."""
         node_id = current_caller().node_id
 
         def remove(tx: Transaction) -> None:
@@ -98,7 +99,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
     async def IssueServerCertificate(
         self, request: IssueServerCertificateRequest, context: Any
     ) -> IssueServerCertificateResponse:
-        """Nothing is stored of it. Raises FailedPrecondition, InvalidArgument."""
+        """Issue a server certificate. It is not recorded in the store. Raises FailedPrecondition, InvalidArgument."""
         cluster = self._store.cluster
         if cluster is None:
             raise FailedPrecondition("this swarm has no certificate authority yet")
@@ -120,12 +121,12 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
 
 
 def roots_of(cluster: Cluster) -> bytes:
-    """While the root is being replaced, managers show certificates of both."""
+    """Return the roots to trust, as PEM. During a rotation, managers may present certificates from either root."""
     return cluster.root_ca.certificate + cluster.root_ca.rotation.certificate
 
 
 def certificate_life(cluster: Cluster) -> datetime.timedelta:
-    """How long node certificates live in this cluster."""
+    """Return the lifetime of node certificates in this cluster."""
     if cluster.spec.ca.HasField("node_cert_expiry"):
         return cluster.spec.ca.node_cert_expiry.ToTimedelta()
     return NODE_LIFE
@@ -138,7 +139,7 @@ def certificate_end(node: Node) -> float | None:
 
 
 def refusing(cluster: Cluster, node: Node, now: float) -> Cluster:
-    """The cluster with the node among the removed ones, for as long as its certificate would be good."""
+    """Return a copy of the cluster that lists the node as removed, for as long as its certificate could be valid."""
     changed = copy.deepcopy(cluster)
     expired = sorted((seconds(until), id) for id, until in changed.removed_nodes.items() if seconds(until) < now)
     for _, id in expired[:-KEPT_REMOVALS]:

@@ -1,6 +1,6 @@
-"""How a Raft group starts: bootstrapped by its first member, or recovered by force from one surviving member.
+"""Starts a Raft group: bootstraps it with its first member, or recovers it by force from one surviving member.
 
-Both write a snapshot that holds the configuration, so that joining members start from it too. Blocking calls.
+Both write a snapshot that holds the configuration, so that joining members also start from it. The functions block.
 """
 
 from flota.manager.raft import membership
@@ -19,7 +19,7 @@ def bootstrap(storage: Storage, member: Member, state_machine: StateMachine, loa
 
 
 def force_new_cluster(storage: Storage, member: Member, state_machine: StateMachine, loaded: Loaded) -> None:
-    """Make this member the only one, keeping every entry it has: more than was acknowledged, never less."""
+    """Make this member the only one. All its entries are kept, including any that were never acknowledged."""
     if loaded.snapshot.index:
         state_machine.restore(storage.state(), loaded.snapshot.index)
     conf = membership.copy_of(loaded.snapshot.conf_state)

@@ -1,61 +1,67 @@
-"""Raft as a deterministic state machine: messages, ticks and proposals in; one `Ready` out. No I/O, clock or threads.
+"""Raft as a deterministic state machine, without I/O, clock or threads. Its inputs are messages, ticks and proposals,
+and its output is a `Ready`.
 
-The driver feeds it (`step`, `tick`, `propose`, …), takes `ready()`, sends `messages`, installs `snapshot`, writes
-`hard_state()` and `entries` to disk, then calls `advance(ready)`, sends `messages_after` and applies `committed`. Rules
-that it must keep:
+The driver feeds the core (`step`, `tick`, `propose`, …) and calls `ready()`. It then sends `messages`, installs
+`snapshot`, writes `hard_state()` and `entries` to disk, calls `advance(ready)`, sends `messages_after` and applies
+`committed`. The driver must follow these rules:
 
-1. `messages_after` leave only when everything that this Ready (and earlier ones) asked to persist is on disk: votes and
-   acknowledgements are promises. `messages` may leave at once: a leader writes its own log in parallel with its
-   followers (dissertation, 10.2.1).
-2. While a Ready is being persisted the core may be fed, and `urgent` messages sent, but the next `ready()` comes after
-   `advance`.
-3. Committed entries are applied in order, each once; `applied` says how far. A snapshot replaces the state machine
-   before `advance`, and counts as applied from then on.
-4. A read in `reads` is served when its index is applied.
-5. `clock`, in ticks, is set before feeding, if leases are used.
-6. A commit index alone need not be written (the leader tells it again), but whatever is written has the newest one with
-   it: an entry that changes the group may be on the disk only where the change before it is known to be decided.
+1. Send `messages_after` only when everything that this Ready (and earlier ones) asked to persist is on disk, because
+   votes and acknowledgements are promises. `messages` may be sent at once: a leader writes its own log in parallel with
+   its followers (dissertation, 10.2.1).
+2. While a Ready is being persisted, the core may be fed and `urgent` messages may be sent. Call the next `ready()` only
+   after `advance`.
+3. Apply committed entries in order and exactly once, and report the progress with `applied`. A snapshot replaces the
+   state machine before `advance`, and counts as applied from then on.
+4. Serve a read in `reads` once its index is applied.
+5. If leases are used, set `clock` (in ticks) before feeding the core.
+6. A change of only the commit index need not be written, because the leader sends it again. Every write must include
+   the newest commit index, though: a membership change may be on disk only if the previous one is known to be
+   committed.
 
-Theory of operation. Section numbers, here and in comments, are of Ongaro's dissertation, "Consensus: Bridging Theory
+Theory of operation. Section numbers, here and in comments, refer to Ongaro's dissertation, "Consensus: Bridging Theory
 and Practice" (2014). Reads and leases (6.4) are explained in read_index.py, flow control in progress.py.
 
 Elections (3.4). A follower that hears from no leader within its random election timeout first asks whether it would win
-(pre-vote, 9.6). That changes no state, so a member that was partitioned returns without raising the others' term. A
-member votes for one candidate a term, whose log must be at least as up to date as its own (3.6.1). The vote counts only
-once it is on disk (3.8), also a candidate's vote for itself. A member that heard from a leader within election_ticks
-ignores candidates (4.2.3), unless that leader asked one to stand (3.10): leases rest on this. A leader that has not
-heard from a quorum for election_ticks steps down (check-quorum, 6.2): its clients then look for the new leader. A new
-leader appends an empty entry of its own term, which makes what came before committable (3.6.2) and reads possible
-(6.4). To transfer leadership, the leader brings the successor's log up to date, takes no proposals meanwhile, and tells
-it to stand at once (3.10), again after each heartbeat: it may have a change of the group to apply first. If the
-successor does not answer within election_ticks, or does not win within ten times that (its disk may be slow), the
-leader takes proposals again. A candidate's election timeout begins when its own vote is on disk.
-Everything that belongs to one term of a leader is forgotten in `_reset`, so no rule can rest on a term that is over.
+(pre-vote, 9.6). A pre-vote changes no state, so a partitioned member rejoins without raising the others' term. A member
+votes for one candidate per term, whose log must be at least as up to date as its own (3.6.1). A vote counts only once
+it is on disk (3.8), including a candidate's vote for itself. A candidate's election timeout starts at that point. A
+member that heard from a leader within election_ticks ignores candidates (4.2.3), unless that leader asked the candidate
+to campaign (3.10). Leases depend on this rule. A leader that has not heard from a quorum for election_ticks steps down
+(check-quorum, 6.2), so that its clients look for the new leader. A new leader appends an empty entry in its own term,
+which makes earlier entries committable (3.6.2) and reads possible (6.4). `_reset` clears all per-term state, so no rule
+can depend on a past term.
 
-Replication (3.5). The leader sends each follower the entries after the last one they agree on; a follower accepts them
-only if it has that one, so equal index and term mean equal logs up to there. A follower that refuses hints where its
-log could agree, a term at a time, so that long conflicts take few rounds. An entry is committed when a quorum has it on
-disk, but only entries of the leader's own term are counted; earlier ones follow with them (3.6.2, figure 3.7). The
-leader's own disk counts like any other (10.2.1). Committed entries are never removed: `RaftLog.append` refuses to
-truncate below the commit index (3.6.3). Proposals are refused while too many bytes wait to be committed: a leader that
-lost its followers must not fill its memory.
+Leadership transfer (3.10). The leader brings the transferee's log up to date, rejects proposals meanwhile, and asks the
+transferee to campaign at once. It repeats that request after each heartbeat, because the transferee may first have to
+apply a membership change. The leader accepts proposals again if the transferee does not answer within election_ticks,
+or does not win within ten times that (its disk may be slow).
 
-Raft assumes that a disk keeps what was written; a machine that is put back to a snapshot does not. So a heartbeat names
-the term of the entry that it commits. A follower that lacks this entry commits nothing and rejects the heartbeat, and
-the leader finds out anew where its log ends.
+Replication (3.5). The leader sends each follower the entries after the last entry on which they agree. A follower
+accepts them only if it has that entry, so equal index and term imply equal logs up to that point. A follower that
+rejects an append sends a hint of where the logs could agree, skipping a term at a time, so that long conflicts take few
+round trips. An entry is committed when a quorum has it on disk. Only entries of the leader's own term are counted, and
+earlier entries are committed along with them (3.6.2, figure 3.7). The leader's own disk counts like any other (10.2.1).
+Committed entries are never removed: `RaftLog.append` refuses to truncate below the commit index (3.6.3). Proposals are
+rejected while too many bytes are uncommitted, so that a leader that has lost its followers does not run out of memory.
 
-Changes of the membership (4) are proposed as entries; membership.py says what they make of a configuration. Rules that
-keep two majorities from deciding independently:
+Raft assumes that a disk keeps what was written, which is false for a machine that is reverted to a snapshot. A
+heartbeat therefore names the term of the entry that it commits. A follower that lacks this entry commits nothing and
+rejects the heartbeat, and the leader probes its log again.
 
-* A change is proposed only when the one before it is applied here, and a new leader waits for everything it inherited
-  (4.1; the correction of 2015: not before an entry of its own term is committed, which `leads` and 3.6.2 give).
-* One member at a time goes directly (4.1), more go through a joint configuration, in which every decision needs both
-  majorities (4.3). The leader leaves it by a second entry as soon as the first is applied, or when it is told to.
-* Configurations count from when they are *applied*, not from when they are appended (as in etcd's raft). A member with
-  a committed change that is not applied yet stands for no election (`_may_campaign`).
-* A leader that is not a voter any longer steps down when the change that says so is applied (4.2.2).
-* An entry changes a configuration once: one that is older than the configuration in use (a snapshot brought it) does
-  not.
+Membership changes (4) are proposed as entries, and membership.py computes the resulting configuration. These rules keep
+two majorities from deciding independently:
+
+* A change is proposed only after the previous change is applied on the leader, and a new leader waits for all inherited
+  entries (4.1). Per the correction of 2015, a leader must first commit an entry of its own term, which `leads` and
+  3.6.2 ensure.
+* A change of one member is made directly (4.1). A change of several goes through a joint configuration, in which every
+  decision needs both majorities (4.3). The leader leaves the joint configuration with a second entry, as soon as the
+  first is applied or on request.
+* A configuration takes effect when it is *applied*, not when it is appended (as in etcd's raft). A member with a
+  committed but unapplied change does not campaign (`_may_campaign`).
+* A leader that is no longer a voter steps down when it applies that change (4.2.2).
+* Each entry changes the configuration at most once. An entry that is older than the current configuration, which a
+  snapshot may have supplied, is ignored.
 """
 
 import contextlib
@@ -73,9 +79,9 @@ from flota.manager.raft.read_index import ReadIndex
 from flota.v1.raft_pb2 import ConfChange, ConfState, Entry, HardState, RaftMessage, SnapshotMeta
 
 NO_MEMBER = 0
-# In the context of a vote request: the leader itself asked this candidate to stand.
+# The context of a vote request during a leadership transfer, in which the leader asked the candidate to campaign.
 TRANSFER = b"transfer"
-# These rest on the sender's disk: what a follower says of itself, and a candidate's vote for itself.
+# These messages vouch for the sender's log or vote, so they are sent only after that state is on disk.
 _AFTER_PERSIST = (
     RaftMessage.TYPE_APPEND_RESPONSE,
     RaftMessage.TYPE_VOTE,
@@ -83,12 +89,12 @@ _AFTER_PERSIST = (
     RaftMessage.TYPE_PRE_VOTE_RESPONSE,
 )
 _FROM_LEADER = (RaftMessage.TYPE_APPEND, RaftMessage.TYPE_HEARTBEAT, RaftMessage.TYPE_SNAPSHOT)
-# Election timeouts for a transfer to a member that answers: it has up to three writes to do.
+# The number of election timeouts allowed for a transfer to a responsive member, which may need three disk writes.
 _SLOW_TRANSFER = 10
 
 
 class Role(Enum):
-    """What a member is at the moment."""
+    """A member's current role."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -97,7 +103,7 @@ class Role(Enum):
 
 
 class ProposalRefused(Exception):
-    """Why a proposal was not taken."""
+    """A proposal was rejected. The message gives the reason."""
 
 
 class NotLeader(ProposalRefused):
@@ -118,7 +124,7 @@ class ReadState:
 
 @dataclass
 class Ready:
-    """What the driver has to do; see the module's docstring."""
+    """The pending work for the driver. See the module's docstring."""
 
     hard_state: HardState | None = None
     entries: list[Entry] = field(default_factory=list)
@@ -140,26 +146,26 @@ class Config:
 
     election_ticks: int = 10
     heartbeat_ticks: int = 1
-    # How long a leader answers reads by itself after it sent a heartbeat that a quorum has answered (6.4.1); may be
-    # changed later, see Raft.lease_ticks. Shorter than election_ticks - 1 by more than clocks can drift apart. 0: it
-    # always asks.
+    # How long a leader serves reads locally after sending a heartbeat that a quorum answered (6.4.1). It must be
+    # shorter than election_ticks - 1 by more than the possible clock drift. 0 disables leases. Raft.lease_ticks can
+    # change it later.
     lease_ticks: float = 0
-    # Members keep the promises that leases rest on, also across restarts, whether or not the leader uses a lease now.
-    # The same on all members.
+    # Whether members withhold votes as leases require, also across restarts and while no lease is in use. Must be the
+    # same on all members.
     promises_leases: bool = False
     max_message_bytes: int = 1 << 20
     # Appends, and bytes of entries, in flight to one follower.
     max_inflight: int = 256
     max_inflight_bytes: int = 32 << 20
     max_uncommitted_bytes: int = 256 << 20
-    # Committed entries handed out in one Ready.
+    # The maximum size of the committed entries in one Ready.
     max_apply_bytes: int = 4 << 20
-    # A follower passes proposals on to the leader instead of refusing them.
+    # Whether a follower forwards proposals to the leader instead of rejecting them.
     forward_proposals: bool = False
 
 
 class Raft:
-    """One member."""
+    """The Raft state machine of one member."""
 
     def __init__(
         self,
@@ -174,28 +180,29 @@ class Raft:
         self.conf = conf
         self.log = log
         self.config = config or Config()
-        # Time in ticks, set by the driver before it feeds the core; only leases look at it. It must not stand still
-        # while this process does.
+        # The time in ticks, set by the driver before it feeds the core. Only leases use it. It must keep advancing
+        # while this process is suspended.
         self.clock = 0.0
-        # The driver may change it at any time: followers keep their promises to the leader whatever it is.
+        # The driver may change this at any time, because followers withhold their votes regardless of its value.
         self.lease_ticks = self.config.lease_ticks
         self._random = random or Random(id)
         state = hard_state or HardState()
         self.term, self.voted_for = state.term, state.voted_for
         log.committed = max(log.committed, min(state.commit, log.last_index))
         self.progress: dict[int, Progress] = {}
-        # Ticks since a leader was heard from (on a leader: since its last quorum check), and until an election.
+        # `_elapsed` counts ticks since the last message from a leader (on a leader, since its last quorum check). An
+        # election begins when it reaches `_timeout`.
         self._elapsed = self._heartbeat_elapsed = self._timeout = 0
-        # Index that the configuration in use comes from.
+        # The log index of the current configuration.
         self._conf_index = log.snapshot.index
         self._reads = ReadIndex()
-        # Ticks in which only a candidate that the leader asked to stand gets a vote, even in later terms: a lease may
-        # rest on that. Also set at the start, as this member may have answered a leader before it restarted.
+        # The remaining ticks during which this member votes only in a leadership transfer, even in later terms. A lease
+        # may depend on that. Also set at startup, as this member may have answered a leader before restarting.
         self._no_vote_ticks = 0
-        # Ticks since this member last counted towards the quorum with which a leader proves that it leads (6.4).
+        # Ticks since this member last counted towards a quorum that confirmed a leader (6.4).
         self._ticks_without_leader = 0
-        # The lowest `_ticks_without_leader` among those that voted for it: for that long before this member's election,
-        # no leader can have proved that it led.
+        # The lowest `_ticks_without_leader` among the members that voted for this one. For that long before this
+        # member's election, no leader can have confirmed its leadership.
         self.leaderless_ticks = 0
         self._withhold_votes()
         self._messages: list[RaftMessage] = []
@@ -211,7 +218,7 @@ class Raft:
 
     @property
     def leads(self) -> bool:
-        """Leader, and everything before its own term is applied here."""
+        """Whether this member is the leader and has applied all entries of earlier terms."""
         return self.role is Role.LEADER and self.log.term(self.log.applied) == self.term
 
     def probes(self, id: int) -> bool:
@@ -219,7 +226,7 @@ class Raft:
         progress = self.progress.get(id)
         return progress is not None and progress.state is ProgressState.PROBE
 
-    # What the driver feeds.
+    # Inputs from the driver.
 
     def tick(self) -> None:
         """Let one tick pass."""
@@ -229,7 +236,7 @@ class Raft:
         if self.role is Role.LEADER:
             self._tick_leader()
         elif self.role is Role.CANDIDATE and self.id not in self._votes:
-            # Its requests for votes wait for its disk.
+            # Hold the election timer: the vote requests are not sent until the candidate's own vote is on disk.
             self._elapsed = 0
         elif self._elapsed >= self._timeout and self._may_campaign():
             self._elapsed = 0
@@ -237,20 +244,20 @@ class Raft:
 
     @property
     def quiet_ticks(self) -> int:
-        """Ticks that the driver may sleep through: nothing begins before the last of them. At least one."""
+        """The number of ticks that the driver may sleep through, because no timer fires before the last. At least 1."""
         if self.role is Role.LEADER:
             if membership.is_joint(self.conf):
                 return 1
             config = self.config
             rest = min(config.heartbeat_ticks - self._heartbeat_elapsed, config.election_ticks - self._elapsed)
         else:
-            # The tick that begins an election comes alone, so that a message of the leader can still prevent it. And
-            # this member may lead at any moment: then its heartbeats are due.
+            # Stop one tick before the election timeout, so that a message from the leader can still prevent the
+            # election. Sleep no longer than a heartbeat interval, as this member may become leader at any moment.
             rest = min(self.config.heartbeat_ticks, self._timeout - self._elapsed - 1)
         return max(1, rest)
 
     def step(self, message: RaftMessage) -> None:
-        """Take a message from another member."""
+        """Process a message from another member."""
         sender = sender_of(message)
         if message.term > self.term:
             if message.type in (RaftMessage.TYPE_PRE_VOTE, RaftMessage.TYPE_VOTE):
@@ -259,14 +266,14 @@ class Raft:
                 hears = self.leader != NO_MEMBER and self._elapsed < self.config.election_ticks
                 if not forced and (hears or self._no_vote_ticks):
                     return
-            # The term of a pre-vote, and of an answer that grants it, is one that has not begun.
+            # A pre-vote, and a response that grants it, carry a future term. Do not adopt that term.
             granted = message.type == RaftMessage.TYPE_PRE_VOTE_RESPONSE and not message.reject
             if message.type != RaftMessage.TYPE_PRE_VOTE and not granted:
                 self._become_follower(message.term, sender if message.type in _FROM_LEADER else NO_MEMBER)
         elif message.term < self.term and message.term != 0:
             if message.type in _FROM_LEADER:
-                # The answer tells our term to a deposed leader, or to a member that stayed in an older term because of
-                # pre-vote.
+                # Reply with the current term, so that a deposed leader, or a member that pre-vote kept in an older
+                # term, learns of it.
                 self._send(sender, RaftMessage.TYPE_APPEND_RESPONSE)
             elif message.type == RaftMessage.TYPE_PRE_VOTE:
                 self._send(sender, RaftMessage.TYPE_PRE_VOTE_RESPONSE, reject=True)
@@ -276,10 +283,10 @@ class Raft:
             handler(self, message)
 
     def propose(self, entries: Sequence[Entry]) -> None:
-        """Append entries (data and proposal_id) to the log if this member leads, all or none; the log then owns them.
+        """On the leader, append either all entries (data and proposal_id) or none. The log takes ownership of them.
 
-        A follower forwards them, if it is configured to: they may get lost, and the proposer sees them only when they
-        are applied. Raises NotLeader, ProposalRefused, TooMuchInFlight.
+        A follower forwards the entries if configured to. Forwarded entries may be lost, and the proposer learns of them
+        only when they are applied. Raises NotLeader, ProposalRefused, TooMuchInFlight.
         """
         if self.role is not Role.LEADER and self.config.forward_proposals and self.leader != NO_MEMBER:
             self._send(self.leader, RaftMessage.TYPE_PROPOSE, entries=entries)
@@ -298,7 +305,7 @@ class Raft:
         self._append_proposals([Entry(type=Entry.TYPE_CONF_CHANGE, data=data, proposal_id=proposal_id)])
 
     def read_index(self, context: bytes) -> None:
-        """Ask for an index that makes a read linearizable (6.4); it comes as a ReadState. Raises NotLeader."""
+        """Request an index for a linearizable read (6.4). The result arrives as a ReadState. Raises NotLeader."""
         if self.leader == NO_MEMBER:
             raise NotLeader
         if self.role is Role.LEADER:
@@ -307,14 +314,14 @@ class Raft:
             self._send(self.leader, RaftMessage.TYPE_READ_INDEX, context=context)
 
     def campaign(self) -> None:
-        """Stand for election now (a single member does so at its start)."""
+        """Start an election now. The only member of a group does this at startup."""
         if self.role is not Role.LEADER and self._may_campaign():
             self._campaign(pre=True)
 
     def transfer_leadership(self, to: int) -> None:
-        """Hand leadership to a voter (3.10); a follower may ask for it for itself.
+        """Transfer leadership to a voter (3.10). A follower may request a transfer to itself.
 
-        Raises NotLeader; ProposalRefused for a member that cannot lead.
+        Raises NotLeader, or ProposalRefused if the target is not a voter.
         """
         if self.role is not Role.LEADER:
             if to != self.id or self.leader == NO_MEMBER:
@@ -332,12 +339,12 @@ class Raft:
             self._send_append(to)
 
     def begin_round(self) -> int:
-        """Begin a round of heartbeats; returns its number."""
+        """Broadcast a round of heartbeats and return the round's number."""
         self._broadcast_heartbeat()
         return self._reads.round
 
     def respondents(self, round: int) -> set[int]:
-        """Members that answered this round of this term, or a later one, after it was sent; and this one."""
+        """Return this member and the members that answered heartbeat round `round`, or a later one, in this term."""
         return {self.id, *self._reads.respondents(round)}
 
     def report_unreachable(self, id: int) -> None:
@@ -354,13 +361,13 @@ class Raft:
         if not ok:
             progress.snapshot_index = 0
         progress.become_probe()
-        # Wait for its answer, or for the next heartbeat, before trying again.
+        # Wait for the follower's response, or for the next heartbeat, before trying again.
         progress.paused = True
 
-    # What the driver takes, and its reports of what is done.
+    # Outputs for the driver, and its progress reports.
 
     def ready(self) -> Ready:
-        """All work that is pending; empty (false) when there is none."""
+        """Return all pending work. The result is falsy if there is none."""
         state, log = self.hard_state(), self.log
         ready = Ready(
             hard_state=None if state == self._persisted else state,
@@ -376,12 +383,14 @@ class Raft:
         return ready
 
     def urgent(self) -> list[RaftMessage]:
-        """Messages that may leave while a Ready is being persisted: a slow disk need not stop heartbeats."""
+        """Take the messages that may be sent while a Ready is being persisted, so a slow disk does not
+        stop heartbeats.
+        """
         messages, self._messages = self._messages, []
         return messages
 
     def advance(self, ready: Ready) -> None:
-        """What `ready` asked to persist is on disk."""
+        """Report that everything that `ready` asked to persist is on disk."""
         if ready.hard_state is not None:
             self._persisted = ready.hard_state
             if self.role is Role.CANDIDATE and ready.hard_state.term == self.term and self.id not in self._votes:
@@ -389,7 +398,7 @@ class Raft:
         if ready.snapshot is not None:
             if self._new_snapshot is ready.snapshot:
                 self._new_snapshot = None
-            # Not before: entries of an earlier Ready may still be on their way to the old state.
+            # Set only now, because entries of an earlier Ready may still have been applied to the old state.
             self.log.applied = max(self.log.applied, ready.snapshot.index)
         if ready.entries:
             last = ready.entries[-1]
@@ -417,7 +426,7 @@ class Raft:
     # Roles.
 
     def _reset(self, term: int) -> None:
-        """Reset the state of a term: for a later one, or for the same one, in which the vote stays given (3.6)."""
+        """Reset the per-term state. If the term is unchanged, the vote is kept (3.6)."""
         if term != self.term:
             self.term, self.voted_for = term, NO_MEMBER
         self.leader = NO_MEMBER
@@ -434,7 +443,7 @@ class Raft:
 
     def _become_follower(self, term: int, leader: int) -> None:
         if self.progress:
-            # It led.
+            # This member was the leader until now.
             self._ticks_without_leader = 0
         self._reset(term)
         self.role = Role.FOLLOWER
@@ -493,7 +502,7 @@ class Raft:
         return not any(entry.type == Entry.TYPE_CONF_CHANGE for entry in unapplied)
 
     def _campaign(self, pre: bool, forced: bool = False) -> None:
-        """Stand for election; `pre` only asks whether it would be won (9.6)."""
+        """Start an election or, with `pre`, a pre-vote (9.6)."""
         if pre:
             self._votes = {}
             self.role = Role.PRE_CANDIDATE
@@ -526,7 +535,7 @@ class Raft:
 
     def _on_vote_request(self, message: RaftMessage) -> None:
         if self._no_vote_ticks and message.context != TRANSFER:
-            # A leader may hold a lease that rests on this member's answers (6.4.1).
+            # A leader may hold a lease that depends on this member withholding its vote (6.4.1).
             return
         sender = sender_of(message)
         pre = message.type == RaftMessage.TYPE_PRE_VOTE
@@ -549,13 +558,13 @@ class Raft:
             self._count_vote(sender_of(message), not message.reject)
 
     def _on_transfer_leader(self, message: RaftMessage) -> None:
-        """A follower asks for leadership."""
+        """Handle a follower's request to become the leader."""
         with contextlib.suppress(ProposalRefused):
             if self.role is Role.LEADER:
                 self.transfer_leadership(sender_of(message))
 
     def _send_timeout_now_if_caught_up(self, to: int) -> bool:
-        """Tell the successor to stand for election, once it has the whole log (3.10)."""
+        """Ask the transferee to campaign if it has the whole log (3.10). Return whether the request was sent."""
         if self.progress[to].match < self.log.last_index:
             return False
         self._reads.lease_over = True
@@ -592,7 +601,7 @@ class Raft:
         self.log.append([entry])
 
     def _on_propose(self, message: RaftMessage) -> None:
-        """A follower forwards proposals. One that cannot be taken is dropped, as if its message had been lost."""
+        """Handle proposals forwarded by a follower. Rejected proposals are dropped, as if the message had been lost."""
         with contextlib.suppress(ProposalRefused):
             self._append_proposals([entry for entry in message.entries if entry.type == Entry.TYPE_NORMAL])
 
@@ -664,7 +673,7 @@ class Raft:
         if index <= self.log.committed or self.log.term(index) != self.term:
             return False
         size = _size_of(self.log.slice(self.log.committed + 1, index))
-        # Entries of earlier terms were never counted.
+        # Clamp at 0: entries of earlier terms were never added to this counter.
         self._uncommitted_bytes = max(self._uncommitted_bytes - size, 0)
         self.log.committed = index
         early, self._reads.early = self._reads.early, []
@@ -693,7 +702,7 @@ class Raft:
         meta = message.snapshot
         if meta.index > self.log.committed:
             if self.log.matches(meta.index, meta.term):
-                # All these entries are here already, but were not known to be committed.
+                # The log already has the snapshot's entries, so only the commit index advances.
                 self.log.committed = meta.index
             else:
                 # The snapshot may be older than this member's join: the entry that added it follows in the log.
@@ -702,17 +711,17 @@ class Raft:
                 self._new_snapshot = meta
         self._send(self.leader, RaftMessage.TYPE_APPEND_RESPONSE, index=self.log.committed)
 
-    # Heartbeats and reads; read_index.py says what they prove.
+    # Heartbeats and reads. read_index.py explains their guarantees.
 
     def _broadcast_heartbeat(self) -> None:
         context, committed = self._reads.begin_round(self.clock), self.log.committed
         for id, progress in self.progress.items():
             if id != self.id:
-                # Never beyond its match index: the rest of its log may conflict with ours (3.5).
+                # Never commit beyond the follower's match index: the rest of its log may conflict with ours (3.5).
                 commit = min(progress.match, committed)
                 term = self.log.term(commit) or progress.match_term
                 self._send(id, RaftMessage.TYPE_HEARTBEAT, commit=commit if term else 0, log_term=term, context=context)
-        # A single member gets no answers, and needs none.
+        # A single-member group gets no responses, and needs none.
         self._answer_confirmed_reads()
 
     def _on_heartbeat(self, message: RaftMessage) -> None:
@@ -738,8 +747,8 @@ class Raft:
         if sender == self.transferee:
             self._transferee_answered = True
             self._send_timeout_now_if_caught_up(sender)
-        # One that is probed is asked where its log ends, also when nothing is new: it may be a learner that waits to be
-        # made a voter, and only its answer ends the probing (as in etcd).
+        # Send an append to a follower in PROBE state even if there are no new entries. Only its response ends the
+        # probing, and it may be a learner that is waiting for promotion (as in etcd).
         if progress.match < self.log.last_index or progress.state is ProgressState.PROBE:
             progress.make_room()
             self._send_append(sender)
@@ -765,7 +774,7 @@ class Raft:
         elif self.has_lease or has_quorum(self.conf, {self.id}):
             self._answer_read(requester, index, message.context)
         else:
-            # A round that is sent after the read was asked.
+            # The read must be confirmed by a heartbeat round that is sent after the request.
             self._broadcast_heartbeat()
             self._reads.wait(index, requester, message.context)
 
@@ -796,7 +805,7 @@ class Raft:
             if id not in self.progress:
                 self.progress[id] = Progress(
                     next=self.log.last_index + 1,
-                    # Counted as present until the next check, or the change itself could depose the leader.
+                    # Count a new member as active until the next quorum check, or the change could depose the leader.
                     active=True,
                     max_inflight=self.config.max_inflight,
                     max_inflight_bytes=self.config.max_inflight_bytes,
@@ -851,5 +860,5 @@ def sender_of(message: RaftMessage) -> int:
 
 
 def _size_of(entries: Sequence[Entry]) -> int:
-    """Bytes that these entries are counted for."""
+    """The size of these entries for flow control, in bytes."""
     return sum(len(entry.data) for entry in entries)

@@ -1,7 +1,7 @@
-"""Disk space that stays allocated behind the end of the log, so that a member can append to it on a full disk.
+"""Preallocates disk space after the end of the log, so that a member can still append when the disk is full.
 
 The blocks belong to the segment's file (fallocate with FALLOC_FL_KEEP_SIZE), and readers do not see them. A separate
-file that is deleted in need would not do: whatever has filled the disk would take its space first.
+file that is deleted on demand would not work, because the process that filled the disk would take the freed space.
 """
 
 import ctypes
@@ -20,7 +20,7 @@ _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int6
 
 
 class Reserve:
-    """The reserve of one open segment. Blocks."""
+    """The reserved space of one open segment. Its methods block."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -29,7 +29,7 @@ class Reserve:
         self._end = 0
 
     def refill(self, size: int) -> bool:
-        """Allocate what is missing behind the first `size` bytes. False if the disk is too full for that."""
+        """Top up the reserve after the first `size` bytes. Return False if the disk is too full for that."""
         try:
             if not self._step:
                 disk = os.fstatvfs(self._descriptor)
@@ -41,13 +41,13 @@ class Reserve:
                     raise OSError(ctypes.get_errno(), "fallocate")
                 self._end += self._step
         except OSError as error:
-            # Some file systems cannot allocate ahead. Other faults show at the next write.
+            # Ignore other errors: some file systems cannot preallocate, and real faults surface at the next write.
             return error.errno not in (errno.ENOSPC, errno.EDQUOT)
         return True
 
 
 def release(segment: Path) -> None:
     """Free the reserve of a segment that gets no more records. Blocks."""
-    # Otherwise the space is freed when the segment is deleted.
+    # If truncating fails, the space is freed when the segment is deleted.
     with suppress(OSError):
         os.truncate(segment, segment.stat().st_size)

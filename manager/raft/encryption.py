@@ -1,14 +1,15 @@
-"""Keys of the Raft directory: records are sealed under data keys, data keys are wrapped by one key-encryption key.
+"""The keys of the Raft directory. Data keys encrypt the records, and one key-encryption key (KEK) wraps the data keys.
 
-`keys.json` holds the wrapped data keys and, unlocked, the key-encryption key too (mode 0600; one file, so that
-changing everything is one step). With autolock that key is withheld and must be given at the start. `renew` takes
-another key-encryption key and makes a new data key, which takes effect with the next segment and snapshot; old ones
-stay until nothing is sealed with them any more, and then they are forgotten.
+`keys.json` (mode 0600) holds the wrapped data keys and, when unlocked, the KEK. Using one file makes every change
+atomic. With autolock, the KEK is not stored and must be supplied at startup. `renew` switches to another KEK and
+creates a new data key, which takes effect with the next segment and snapshot. An old data key is deleted once no file
+uses it.
 
-The file also holds identity secrets, wrapped alike: what the daemon seals the key of this node's certificate with
-while the directory is locked. The newest is last; the one before it stays for a daemon that lost power in between.
+The file also holds identity secrets, wrapped in the same way. The daemon encrypts the private key of this node's
+certificate with them while the directory is locked. The newest secret is last. The previous one is kept in case the
+daemon lost power during the change.
 
-AES-256-GCM with random nonces (NIST SP 800-38D): far below 2^32 records are written under one key.
+The cipher is AES-256-GCM with random nonces (NIST SP 800-38D). Far fewer than 2^32 records are written under one key.
 """
 
 import base64
@@ -36,19 +37,19 @@ def new_key() -> bytes:
 
 
 def wrap(kek: bytes, label: str, key: bytes) -> str:
-    """A key under a key-encryption key; `label` binds it to its use."""
+    """Encrypt a key with a key-encryption key. `label` is associated data that binds the key to its purpose."""
     nonce = os.urandom(_NONCE)
     return base64.b64encode(nonce + AESGCM(kek).encrypt(nonce, key, label.encode())).decode()
 
 
 def unwrap(kek: bytes, label: str, wrapped: str) -> bytes:
-    """The key that was wrapped. Raises InvalidTag."""
+    """Decrypt a wrapped key. Raises InvalidTag."""
     raw = base64.b64decode(wrapped)
     return AESGCM(kek).decrypt(raw[:_NONCE], raw[_NONCE:], label.encode())
 
 
 class KeyRing:
-    """Keys of one directory; blocking calls, for the storage's thread or the start."""
+    """The keys of one directory. Its methods block: call them from the storage thread or at startup."""
 
     def __init__(
         self, directory: Path, kek: bytes, keys: dict[str, bytes], current: str, locked: bool, secrets: list[bytes]
@@ -63,9 +64,9 @@ class KeyRing:
 
     @classmethod
     def open(cls, directory: Path, keks: Sequence[bytes] = ()) -> "KeyRing":
-        """Read or make the keys; of `keks` the one that fits is used. Raises StorageLocked (none fits), StorageCorrupt.
+        """Load or create the keys, trying each of `keks`. Raises StorageLocked (no KEK fits), StorageCorrupt.
 
-        A new directory is unlocked: whether it is to be locked is known once the cluster's state is in it.
+        A new directory is unlocked. Whether it must be locked is known only once it holds the cluster's state.
         """
         path = directory / KEYS
         if not path.exists():
@@ -96,7 +97,7 @@ class KeyRing:
 
     @staticmethod
     def is_locked(directory: Path) -> bool:
-        """Whether a key from outside is needed to read the directory. Damage is left for `open` to tell."""
+        """Whether an unlock key is needed to read the directory. Corruption is left for `open` to report."""
         try:
             return not json.loads((directory / KEYS).read_text())["kek"]
         except (OSError, ValueError, KeyError, TypeError):
@@ -113,9 +114,10 @@ class KeyRing:
         write_durably(path, json_text(stored, before=existing(path)))
 
     def renew(self, kek: bytes | None) -> None:
-        """A new key-encryption key, kept off the disk (None: a random one, kept on it), and new keys under it.
+        """Switch to a new key-encryption key, and create a new data key and identity secret.
 
-        Raises OSError, and then nothing has changed.
+        A given `kek` is not stored on disk. With None, a random one is generated and stored. Raises OSError, in which
+        case nothing has changed.
         """
         key_id, key = os.urandom(8).hex(), new_key()
         ring = KeyRing(
@@ -128,7 +130,7 @@ class KeyRing:
         )
         ring._save()
         self.kek, self.locked, self.identity_secrets = ring.kek, ring.locked, ring.identity_secrets
-        # Other threads seal meanwhile: the current key must always be in the ring.
+        # Other threads encrypt concurrently, so add the new key to the ring before making it current.
         self._keys, self._ciphers = ring._keys, ring._ciphers
         self.current = key_id
 
@@ -156,7 +158,7 @@ class KeyRing:
         return key_id in self._ciphers
 
     def seal(self, key_id: str, plain: bytes, place: bytes) -> bytes:
-        """Encrypt; `place` binds the result to where it stands."""
+        """Encrypt. `place` is associated data that binds the ciphertext to its position."""
         nonce = os.urandom(_NONCE)
         return nonce + self._ciphers[key_id].encrypt(nonce, plain, place)
 

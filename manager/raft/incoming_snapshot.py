@@ -1,4 +1,4 @@
-"""Receives a snapshot: its pieces are written to a draft as they arrive, never faster than the disk allows."""
+"""Receives a snapshot. Its chunks are written to a draft file as they arrive, with backpressure from the disk."""
 
 import asyncio
 from collections.abc import Callable
@@ -25,7 +25,7 @@ class IncomingSnapshot:
 
     @property
     def draft(self) -> SnapshotDraft:
-        """The file, once something was written."""
+        """The draft file. Available only after the first write."""
         assert self._draft is not None
         return self._draft
 

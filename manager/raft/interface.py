@@ -1,12 +1,12 @@
-"""The interface of consensus: the state machine it drives, its errors, its configuration. No behaviour lives here.
+"""The consensus interface: the state machine that Raft drives, its errors and its configuration. No behaviour.
 
-`RaftNode` (node.py) in short; its transport's servicer is served before, because a group that is joined calls back:
+Typical use of `RaftNode` (node.py). Serve the transport's servicer first, because the group being joined calls back:
 
     node = await RaftNode.open(directory, node_id=…, address="host:port", state_machine=store, transport=transport,
-                               join=None | "host:port")      # a directory that knows its group ignores `join`
-    await node.propose(data)            # what state_machine.apply returned here
+                               join=None | "host:port")      # `join` is ignored if the directory already has a group
+    await node.propose(data)            # returns the local result of state_machine.apply
     await node.read_barrier()
-    async for leads in node.leadership(): …        # True only once everything before our own term is applied
+    async for leads in node.leadership(): …        # True only once all entries of earlier terms are applied
     await node.stop()
 """
 
@@ -18,27 +18,27 @@ from flota.rpc.errors import FailedPrecondition, NoLeader, ResourceExhausted, Tu
 
 
 class StateMachine(Protocol):
-    """What the log is applied to; calls come from the event loop's thread unless they say otherwise."""
+    """The state that the log is applied to. Methods are called on the event loop unless documented otherwise."""
 
     def apply(self, index: int, data: bytes) -> object:
         """Apply one committed entry. Deterministic and quick; the proposer gets the return value."""
 
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
-        """Freeze the state now, quickly; the returned function writes it out in pieces, and runs in a thread."""
+        """Capture the state quickly. The returned function serializes it in chunks, and runs in a thread."""
 
     def restore(self, pieces: Iterable[bytes], index: int) -> None:
-        """Replace the state by a snapshot taken at `index`; `pieces` may be cut at other places than when written."""
+        """Replace the state with a snapshot taken at `index`. Chunk boundaries may differ from those written."""
 
     def reader(self, pieces: Iterable[bytes], index: int) -> Callable[[], None]:
-        """`restore` in two steps: this reads, in a thread; the returned function replaces the state, quickly."""
+        """`restore` in two steps. This call parses, in a thread. The returned function quickly swaps in the state."""
 
 
 class RaftError(Unavailable):
-    """Consensus cannot do this now; trying again may help."""
+    """The operation failed for now. A retry may succeed."""
 
 
 class Stopping(RaftError, TurnedAway):
-    """This manager takes no calls any more."""
+    """This manager is stopping and accepts no more calls."""
 
 
 class NotLeader(RaftError, TurnedAway):
@@ -53,19 +53,22 @@ class NotLeader(RaftError, TurnedAway):
 
 
 class ProposalDropped(RaftError, Undecided):
-    """The wait for an entry that is in a log has ended: the entry may be committed later, or never."""
+    """The proposer stopped waiting for an entry that is already in a log.
+
+    The entry may be committed later, or never.
+    """
 
 
 class NoQuorum(RaftError, NoLeader):
-    """Too few managers can be reached to decide anything, or this one cannot take part."""
+    """Too few managers are reachable for a quorum, or this manager cannot participate."""
 
 
 class LeftInLog(ProposalDropped, NoQuorum):
-    """Both: the entry waits for managers to return."""
+    """The entry is in a log but there is no quorum. It may be committed when the missing managers return."""
 
 
 def left_in_log(reason: RaftError) -> ProposalDropped:
-    """The error for the proposer of an entry that is in a log, when `reason` ends the wait."""
+    """Return the error for a proposer whose entry is already in a log, when `reason` ends the wait."""
     kind = LeftInLog if isinstance(reason, NoQuorum) else ProposalDropped
     return kind(f"{reason}. {kind.perhaps}")
 
@@ -75,7 +78,7 @@ class TooMuchInFlight(ResourceExhausted):
 
 
 class MembershipRefused(FailedPrecondition):
-    """This change of the group cannot be made; the message says why."""
+    """The membership change is not possible. The message gives the reason."""
 
 
 class StorageCorrupt(Exception):
@@ -83,13 +86,13 @@ class StorageCorrupt(Exception):
 
 
 class StorageLocked(Exception):
-    """The key that unlocks the Raft directory is not here (autolock), or is a wrong one."""
+    """The Raft directory is locked (autolock), and the unlock key is missing or wrong."""
 
 
-# Of RaftConfig, the same on all managers, in seconds: leases rest on them.
+# RaftConfig's defaults in seconds. They must be the same on all managers, because leases depend on them.
 TICK, ELECTION = 0.05, 0.6
-# Others promise a leader ELECTION less one tick. Clocks may differ in pace by 10 % before a read can be stale: NTP
-# turns them by 0.05 % at most, and quartz is better. That is MAX_LEASE, which the cluster's spec is held to.
+# Followers withhold their votes for ELECTION minus one tick. MAX_LEASE, the limit in the cluster's spec, is chosen so
+# that clock rates may differ by 10 % before a read can be stale. NTP slews by 0.05 % at most, and quartz drifts less.
 
 
 @dataclass(frozen=True)
@@ -98,15 +101,15 @@ class RaftConfig:
 
     tick: float = TICK
     heartbeat: float = 0.15
-    # An election begins after one to two of these without a leader.
+    # The election timeout. An election begins after one to two times this long without a leader.
     election: float = ELECTION
-    # Read lease: how long a leader serves reads without asking again after a heartbeat that a quorum answered, at most
-    # MAX_LEASE. 0: it always asks, and trusts no clock.
+    # The read lease: how long a leader serves reads locally after a heartbeat that a quorum answered, at most
+    # MAX_LEASE. With 0, every read is confirmed by a quorum and no clock is trusted.
     lease: float = 0.0
-    # A proposal or read that has waited this long fails with NoQuorum: time for some elections, or a slow disk.
+    # A proposal or read fails with NoQuorum after waiting this long, which allows for a few elections or a slow disk.
     patience: float = 3.0
-    # It fails at once when neither a quorum nor the leader was heard from for this long. Longer than a majority of
-    # healthy managers is ever silent on a busy machine.
+    # A proposal or read fails at once if neither a quorum nor the leader has sent anything for this long. It exceeds
+    # the longest pause of a healthy majority on a busy machine.
     silence: float = 0.8
     snapshot_entries: int = 10_000
     snapshot_bytes: int = 64 << 20
@@ -122,7 +125,7 @@ class RaftConfig:
 
 @dataclass(frozen=True)
 class MemberStatus:
-    """A member as this manager sees it. `reachable`: it is connected, was heard from lately, and takes part."""
+    """This manager's view of a member. `reachable` means connected, recently active and able to participate."""
 
     raft_id: int
     node_id: str
@@ -130,9 +133,9 @@ class MemberStatus:
     voter: bool
     leader: bool
     reachable: bool
-    # Why it takes no part although it answers.
+    # Why the member cannot participate although it responds (a disk error); empty otherwise.
     trouble: str = ""
-    # Committed entries that it has not confirmed; only the leader knows of others.
+    # The number of committed entries that the member has not acknowledged. Only the leader knows this for others.
     behind: int = 0
-    # Index of the last entry that it has confirmed.
+    # The index of the last entry that the member has acknowledged.
     match: int = 0

@@ -1,12 +1,12 @@
-"""The log in memory: entries after the last snapshot, and how far they are stable, committed and applied.
+"""The in-memory log: the entries after the last snapshot, and the stable, committed and applied indices.
 
-Theory of operation. `first_index` … `last_index` are here; what came before is in the snapshot (dissertation, 5), of
-which only index and term are known. applied ≤ committed ≤ last_index: what is committed is never cut off again
-(`append` asserts it; 3.6.3). `stable` is how far the disk has it. An index and a term name one entry and all before it
-(log matching, 3.5), so the search for agreement can skip a term at a time. Entries behind a snapshot may be kept for
-followers that are a little late.
+Theory of operation. The log holds `first_index` … `last_index`. Earlier entries are in the snapshot (dissertation, 5),
+of which the log knows only the index and term. applied ≤ committed ≤ last_index, and committed entries are never
+truncated (`append` asserts this; 3.6.3). `stable` is the last index on disk. An index and a term identify an entry and
+all entries before it (log matching, 3.5), so the search for a common prefix can skip a term at a time. Some entries
+that a snapshot covers may be kept for slightly lagging followers.
 
-Pure bookkeeping: the core's driver (node.py) writes the durable log (storage.py), from what `Ready` says.
+This module only does bookkeeping. The core's driver (node.py) writes the durable log (storage.py) from each `Ready`.
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ class RaftLog:
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry kept (or that will be)."""
+        """The index of the first retained entry, or of the next entry if the log is empty."""
         return self._before + 1
 
     @property
@@ -60,7 +60,7 @@ class RaftLog:
         return None
 
     def slice(self, first: int, last: int, max_bytes: int | None = None) -> list[Entry]:
-        """Entries first…last (inclusive), at least one, as many as fit. Raises Compacted."""
+        """Return the entries first…last (inclusive), limited to `max_bytes` but at least one. Raises Compacted."""
         if first < self.first_index:
             raise Compacted(f"entry {first} is compacted; the first kept is {self.first_index}")
         found = self._entries[first - self.first_index : last - self._before]
@@ -75,7 +75,7 @@ class RaftLog:
         return found[:count]
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Put entries at their indices, replacing what was there and after (3.5)."""
+        """Store entries at their indices, truncating any existing entries from the first of them onwards (3.5)."""
         if not entries:
             return
         first = entries[0].index
@@ -97,7 +97,7 @@ class RaftLog:
         return len(entries)
 
     def find_conflict_by_term(self, index: int, term: int) -> int:
-        """The last index ≤ `index` whose term is ≤ `term`: where a search for agreement goes on (5.3's hint)."""
+        """Return the last index ≤ `index` whose term is ≤ `term`, where the search for a match resumes (5.3's hint)."""
         index = min(index, self.last_index)
         while index > self._before:
             if (self.term(index) or 0) <= term:
@@ -127,11 +127,11 @@ class RaftLog:
         self._before, self._before_term = index, term
 
     def took_snapshot(self, meta: SnapshotMeta) -> None:
-        """Our own state machine was written out at `meta`; entries stay until `compact`."""
+        """Record that a local snapshot was saved at `meta`. Its entries are kept until `compact`."""
         self.snapshot = meta
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """A snapshot from the leader replaces everything; `applied` follows once the state machine has it, too."""
+        """Replace the whole log with a snapshot from the leader. `applied` advances once the snapshot is installed."""
         self.snapshot = meta
         self._entries.clear()
         self._before, self._before_term = meta.index, meta.term

@@ -1,7 +1,7 @@
-"""Persists the log and the hard state before a member promises anything, and retries when the disk fails.
+"""Persists the log and the hard state before a member votes or acknowledges, and retries if the disk fails.
 
-One thread writes all that promises rest on, in order. When a write fails, `trouble` says why, waiting callers get an
-error, and the same write is retried until it succeeds: no message that rests on it is sent before.
+One thread performs all these writes, in order. When a write fails, `trouble` holds the reason, waiting callers get an
+error, and the write is retried until it succeeds. Until then, no message that depends on it is sent.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ _PAUSE = 0.5
 
 
 class LogWriter:
-    """See the module's docstring. Its thread is to be shut down."""
+    """Writes the log in a dedicated thread. The owner must shut `thread` down."""
 
     def __init__(
         self,
@@ -37,26 +37,29 @@ class LogWriter:
         changed: Callable[[], None],
         refused: Callable[[], None],
     ) -> None:
-        """`hard_state` is on the disk. `changed` is called when `trouble` changes, `refused` when a write fails."""
+        """`hard_state` is the state already on disk.
+
+        `changed` is called when `trouble` changes, and `refused` when a write fails.
+        """
         self._storage, self._persisted, self._metrics = storage, hard_state, metrics
         self._changed, self._refused = changed, refused
         self.thread = BlockingThread("raft-log")
         # Why the disk cannot be written; empty when it can.
         self.trouble = ""
-        # Start of the write that the core waits for; None: there is none.
+        # The start time of the write that the core is waiting for; None if there is no such write.
         self.busy_since: float | None = None
 
     def must_write(self, state: HardState) -> bool:
-        """Whether `state` holds a promise (term or vote) that is not on the disk yet; a commit index alone is none."""
+        """Whether the term or vote in `state` differs from the disk. A new commit index alone needs no write."""
         return state.term != self._persisted.term or state.voted_for != self._persisted.voted_for
 
     async def persist(
         self, state: HardState, entries: list[Entry], restored: int, meanwhile: Callable[[], None]
     ) -> None:
-        """`state` goes with every record, changed or not.
+        """Write one record. `state` is included in every record, even if it is unchanged.
 
-        Its commit index says which changes of the group are committed: a member with a change on its disk must know
-        after a crash that the change before it was, or it stands for election with an outdated set of voters.
+        Its commit index shows which membership changes are committed. After a crash, a member with a change on disk
+        must know that the previous change was committed, or it would campaign with an outdated set of voters.
         """
         seconds = await self.retry_until_written(lambda: self._storage.persist(state, entries, restored), meanwhile)
         self._metrics.sync_seconds.observe(seconds)
@@ -65,7 +68,10 @@ class LogWriter:
     async def retry_until_written(
         self, write: Callable[[], None], meanwhile: Callable[[], None] | None = None
     ) -> float:
-        """Retry `write` until it succeeds; returns how long that try took. The first try calls `meanwhile`."""
+        """Retry `write` until it succeeds, and return that attempt's duration.
+
+        `meanwhile` runs during the first try.
+        """
         while True:
             start = self.busy_since = time.monotonic()
             try:
@@ -97,10 +103,10 @@ class LogWriter:
 
 
 class BlockingThread:
-    """A thread for blocking calls, one after the other. It starts with the first call; `shutdown` ends it.
+    """A thread that runs blocking calls in order. It starts with the first call, and `shutdown` stops it.
 
-    Every commit crosses it twice on each manager, and an executor's futures, locks and work items cost more than the
-    write of a small record itself.
+    It replaces an executor, whose futures, locks and work items cost more than writing a small record. Every commit
+    passes through this thread twice on each manager.
     """
 
     def __init__(self, name: str) -> None:
@@ -109,7 +115,7 @@ class BlockingThread:
         self._thread: Thread | None = None
 
     def call(self, what: "Callable[[], T]") -> "asyncio.Future[T]":
-        """Have the thread call `what`, even if the caller stops waiting."""
+        """Run `what` in the thread. The call is made even if the caller stops waiting."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
         self._jobs.put((what, future, loop))
@@ -119,7 +125,7 @@ class BlockingThread:
         return future
 
     def shutdown(self) -> None:
-        """Make the calls that are queued, then end the thread. Blocks until then."""
+        """Finish the queued calls, then stop the thread. Blocks."""
         if self._thread is not None:
             self._jobs.put(None)
             self._thread.join()
@@ -133,8 +139,8 @@ class BlockingThread:
                 result = what()
             except BaseException as raised:  # noqa: BLE001 - it is the caller's
                 error = raised
-            # The event loop is closed: no caller waits.
+            # A RuntimeError means that the event loop is closed, so no caller is waiting.
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(settle, future, result, error)
-            # Until the next job, keep nothing of this one alive.
+            # Drop the references to this job while waiting for the next.
             del job, what, future, result, error

@@ -1,11 +1,11 @@
-"""Finds members that have other addresses than the configuration says, while no leader can commit that.
+"""Finds members whose addresses have changed, while there is no leader to commit the new addresses.
 
-When most managers get new addresses at once, they have to reach each other before they can elect a leader. So a member
-that misses others asks every address that it has heard of who answers there: those given to `swarm join`, those that
-members introduce themselves with, and those that the answering ones know. One known address on each machine is enough.
+When most managers get new addresses at once, they must reach each other before they can elect a leader. A member that
+cannot reach others therefore asks every address it knows which node answers there. The addresses come from `swarm
+join`, from members that connect to it, and from the managers that answer. One known address per machine is enough.
 
-Certificates prove that a manager of this swarm answers. A member that answers at its address is not redirected, so a
-clone of it gets no messages.
+Certificates prove that the responder is a manager of this swarm. A member that answers at its configured address is
+never redirected, so a clone of it receives no messages.
 """
 
 import asyncio
@@ -20,32 +20,32 @@ from flota.manager.raft.transport import RaftTransport
 from flota.v1.raft_pb2 import Member
 
 _log = structlog.get_logger("raft.finder")
-# Seconds between two searches: grows from the first to the second while they find nothing.
+# Seconds between searches. The pause grows from the first value to the second while members are missing.
 _FIRST_PAUSE, _MAX_PAUSE = 1.0, 5.0
 _MAX_HINTS = 64
 
 
 class Finder:
-    """`run` it as long as the member does."""
+    """Searches for moved members. Keep `run` running for the member's whole lifetime."""
 
     def __init__(self, raft: Raft, transport: RaftTransport, quorum: QuorumWatch) -> None:
         self._raft, self._transport, self._quorum = raft, transport, quorum
-        # The newest last.
+        # Candidate addresses, as an ordered set with the newest last.
         self._hints: dict[str, None] = {}
-        # Members that have introduced themselves with another address. They may seem to take part: they are heard, and
-        # another manager that has their old address takes what is sent to them.
+        # Members that have connected from another address. They may look reachable: their messages arrive, and another
+        # manager that now has their old address accepts the messages sent to them.
         self._doubted: set[int] = set()
         self._news = asyncio.Event()
 
     def introduced(self, member: Member) -> None:
-        """A member has connected to this one, and says where it is."""
+        """Handle the address that a member announces when it connects to this one."""
         if member.address != self._transport.address_of(member.raft_id):
             self._doubted.add(member.raft_id)
             self.hint([member.address])
             self._news.set()
 
     def hint(self, addresses: Iterable[str]) -> None:
-        """Managers may be at these addresses."""
+        """Add addresses at which managers may be found."""
         for address in addresses:
             if address and address not in self._hints:
                 self._hints[address] = None

@@ -1,7 +1,7 @@
-"""Configurations and how they change (dissertation, 4.2 and 4.3), as pure functions over ConfState.
+"""Computes membership changes (dissertation, 4.2 and 4.3), as pure functions over ConfState.
 
-One change at a time goes directly; several at once pass through a joint configuration, which is left by a second
-entry. A voter that becomes a learner while the outgoing half still needs it waits in `learners_next`.
+A single change is applied directly. Several changes at once pass through a joint configuration, which a second entry
+ends. A voter that becomes a learner while still in the outgoing configuration waits in `learners_next`.
 """
 
 import copy
@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from flota.v1.raft_pb2 import ConfChange, ConfState, Member
 
-# Removed members that are remembered, so that they can be told that they were removed.
+# The number of removed members that are remembered, so that they can be notified of their removal.
 _REMEMBERED = 1000
 
 
@@ -18,12 +18,12 @@ class MembershipError(Exception):
 
 
 def copy_of(conf: ConfState) -> ConfState:
-    """A copy to change."""
+    """Return a deep copy."""
     return copy.deepcopy(conf)
 
 
 def is_joint(conf: ConfState) -> bool:
-    """Between two configurations."""
+    """Whether the configuration is joint, that is, in transition between two sets of voters."""
     return len(conf.voters_outgoing) > 0
 
 
@@ -63,7 +63,7 @@ def apply_change(conf: ConfState, change: ConfChange) -> ConfState:
 
 
 def apply_if_possible(conf: ConfState, change: ConfChange) -> ConfState:
-    """The configuration after a committed change; unchanged by one that does not fit (the same on every member)."""
+    """Like `apply_change`, but an invalid change leaves the configuration unchanged, equally on every member."""
     try:
         return apply_change(conf, change)
     except MembershipError:
@@ -95,7 +95,7 @@ def _apply_step(conf: ConfState, step: ConfChange.Change) -> None:
 
 
 def leave_joint(conf: ConfState) -> ConfState:
-    """Only the incoming half remains. Raises MembershipError when the configuration is not joint."""
+    """Drop the outgoing voters of a joint configuration. Raises MembershipError if it is not joint."""
     if not is_joint(conf):
         raise MembershipError("the configuration is not joint: there is nothing to leave")
     after = copy_of(conf)

@@ -1,7 +1,7 @@
-"""Changes of the group's membership: joining as a learner, promotion when caught up, removal that keeps a quorum.
+"""Membership changes: a member joins as a learner, is promoted once caught up, and is removed only if a quorum remains.
 
-Runs on the leader; other managers call `MembershipServicer`. Before a change makes the group depend on a member, that
-member must answer a heartbeat: a machine that has just lost power still has open connections, and seems to keep up.
+Runs on the leader, and other managers call `MembershipServicer`. Before a change makes the group depend on a member,
+that member must answer a heartbeat. A machine that has just lost power still has open connections, and looks healthy.
 """
 
 import asyncio
@@ -35,17 +35,17 @@ from flota.v1.raft_pb2_grpc import RaftMembershipServicer
 
 _log = structlog.get_logger("raft.membership")
 _POLL_INTERVAL = 0.1
-# Without a learner, of which `join` tells: for our address.
+# The poll interval while there is no learner. `join` signals new learners, so this only checks our own address.
 _SLOW_POLL_INTERVAL = 0.5
-# Before other tries to make a voter of a learner that did not answer.
+# Seconds before retrying the promotion of a learner that did not respond.
 _PAUSE = 0.01
-# A learner this close to the leader's log is caught up.
+# A learner within this many entries of the commit index counts as caught up.
 _CLOSE = 100
 _ATTEMPTS = 20
 
 
 class GroupChanges:
-    """Changes of one member's group."""
+    """Carries out membership changes on one member."""
 
     def __init__(
         self,
@@ -58,20 +58,22 @@ class GroupChanges:
         is_leader: Callable[[], bool],
         send: Callable[[], None],
     ) -> None:
-        """The last four are the node's: `propose` commits a change and returns the new configuration, `send` sends the
-        core's messages without waiting for the next tick.
+        """The last four arguments are callbacks into RaftNode.
+
+        `propose` commits a change and returns the new configuration. `send` sends the core's messages without waiting
+        for the next tick.
         """
         self._raft, self._member, self._transport, self._quorum = raft, member, transport, quorum
         self._propose, self._read_barrier, self._is_leader, self._send = propose, read_barrier, is_leader, send
         # Set when there is a learner to be made a voter.
         self._joined = asyncio.Event()
-        # Set when members have sent something; None: nobody waits for that.
+        # Set when a message arrives from any member. None while nobody is waiting.
         self._heard: asyncio.Event | None = None
-        # One change at a time from here; the core refuses a second one anyway.
+        # Serializes changes. The core would reject a concurrent change anyway.
         self._turn = asyncio.Lock()
 
     async def run(self) -> None:
-        """Promote learners that have caught up to voters, for ever; keep our address in the configuration current."""
+        """Promote learners that have caught up, and keep this member's address current. Runs until cancelled."""
         while True:
             if self._raft.conf.learners:
                 await self._next_words(_POLL_INTERVAL)
@@ -91,13 +93,13 @@ class GroupChanges:
                 await asyncio.sleep(_POLL_INTERVAL * 5)
 
     def heard(self) -> None:
-        """Members have sent something: it may be what a change waits for."""
+        """Wake up any change that is waiting for messages from other members."""
         heard, self._heard = self._heard, None
         if heard is not None:
             heard.set()
 
     async def _next_words(self, limit: float) -> None:
-        """Wait until members have sent something, at most `limit` seconds."""
+        """Wait up to `limit` seconds for a message from any member."""
         heard = self._heard = self._heard or asyncio.Event()
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
@@ -143,7 +145,7 @@ class GroupChanges:
         known = self._known(self._raft.id)
         if known is None or known.address == self._member.address:
             return
-        # The leader cannot reach us, so we may not know the leader; any other manager passes this on.
+        # The leader cannot reach this member, so it may be unknown here. Any other manager forwards the request.
         leader, connected = self._transport.address_of(self._raft.leader), self._transport.addresses(connected=True)
         for through in sorted(connected, key=lambda address: address != leader):
             try:
@@ -177,7 +179,8 @@ class GroupChanges:
         if node_id and answered != node_id:
             raise InvalidArgument.of("address", address, f"another node ({answered}) answers there")
         if raft_id or any(member.node_id == answered for member in self._raft.conf.members):
-            # This may end without a change, so check first that we lead. A new member's change fails if we do not.
+            # This path may return without committing a change, so confirm leadership first. For a new member, the
+            # change itself would fail on a deposed leader.
             await self._check_leading()
         await self._refuse_clone(answered, address)
         async with self._turn:
@@ -187,7 +190,7 @@ class GroupChanges:
                     raise InvalidArgument.of("raft_id", f"{raft_id:x}", f"it belongs to {known.node_id}")
                 await self._change(ConfChange.TYPE_UPDATE, Member(raft_id=raft_id, node_id=answered, address=address))
             else:
-                # The same node with an empty disk: the promises of its old member are lost, so that member is removed.
+                # The node is rejoining with an empty disk. Its old member's log and votes are lost, so remove it.
                 for old in [member for member in self._raft.conf.members if member.node_id == answered]:
                     await self._check_removal(old)
                     await self._change(ConfChange.TYPE_REMOVE, old)
@@ -200,17 +203,17 @@ class GroupChanges:
         return RaftJoinResponse(raft_id=raft_id, members=self._raft.conf.members)
 
     async def _refuse_clone(self, node_id: str, address: str) -> None:
-        """Raises AlreadyExists if another process takes part as this node, at the address that the group has."""
+        """Raise AlreadyExists if another process is active as this node, at the address in the configuration."""
         for member in [member for member in self._raft.conf.members if member.node_id == node_id]:
             if member.address == address or not self._quorum.takes_part(member.raft_id):
                 continue
-            # One machine may answer at both addresses: then it advertises the new one at the old one, too.
+            # One machine may answer at both addresses. In that case it advertises the new address at the old one.
             there = await self._transport.ask(member.address)
             if there is not None and there.node_id == node_id and there.address not in ("", address):
                 raise AlreadyExists(f"node {node_id} is running at {member.address}: {address} has a copy of its disk")
 
     async def remove(self, node_id: str) -> None:
-        """Take a node out. Raises MembershipRefused when the rest would have no quorum, NotLeader, NoQuorum."""
+        """Remove a node from the group. Raises MembershipRefused if no quorum would remain, NotLeader, NoQuorum."""
         await self._check_leading()
         async with self._turn:
             for member in [member for member in self._raft.conf.members if member.node_id == node_id]:
@@ -219,14 +222,20 @@ class GroupChanges:
                 _log.info("a manager was removed", node_id=node_id)
 
     async def _check_leading(self) -> None:
-        """Make sure that we still lead and know the group: we may have been asleep. Raises NotLeader, NoQuorum."""
+        """Confirm leadership with a read barrier, as this process may have been suspended.
+
+        Raises NotLeader, NoQuorum.
+        """
         if self._raft.role is Role.LEADER:
             await self._read_barrier()
         if self._raft.role is not Role.LEADER:
             raise NotLeader(self._quorum.leader_address)
 
     async def _respondents(self, voters: list[int]) -> list[int]:
-        """Which of these answer now; a quorum of them is enough, and not waited for when too few can be reached."""
+        """Return the `voters` that answer a new heartbeat.
+
+        Stops waiting once a quorum has answered or is impossible.
+        """
         wanted, round, loop = ConfState(voters=voters), self._raft.begin_round(), asyncio.get_running_loop()
         self._send()
         limit = loop.time() + 2 * self._quorum.silence
@@ -255,15 +264,15 @@ class GroupChanges:
 
 
 class MembershipServicer(RaftMembershipServicer):
-    """RaftMembership; may be added to a server before there is a node."""
+    """The RaftMembership service. It can be added to a server before the RaftNode exists."""
 
     def __init__(self, needed_level: Callable[[], int] = lambda: 0) -> None:
-        """`needed_level`: what a new manager's release has to understand."""
+        """`needed_level` returns the feature level that a new manager's release must support."""
         self._needed_level = needed_level
         self._changes: GroupChanges | None = None
 
     def attach(self, changes: GroupChanges) -> None:
-        """Set what carries out the changes."""
+        """Set the object that carries out the changes."""
         self._changes = changes
 
     def _ready(self) -> GroupChanges:
@@ -287,7 +296,7 @@ class MembershipServicer(RaftMembershipServicer):
         return await self._ready().join(current_caller().node_id, address, request.raft_id)
 
     async def Leave(self, request: RaftLeaveRequest, context: Any) -> RaftLeaveResponse:
-        """Remove the caller, or the node that the caller, a manager, names."""
+        """Remove the node that the request names, or by default the caller."""
         caller = current_caller()
         node_id = request.node_id or caller.node_id
         if not node_id and caller.kind != Kind.CALLER_MANAGER:
@@ -297,6 +306,6 @@ class MembershipServicer(RaftMembershipServicer):
 
 
 def _peer_host(peer: str) -> str:
-    """`ipv4:10.0.0.1:5000` or `ipv6:%5B::1%5D:5000` to the host, as an address has it."""
+    """Extract the host from a gRPC peer string, such as `ipv4:10.0.0.1:5000` or `ipv6:%5B::1%5D:5000`."""
     _, _, rest = peer.partition(":")
     return rest.rpartition(":")[0].replace("%5B", "[").replace("%5D", "]")

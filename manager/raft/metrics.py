@@ -6,7 +6,7 @@ _SECONDS = (0.0005, 0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5
 
 
 class RaftMetrics:
-    """One set per registry: give several members of one process a registry each."""
+    """The metrics of one member. Several members in one process each need their own registry."""
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         where = registry or REGISTRY

@@ -1,11 +1,13 @@
 """One Raft member, as the rest of the manager uses it: start, propose, read, stop.
 
-It drives the core (core.py): gives it its clock, disk, network and state machine. One task handles each Ready in turn:
-send what may leave at once, persist, send what rested on that, apply. Messages and proposals that arrive during a sync
-are fed to the core meanwhile and share the next one. Messages that rest on no write (heartbeats above all) do not wait
-for a slow disk, within limits. Committed entries are applied while the disk is at work. When a write fails, the loop
-stops (and with it heartbeats, votes and acknowledgements) until the write succeeds: the others elect another leader,
-and nothing that was promised is lost.
+This module drives the core (core.py), and supplies its clock, disk, network and state machine. One task handles each
+Ready in turn: it sends the messages that need no write, persists, sends the messages that depended on the write, and
+applies. Messages and proposals that arrive during a sync are fed to the core meanwhile, and share the next sync.
+Messages that depend on no write, mainly heartbeats, do not wait for a slow disk, within limits. Committed entries are
+applied while a write is in progress.
+
+When a write fails, the loop stops until the write succeeds, and so do heartbeats, votes and acknowledgements. The other
+members elect another leader, and no acknowledged data is lost.
 """
 
 import asyncio
@@ -59,7 +61,7 @@ _FULL_TRANSFER_INTERVAL = 600.0
 
 
 class RaftNode:
-    """See the module's docstring. Make it with `open`, end it with `stop`."""
+    """A running Raft member. Create it with `open`, and shut it down with `stop`."""
 
     def __init__(
         self,
@@ -79,7 +81,7 @@ class RaftNode:
         self.removed = asyncio.Event()
         self._storage, self._state_machine, self._metrics = storage, state_machine, metrics
         self._wake = asyncio.Event()
-        # Ids of proposals and reads. They are never reused: an old answer can come late.
+        # Ids of proposals and reads. They are never reused, because an old response can arrive late.
         ids = itertools.count(SystemRandom().getrandbits(62) << 1)
         self._proposals = Proposals(ids, metrics)
         self._reads = ReadBarrier(ids)
@@ -104,12 +106,12 @@ class RaftNode:
             lambda: self.is_leader,
             self._wake.set,
         )
-        # Members whose streams reach us, and that our configuration may be too old to know.
+        # Members that have connected to this one. The local configuration may be too old to include them.
         self._senders: dict[int, Member] = {}
         self._changed = asyncio.Event()
         self._on_reserve = asyncio.Event()
         self._seen: tuple[object, ...] = ()
-        # Ticks of the present sleep (`_tick`) that the core has not heard of yet, and when the first of them is over.
+        # The ticks of the current sleep (`_tick`) not yet passed to the core, and the time when the next one is due.
         self._ticks_ahead, self._tick_ends = 0, 0.0
         self._stopping = False
         self._main: asyncio.Task[None] | None = None
@@ -134,11 +136,14 @@ class RaftNode:
     ) -> "RaftNode":
         """Start the member whose files are in `directory`.
 
-        A new directory begins a group of one, or joins the one of the manager at `join`. `served` is done once
-        others can reach the transport's servicer, because that group calls back (None: they can); the directory is read
-        meanwhile. `address` is where others reach us. `keks` may open a locked directory. A group of one begins with
-        what the state machine holds, at `first_index`.
-        Raises StorageCorrupt, StorageLocked, OSError, and what joining raises (a FlotaError).
+        A new directory starts a single-member group, or joins the group of the manager at `join`. A new group starts
+        with the state machine's current contents, at `first_index`. `address` is this member's advertised address.
+        `keks` are candidate keys for a locked directory.
+
+        `served` completes once the transport's servicer is reachable, which joining requires because the group calls
+        back. The directory is read in the meantime. None means that the servicer is already reachable.
+
+        Raises StorageCorrupt, StorageLocked, OSError, and a FlotaError if joining fails.
         """
         config = config or RaftConfig()
         random = random or SystemRandom()
@@ -197,7 +202,7 @@ class RaftNode:
         await self.crash()
 
     async def crash(self) -> None:
-        """Stop at once, as kill -9 would, but let go of tasks, threads and files."""
+        """Stop at once, as kill -9 would, but release tasks, threads and files."""
         self._stopping = True
         self._sender.close()
         self.transport.detach()
@@ -221,7 +226,7 @@ class RaftNode:
                 group.create_task(self.changes.run())
                 group.create_task(self.finder.run())
         except Exception:
-            # It leads no longer, whatever its core says.
+            # After a failure, this member must not act as leader, regardless of the core's role.
             self._stopping = True
             self._notify()
             raise
@@ -238,14 +243,14 @@ class RaftNode:
 
     @property
     def led_term(self) -> int | None:
-        """The term in which this member leads, while it does."""
+        """The current term if this member is the leader; otherwise None."""
         return self.raft.term if self.is_leader else None
 
     @property
     def leaderless_seconds(self) -> float:
-        """Seconds before its election in which no other leader can have answered a read barrier; while it leads."""
-        # The first tick may have come at once. A leader with a lease answers reads without asking a quorum at that
-        # moment.
+        """On a leader, the seconds before its election in which no other leader can have answered a read barrier."""
+        # Subtract one tick, since the first may have come at once. Also subtract the lease, during which the previous
+        # leader answered reads without a quorum.
         ticks = self.raft.leaderless_ticks - 1
         return max(0.0, ticks * self.config.tick - (MAX_LEASE if self.config.lease else 0.0))
 
@@ -266,7 +271,7 @@ class RaftNode:
 
     @property
     def disk_problem(self) -> str:
-        """Why this member cannot write, and so takes no part; empty when it can."""
+        """Why this member cannot write to its disk, and so cannot participate; empty if it can."""
         return self._disk.trouble
 
     @property
@@ -280,15 +285,15 @@ class RaftNode:
         return self.quorum.error() if self.quorum.cannot_commit else None
 
     async def watch_quorum(self) -> AsyncIterator[bool]:
-        """Whether anything can be committed: now, and repeatedly from then on. Ends when the node stops."""
+        """Periodically yield whether entries can be committed, starting at once. Ends when the node stops."""
         while not self._stopping:
             yield not self.quorum.cannot_commit
             await asyncio.sleep(max(self.quorum.valid_until - time.monotonic(), self.config.tick))
 
     async def leadership(self) -> AsyncIterator[bool]:
-        """Whether we lead: now, and whenever that changes. Ends when the node stops.
+        """Yield whether this member is the leader, at once and on every change. Ends when the node stops.
 
-        A leadership lost and won again between two polls is reported as False, True.
+        Leadership that is lost and regained between two polls is reported as False, then True.
         """
         led_term: int | None = None
         async for term in self._follow(lambda: self.led_term):
@@ -302,7 +307,7 @@ class RaftNode:
         return self._follow(lambda: self.leader_address)
 
     def groups(self) -> AsyncIterator[list[Peer]]:
-        """`peers`, now and whenever they change. Ends when the node stops."""
+        """Yield `peers`, at once and on every change. Ends when the node stops."""
         return self._follow(lambda: self.peers)
 
     def problems(self) -> AsyncIterator[str]:
@@ -319,9 +324,9 @@ class RaftNode:
                 yield found[0]
 
     async def wait_for_leader(self) -> str:
-        """Address of the member that leads; "" once we lead ourselves and are up to date. Raises NoQuorum, Stopping.
+        """Return the leader's address, or "" once this member leads and is up to date. Raises NoQuorum, Stopping.
 
-        Gives an election that is going on the time it needs, as long as there are enough members to hold one.
+        Waits for an election in progress, as long as enough members are reachable to hold one.
         """
 
         def address() -> str | None:
@@ -401,8 +406,8 @@ class RaftNode:
         rounds: list[asyncio.Future[None]] = []
         try:
             while not any(one.done() for one in rounds):
-                # A round can be lost with a message or a leader, so ask again. An earlier round that was only slow
-                # still counts: otherwise no read would succeed while every round takes longer than this pause.
+                # A read request can be lost with a message or a leader, so repeat it. Earlier requests still count, or
+                # no read would succeed while every round trip takes longer than this pause.
                 pause = min(self.quorum.next_check_in(limit), self.config.heartbeat * 2)
                 rounds.append(self._reads.ask())
                 self._wake.set()
@@ -412,15 +417,15 @@ class RaftNode:
                 one.cancel()
 
     async def transfer_leadership(self, node_id: str | None = None) -> None:
-        """Hand leadership to `node_id`, or to the voter that is furthest along. Returns when we no longer lead.
+        """Transfer leadership to `node_id`, or to the most up-to-date voter. Returns once this member has stepped down.
 
-        Raises NotLeader; RaftError when it did not work in time.
+        Raises NotLeader, or RaftError on a timeout.
         """
         if self.raft.role is not Role.LEADER:
             raise NotLeader(self.leader_address)
         target = self.changes.transferee(node_id)
         term = self.raft.term
-        # The answer shows that the successor is there, before its disk keeps it busy.
+        # Send a heartbeat first. Its response shows that the transferee is alive, before disk writes delay it.
         self.raft.begin_round()
         try:
             self.raft.transfer_leadership(target)
@@ -436,9 +441,10 @@ class RaftNode:
                     raise RaftError("leadership could not be handed on in time") from None
 
     async def finish_transfer(self) -> None:
-        """After `transfer_leadership`: wait until the new leader is known and our proposals have their results.
+        """After `transfer_leadership`, wait until the new leader is known and pending proposals have completed.
 
-        The other members then send their calls there, and a stop cuts none off. Gives up after two election timeouts.
+        Other members then send their calls to the new leader, so stopping this one interrupts none. Gives up after two
+        election timeouts.
         """
         with suppress(TimeoutError, RaftError):
             async with asyncio.timeout(self.config.election * 2):
@@ -447,10 +453,10 @@ class RaftNode:
                     await asyncio.wait(pending)
 
     async def remove_member(self, node_id: str) -> None:
-        """Take a node out of the group (a node that is no member is fine). Raises MembershipRefused, RaftError."""
+        """Remove a node from the group. Does nothing if it is not a member. Raises MembershipRefused, RaftError."""
         await self.changes.remove(node_id)
 
-    # What the transport brings (transport_service.Receiver).
+    # Callbacks from the transport (transport_service.Receiver).
 
     def receive(self, messages: Iterable[RaftMessage]) -> None:
         """Feed the core. A removed member ignores what others still send to it."""
@@ -465,20 +471,20 @@ class RaftNode:
         self._wake.set()
 
     def add_sender(self, member: Member) -> None:
-        """Connect to a member that sends to this one, also if it is not in the configuration yet."""
+        """Connect back to a member that has connected to this one, even if it is not in the configuration yet."""
         if self._senders.get(member.raft_id) != member:
             self._senders[member.raft_id] = member
             self._set_peers()
         self.finder.introduced(member)
-        # By now its answers come through.
+        # The member's responses can now reach this one.
         self._ask_others()
 
     def connected(self) -> None:
-        """There is a stream to another member."""
+        """Called when a stream to another member has been opened."""
         self._ask_others()
 
     def _ask_others(self) -> None:
-        """A leader asks a member that has just come how far it is, without waiting for the next heartbeat."""
+        """On the leader, send a heartbeat at once, to learn the progress of a member that has just connected."""
         if self.raft.role is Role.LEADER:
             self.raft.begin_round()
             self._wake.set()
@@ -493,7 +499,7 @@ class RaftNode:
         self.receive([message])
 
     def mark_removed(self, reason: str) -> None:
-        """Another member says that we were removed."""
+        """Record that this member was removed from the group."""
         if not self.removed.is_set():
             _log.warning("this manager is no longer a member", reason=reason)
             self.removed.set()
@@ -508,7 +514,7 @@ class RaftNode:
     # The loop.
 
     async def _tick(self) -> None:
-        """Sleep through ticks in which nothing can begin: an idle manager shall hardly be noticed."""
+        """Tick the core. Ticks without a due timer are slept through, so that an idle manager uses almost no CPU."""
         while True:
             asleep, tick = time.monotonic(), self.config.tick
             ticks = self._ticks_ahead = self.raft.quiet_ticks
@@ -516,14 +522,14 @@ class RaftNode:
             await asyncio.sleep(ticks * tick)
             if time.monotonic() - asleep > ticks * tick + self.config.heartbeat:
                 self.quorum.resumed()
-            # No more of them, even after a stall: the messages that arrived meanwhile have not been read yet.
+            # Add no extra ticks after a stall, because the messages that arrived during it have not been read yet.
             if not self.removed.is_set():
                 self._set_clock()
                 self._catch_up()
                 self.raft.tick()
                 self._send_urgent()
             if (since := self._disk.busy_since) is not None and time.monotonic() - since >= _DISK_TIMEOUT:
-                # `_loop` waits for the disk. A former leader must not keep its nodes from the new one meanwhile.
+                # `_loop` is blocked on the disk. Notify watchers here, so that a deposed leader releases its nodes.
                 self._notify()
             self._fail_stalled_proposals()
             self._metrics.commit_index.set(self.raft.log.committed)
@@ -531,7 +537,7 @@ class RaftNode:
             self._wake.set()
 
     async def _watch_reserve(self) -> None:
-        """While the disk is full: take space as soon as there is some, and let a member lead that may have more."""
+        """While the disk is full, keep trying to refill the reserve, and transfer leadership to another member."""
         next_transfer = 0.0
         while True:
             await self._on_reserve.wait()
@@ -539,7 +545,7 @@ class RaftNode:
             while self.is_on_reserve:
                 others = any(one.voter and one.reachable and not one.leader for one in self.members)
                 if self.is_leader and others and time.monotonic() >= next_transfer:
-                    # Not again soon: all disks may be full.
+                    # Rate-limit the transfers, because every member's disk may be full.
                     next_transfer = time.monotonic() + _FULL_TRANSFER_INTERVAL
                     with suppress(RaftError):
                         await self.transfer_leadership()
@@ -548,7 +554,7 @@ class RaftNode:
             self._on_reserve.clear()
 
     def _catch_up(self) -> None:
-        """Tell the core of the ticks that are over, as it counts them from what it hears. The last is `_tick`'s."""
+        """Pass the elapsed ticks to the core, which times from each message. The final tick is left to `_tick`."""
         now = time.monotonic()
         while self._ticks_ahead > 1 and now >= self._tick_ends:
             self._ticks_ahead -= 1
@@ -561,7 +567,7 @@ class RaftNode:
         self.raft.lease_ticks = min(self.config.lease, MAX_LEASE) / self.config.tick
 
     def _send_urgent(self) -> None:
-        """Called while the disk is at work. A leader whose disk hangs or fails sends nothing, so it is replaced."""
+        """Send urgent messages during a disk write. A leader with a hung or failed disk sends none, and is replaced."""
         since = self._disk.busy_since
         if since is None or self._disk.trouble:
             return
@@ -605,7 +611,7 @@ class RaftNode:
             self.raft.read_index(context)
 
     async def _handle(self, ready: Ready) -> None:
-        # Taken now, to match these entries: the core is fed while a snapshot is installed.
+        # Read the hard state now, so that it matches these entries. The core is fed during a snapshot install.
         state = self.raft.hard_state()
         self._sender.send(ready.messages)
         restored = 0
@@ -613,13 +619,13 @@ class RaftNode:
             await self._snapshots.install(ready.snapshot)
             self._set_peers()
             restored = ready.snapshot.index
-        # The voters must be known again after a restart, so commits of changes of the group are written too.
+        # The commit of a membership change must be written too, so that the voters are known after a restart.
         regrouped = any(entry.type == Entry.TYPE_CONF_CHANGE for entry in ready.committed)
         if ready.entries or regrouped or restored or self._disk.must_write(state):
             if regrouped:
-                # A removed member must still learn of its removal, and will not be a peer any more.
+                # Flush now: a removed member must learn of its removal before it stops being a peer.
                 self._sender.flush()
-            # Committed entries that are already on this disk are applied while it is at work.
+            # Committed entries that are already on disk are applied during the write.
             early = 0 if regrouped or restored else _count_before(ready.committed, ready.entries)
             await self._disk.persist(state, ready.entries, restored, lambda: self._apply(ready.committed[:early]))
             del ready.committed[:early]
@@ -649,12 +655,12 @@ class RaftNode:
             self.raft.applied(entries[-1].index)
 
     def _notice(self) -> None:
-        """Tell watchers what changed, and proposers when their entries have lost their leader."""
+        """Notify watchers of a change of term, role or leader. Fail pending proposals if another member now leads."""
         now = (self.raft.term, self.raft.role, self.raft.leader, self.is_leader)
         if now == self._seen:
             return
         if self.raft.role is not Role.LEADER and self.raft.leader != core.NO_MEMBER:
-            # The new leader decides about their entries. As long as there is no leader, it may be this member again.
+            # The new leader decides the fate of pending entries. With no leader, this member may still be re-elected.
             self._proposals.fail(NotLeader(self.leader_address))
         self._seen = now
         self._reads.forget_rounds()
@@ -664,7 +670,7 @@ class RaftNode:
 
 
 def _count_before(committed: list[Entry], entries: list[Entry]) -> int:
-    """How many of `committed` stand before `entries` in the log."""
+    """Return how many entries of `committed` precede `entries` in the log."""
     if not entries or not committed or committed[-1].index < entries[0].index:
         return len(committed)
     return max(entries[0].index - committed[0].index, 0)

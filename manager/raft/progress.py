@@ -1,12 +1,15 @@
-"""What a leader knows of each follower, and how fast it may send (etcd's progress states).
+"""The leader's view of each follower's log, and flow control for appends (etcd's progress states).
 
-Theory of operation. `match` is what it certainly has, `next` what it is sent next (nextIndex and matchIndex of the
-dissertation, 3.5); match < next always.
+Theory of operation. `match` is the last index that the follower is known to have, and `next` is the next index to send
+(matchIndex and nextIndex in the dissertation, 3.5). match < next always holds.
 
-PROBE: we do not know where its log ends; one append at a time. REPLICATE: it keeps up, so `next` runs ahead of the
-answers (10.2.1's pipelining), bounded by appends and bytes in flight. SNAPSHOT: it needs what we have compacted (5);
-nothing until the snapshot has arrived. Any lost message leads back to PROBE, and a heartbeat's answer makes room for
-one more append, so lost messages cannot stall a live follower.
+* PROBE: the end of the follower's log is unknown, so only one append is in flight at a time.
+* REPLICATE: the follower keeps up, so `next` runs ahead of its responses (pipelining, 10.2.1), bounded by the number
+  and bytes of appends in flight.
+* SNAPSHOT: the follower needs compacted entries (5), so no appends are sent until it has received the snapshot.
+
+Any lost message leads back to PROBE. Each heartbeat response allows one more append, so lost messages cannot stall a
+live follower.
 """
 
 from collections import deque
@@ -15,7 +18,7 @@ from enum import Enum
 
 
 class ProgressState(Enum):
-    """See the module's docstring."""
+    """A follower's replication state. See the module's docstring."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -24,18 +27,18 @@ class ProgressState(Enum):
 
 @dataclass
 class Progress:
-    """One follower (or the leader itself)."""
+    """The replication progress of one follower, or of the leader itself."""
 
     next: int
     match: int = 0
-    # The term of that entry, for when the leader's log has it no longer; 0 = unknown.
+    # The term of the entry at `match`, in case the leader compacts that entry. 0 if unknown.
     match_term: int = 0
     state: ProgressState = ProgressState.PROBE
-    # It answered since the last check of the quorum.
+    # Whether the follower has responded since the last quorum check.
     active: bool = False
-    # A probe is on its way.
+    # Whether a probe is in flight.
     paused: bool = False
-    # The snapshot it is being sent.
+    # The index of the snapshot that is being sent.
     snapshot_index: int = 0
     # Last index and bytes of each append in flight.
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
@@ -44,7 +47,7 @@ class Progress:
     max_inflight_bytes: int = 32 << 20
 
     def blocked(self) -> bool:
-        """Nothing may be sent now."""
+        """Whether appends to this follower must wait."""
         if self.state is ProgressState.PROBE:
             return self.paused
         if self.state is ProgressState.REPLICATE:
@@ -52,7 +55,7 @@ class Progress:
         return True
 
     def sent(self, last: int, size: int) -> None:
-        """An append up to `last`, with entries of `size` bytes, has left."""
+        """Record a sent append that ends at index `last` and carries `size` bytes."""
         if self.state is ProgressState.REPLICATE:
             self.next = last + 1
             self.inflight.append((last, size))
@@ -61,7 +64,7 @@ class Progress:
             self.paused = True
 
     def acknowledged(self, index: int) -> bool:
-        """The follower has everything up to `index`; True when that is new."""
+        """Record that the follower has all entries up to `index`. Return whether `match` advanced."""
         self.paused = False
         news = index > self.match
         self.match = max(self.match, index)
@@ -79,7 +82,7 @@ class Progress:
         self.inflight_bytes -= self.inflight.popleft()[1]
 
     def refused(self, index: int, hint: int) -> bool:
-        """The follower refused the append after `index`; False when that answer is outdated."""
+        """Handle a rejection of the append that follows `index`. Return False if the rejection is stale."""
         if self.state is ProgressState.REPLICATE:
             if index <= self.match:
                 return False
@@ -92,13 +95,13 @@ class Progress:
         return True
 
     def lost_entries(self) -> None:
-        """The follower lacks entries that it has acknowledged: nothing is certain of its log any longer."""
+        """Reset the progress of a follower that has lost entries which it had acknowledged."""
         if self.match and self.state is not ProgressState.SNAPSHOT:
             self.become_probe()
         self.match = self.match_term = 0
 
     def become_probe(self) -> None:
-        """Find out again where its log ends."""
+        """Switch to PROBE, to find the end of the follower's log again."""
         after = self.match + 1
         if self.state is ProgressState.SNAPSHOT:
             after = max(after, self.snapshot_index + 1)
@@ -106,12 +109,12 @@ class Progress:
         self.next = after
 
     def become_replicate(self) -> None:
-        """It keeps up."""
+        """Switch to REPLICATE, which pipelines appends."""
         self._reset(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """It gets the snapshot at `index`."""
+        """Switch to SNAPSHOT while the snapshot at `index` is sent."""
         self._reset(ProgressState.SNAPSHOT)
         self.snapshot_index = index
 

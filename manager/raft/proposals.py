@@ -1,4 +1,4 @@
-"""Entries that callers wait for, from their proposal until they are applied here, refused, or given up."""
+"""Tracks proposed entries that callers wait for, until they are applied locally, rejected or abandoned."""
 
 import asyncio
 import math
@@ -11,24 +11,24 @@ from flota.v1.raft_pb2 import Entry
 
 
 class Proposals:
-    """See the module's docstring."""
+    """The pending proposals of one member."""
 
     def __init__(self, ids: Iterator[int], metrics: RaftMetrics) -> None:
         self._ids, self._metrics = ids, metrics
-        # By the entry's id: its caller's future, and since when the caller waits.
+        # Proposal id → the caller's future, and the time when the caller began to wait.
         self._waiting: dict[int, tuple[asyncio.Future[object], float]] = {}
         # Entries that the core has not been given yet.
         self._queue: list[Entry] = []
 
     def expect(self) -> "tuple[int, asyncio.Future[object]]":
-        """An id for an entry that is about to be proposed, and the future of its result. Call `forget` in the end."""
+        """Return an id for a new proposal, and the future of its result. The caller must call `forget` afterwards."""
         id = next(self._ids) & (2**64 - 1)
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._waiting[id] = (future, time.monotonic())
         return id, future
 
     def forget(self, id: int) -> None:
-        """Its caller no longer waits."""
+        """Drop a proposal whose caller is no longer waiting."""
         self._waiting.pop(id, None)
 
     def add(self, entry: Entry) -> None:
@@ -45,13 +45,13 @@ class Proposals:
         return future if future is not None and not future.done() else None
 
     def refuse(self, entries: list[Entry], error: Exception) -> None:
-        """The core did not take a batch."""
+        """Fail the proposals of a batch that the core rejected."""
         for entry in entries:
             if (future := self._future_of(entry)) is not None:
                 future.set_exception(error)
 
     def applied(self, entry: Entry, result: object) -> None:
-        """An entry, ours or another member's, was applied."""
+        """Resolve the proposal of an applied entry, if this member proposed it."""
         future, since = self._waiting.get(entry.proposal_id, (None, 0.0))
         if future is not None and not future.done():
             future.set_result(result)
@@ -64,11 +64,11 @@ class Proposals:
 
     @property
     def oldest(self) -> float | None:
-        """Since when (time.monotonic) the first caller has been waiting; None: there is none."""
+        """The time (time.monotonic) of the oldest pending proposal; None if there is none."""
         return next((since for _, since in self._waiting.values()), None)
 
     def fail(self, error: RaftError, since: float = math.inf) -> None:
-        """Fail what was proposed by `since`. Entries that the core has are in the log, and may be committed later."""
+        """Fail the proposals made up to `since`. Those that are already in the log may still be committed later."""
         queued = {entry.proposal_id for entry in self._queue}
         for id, (future, proposed) in self._waiting.items():
             if proposed <= since and not future.done():

@@ -10,7 +10,7 @@ from flota.v1.raft_pb2 import ConfState
 
 
 class Vote(Enum):
-    """How an election stands."""
+    """The status of an election."""
 
     PENDING = 0
     WON = 1
@@ -42,7 +42,7 @@ def committed_index(conf: ConfState, index_of: Callable[[int], int]) -> int:
 
 
 def vote_result(conf: ConfState, votes: Mapping[int, bool]) -> Vote:
-    """How an election stands under this configuration."""
+    """Return the status of an election under this configuration."""
     results = {majority_vote(conf.voters, votes), majority_vote(conf.voters_outgoing, votes)}
     if Vote.LOST in results:
         return Vote.LOST
@@ -50,5 +50,5 @@ def vote_result(conf: ConfState, votes: Mapping[int, bool]) -> Vote:
 
 
 def has_quorum(conf: ConfState, present: Iterable[int]) -> bool:
-    """Whether those present can decide."""
+    """Whether the members in `present` form a quorum."""
     return vote_result(conf, dict.fromkeys(present, True)) is Vote.WON

@@ -1,10 +1,13 @@
-"""Which members can be reached, and whether there is a quorum. Changes nothing.
+"""Tracks which members are reachable, and whether there is a quorum. Read-only.
 
-Theory of operation. Members hear from each other several times a second (heartbeats, or the transport's keepalives).
-While a quorum, or the leader, was heard within `silence`, callers wait: for an election, for a slow disk, at most
-`patience`. After that nothing can be committed, and callers are told at once which members are missing.
-So an election causes no errors, and the loss of a quorum delays no caller by more than `silence`. A process that was
-suspended first reads what arrived meanwhile, and one that has just started gives the others time to start, too.
+Theory of operation. Members exchange messages several times a second (heartbeats, or the transport's keepalives). While
+a quorum or the leader has sent something within the last `silence` seconds, callers wait up to `patience` for an
+election or a slow disk. Otherwise nothing can be committed, and callers at once get an error that names the missing
+members.
+
+An election therefore causes no errors, and a lost quorum delays no caller by more than `silence`. A process that was
+suspended first reads the messages that arrived meanwhile. A process that has just started gives the others time to
+start, too.
 """
 
 import time
@@ -22,22 +25,21 @@ _NEVER = float("-inf")
 
 
 class QuorumWatch:
-    """See the module's docstring."""
+    """One member's view of the reachability of its group."""
 
     def __init__(self, raft: Raft, transport: RaftTransport, disk: LogWriter, config: RaftConfig) -> None:
         self._raft, self._transport, self._disk = raft, transport, disk
         self._timeout, self.silence = config.patience, config.silence
-        # A node's name, for messages.
+        # Maps a node id to its display name, for messages.
         self.name_of: Callable[[str], str] = lambda node_id: node_id
-        # A member that was never heard from since we started gets more time than one that becomes unreachable: it may
-        # be starting.
+        # A member that has sent nothing since this process started gets a longer timeout, as it may be starting too.
         self._startup_grace_until = time.monotonic() + config.patience
         self._resumed_at = _NEVER
-        # Until then callers wait: a quorum, or the leader, was heard from lately.
+        # Callers keep waiting until this time, because a quorum or the leader was recently active.
         self.valid_until = 0.0
 
     def resumed(self) -> None:
-        """This process was suspended until now, and received nothing."""
+        """Record that this process was suspended until now, and so could not receive messages."""
         self._resumed_at = time.monotonic()
 
     @property
@@ -53,7 +55,7 @@ class QuorumWatch:
 
     def _status_of(self, member: Member) -> MemberStatus:
         raft, id = self._raft, member.raft_id
-        # Only a leader knows how far others are.
+        # Only a leader knows the other members' progress.
         match = raft.progress[id].match if id in raft.progress else raft.log.committed
         return MemberStatus(
             raft_id=id,
@@ -68,20 +70,20 @@ class QuorumWatch:
         )
 
     def may_take_part(self, raft_id: int) -> bool:
-        """Whether this member is connected, and its disk can be written.
+        """Whether the member is connected and can write to its disk.
 
-        It may be gone all the same: a connection outlives the other machine's loss of power by seconds.
+        It may still be down: a connection outlives the peer's power loss by several seconds.
         """
         way = raft_id == self._raft.id or self._transport.reachable(raft_id)
         return way and not self._problem_of(raft_id)
 
     def takes_part(self, raft_id: int) -> bool:
-        """`may_take_part`, and it was heard from lately."""
-        # On a busy machine a single member can be silent for longer than a majority.
+        """Whether `may_take_part` holds, and the member has sent a message recently."""
+        # Allow twice the time: on a busy machine, a single member can pause for longer than a majority does.
         return self.may_take_part(raft_id) and self._last_heard(raft_id) >= time.monotonic() - 2 * self.silence
 
     def heard_from(self, address: str, within: float | None = None) -> bool:
-        """Whether the member at this address was heard from within so many seconds (none: `silence`)."""
+        """Whether the member at this address has sent a message in the last `within` seconds (default: `silence`)."""
         since = time.monotonic() - (self.silence if within is None else within)
         there = (member.raft_id for member in self._raft.conf.members if member.address == address)
         return any(self._last_heard(raft_id) >= since for raft_id in there)
@@ -96,7 +98,7 @@ class QuorumWatch:
         return max(heard, self._resumed_at if heard > _NEVER else self._startup_grace_until - self.silence)
 
     def _quorum_heard(self) -> float:
-        """The newest moment since which a quorum has been heard from."""
+        """Return the latest time after which a quorum of members have each sent a message."""
         heard = {id: self._last_heard(id) for id in membership.member_ids(self._raft.conf)}
         newest_first = sorted(heard.values(), reverse=True)
         since = (at for at in newest_first if has_quorum(self._raft.conf, [id for id in heard if heard[id] >= at]))
@@ -104,7 +106,7 @@ class QuorumWatch:
 
     @property
     def cannot_commit(self) -> bool:
-        """Whether there is nothing to wait for: no quorum, or a disk that cannot be written."""
+        """Whether commits are impossible for now, because there is no quorum or the local disk cannot be written."""
         raft, now = self._raft, time.monotonic()
         if now >= self.valid_until:
             led = self._last_heard(raft.leader) if raft.leader not in (core.NO_MEMBER, raft.id) else _NEVER
@@ -114,16 +116,16 @@ class QuorumWatch:
         return bool(self._disk.trouble) and (raft.role is Role.LEADER or not self.leader_address)
 
     def next_check_in(self, limit: float) -> float:
-        """Seconds after which to ask again whether to wait on; at most until `limit`. Raises NoQuorum: stop waiting."""
+        """Return the seconds to wait before checking again, bounded by `limit`. Raises NoQuorum if waiting must end."""
         if self.cannot_commit or time.monotonic() >= limit:
             raise self.error()
         return max(min(limit, self.valid_until) - time.monotonic(), 0.001)
 
     def error(self) -> RaftError:
-        """Why nothing is committed."""
+        """Return an error that explains why nothing can be committed."""
         if self._disk.trouble:
             return NoQuorum(f"this manager cannot write to its disk: {self._disk.trouble}")
-        # A member that was just found to be silent must not count because of a rounding error.
+        # Add a margin, so that rounding cannot count a member as reachable that has just timed out.
         since = time.monotonic() - self.silence + 0.001
         members = self.members
         here = [member for member in members if self._last_heard(member.raft_id) > since]

@@ -1,7 +1,6 @@
-"""Reads that wait until the state here is as new as everything committed before them (dissertation, 6.4).
+"""Makes reads wait until the local state includes everything committed before them (dissertation, 6.4).
 
-Reads that wait at the same time share one round of the core's: it returns an index, and they are served once that is
-applied.
+Concurrent reads share one ReadIndex request to the core. They are served once the returned index is applied.
 """
 
 import asyncio
@@ -13,7 +12,7 @@ _Waiting = list["asyncio.Future[None]"]
 
 
 class ReadBarrier:
-    """See the module's docstring."""
+    """The pending linearizable reads of one member."""
 
     def __init__(self, ids: Iterator[int]) -> None:
         self._ids = ids
@@ -23,13 +22,13 @@ class ReadBarrier:
         self._at_index: list[tuple[int, _Waiting]] = []
 
     def ask(self) -> "asyncio.Future[None]":
-        """Done when the state may be read. A round can be lost with a message or a leader: then ask again."""
+        """Return a future that completes when the state may be read. The request can be lost, so callers must retry."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._asked.append(future)
         return future
 
     def begin_round(self, led: bool) -> bytes:
-        """The context to ask the core with; empty when no read waits, or there is no leader."""
+        """Batch the waiting reads, and return the context for their ReadIndex request. Empty if none can be made."""
         self._asked = [future for future in self._asked if not future.done()]
         if not self._asked or not led:
             return b""
@@ -38,11 +37,11 @@ class ReadBarrier:
         return context
 
     def forget_rounds(self) -> None:
-        """Another leader or term: there will be no answers."""
+        """Drop the outstanding requests, which get no response after a change of leader or term."""
         self._rounds.clear()
 
     def serve(self, answers: list[ReadState], applied: int) -> None:
-        """The core has answered these, and everything up to `applied` is applied."""
+        """Record the core's `answers`, and complete the reads whose index is at most `applied`."""
         waiting = [*self._at_index, *((read.index, self._rounds.pop(read.context, [])) for read in answers)]
         self._at_index = [(index, futures) for index, futures in waiting if index > applied]
         for index, futures in waiting:

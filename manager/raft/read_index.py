@@ -1,24 +1,25 @@
-"""What the answers to a leader's heartbeats prove, and the reads and the lease that rest on it (dissertation, 6.4).
+"""Linearizable reads and leader leases, both based on heartbeat responses (dissertation, 6.4).
 
-Theory of operation. Heartbeats go out in numbered rounds, and answers name the round. Once a quorum has answered a
-round, this member certainly led when that round was sent: a leader of a later term was elected by a quorum that
-shares a member with this one, and that member answers no heartbeats of an older term afterwards (3.8). So
+Theory of operation. Heartbeats are sent in numbered rounds, and each response names its round. Once a quorum has
+answered a round, this member was certainly the leader when that round was sent. The reason is that a later leader's
+electing quorum shares a member with this quorum, and that member answers no heartbeats of an older term after voting
+(3.8). It follows that:
 
-* a read that was asked before a round was sent may be served, at the commit index of the moment it was asked, as soon
-  as a quorum has answered the round, and the state machine has applied that index (6.4, steps 1 to 4; rounds are
-  shared by all reads that wait). Any member may serve it: it asks the leader for the index.
-* a leader must first have committed an entry of its own term, or its commit index may be too old (6.4, step 1): reads
-  that come earlier wait for that.
-* with leases (6.4.1): a member that answered a heartbeat votes for no other one for election_ticks after it (4.2.3), so
-  for the shorter lease_ticks after the round was *sent* reads are served without asking. A member that was restarted
-  cannot know what it had answered, so it does not vote for that long either. A leader that asks a successor to stand
-  (3.10) makes others forget that promise: it has no lease in the rest of its term. Nor does one whose membership
-  changed since, until the next round is answered: quorums must overlap.
+* A read that was requested before a round was sent may be served at the commit index of the time of the request. It
+  must wait until a quorum has answered the round and the state machine has applied that index (6.4, steps 1 to 4). All
+  waiting reads share the rounds. Any member may serve a read, by asking the leader for the index.
+* A leader must first commit an entry of its own term, or its commit index may be too old (6.4, step 1). Earlier reads
+  wait for that commit.
+* With leases (6.4.1), a member that answered a heartbeat votes for no other member for election_ticks (4.2.3). The
+  leader can thus serve reads locally for the shorter lease_ticks after the round was *sent*. A restarted member cannot
+  know what it had answered, so it also withholds its vote for election_ticks. A leadership transfer (3.10) overrides
+  that promise, so the leader has no lease for the rest of its term. After a membership change, the leader has no lease
+  until the next round is answered, because the quorums must overlap.
 
-Leases trust that clocks run about equally fast; without them nothing here does. The bound: a promise is kept for at
-least election_ticks - 1 of the follower's ticks (the first may come at once), a lease lasts lease_ticks of the
-leader's. A follower's clock may thus be quicker than the leader's by the factor (election_ticks - 1) / lease_ticks
-before a read can be stale, and the leader's must not stand still while the world goes on.
+Only leases assume that clocks run at about the same rate. A follower withholds its vote for at least election_ticks - 1
+of its own ticks (the first may come at once), and a lease lasts lease_ticks of the leader's ticks. A follower's clock
+may thus be faster than the leader's by the factor (election_ticks - 1) / lease_ticks before a read can be stale. The
+leader's clock must keep running while the leader is suspended.
 """
 
 from collections import deque
@@ -42,21 +43,21 @@ class ReadIndex:
     """Rounds of heartbeats in one term, and the reads that wait for them; see the module's docstring."""
 
     def __init__(self) -> None:
-        # Number of the newest round: it goes on from term to term.
+        # The number of the newest round. It keeps increasing across terms.
         self.round = 0
         self.reset()
 
     def reset(self) -> None:
-        """Forget everything but the number of the round: another term begins."""
-        # When rounds were sent that no quorum has answered yet, and the newest round that each member answered.
+        """Clear everything except the round number, for a new term."""
+        # The send time of each round that no quorum has answered yet, and the newest round that each member answered.
         self._sent: deque[tuple[int, float]] = deque()
         self._answered: dict[int, int] = {}
         self._waiting: deque[WaitingRead] = deque()
-        # Questions that came before an entry of this term was committed.
+        # Read requests that arrived before an entry of this term was committed.
         self.early: list[RaftMessage] = []
-        # When the newest round was sent that a quorum has answered; None: no lease can rest on one.
+        # The send time of the newest round that a quorum has answered. None if no round can support a lease.
         self.confirmed_at: float | None = None
-        # A successor was asked to stand for election at once: others may vote for it despite their promise.
+        # Set once a transferee was asked to campaign, because members then vote for it despite the lease.
         self.lease_over = False
 
     def begin_round(self, clock: float) -> bytes:
@@ -66,7 +67,7 @@ class ReadIndex:
         return self.round.to_bytes(8)
 
     def wait(self, index: int, requester: int, context: bytes) -> None:
-        """A read may be served at `index` when the newest round is answered."""
+        """Queue a read, to be served at `index` once a quorum has answered the newest round."""
         self._waiting.append(WaitingRead(self.round, index, requester, context))
 
     def answered(self, id: int, context: bytes) -> None:

@@ -1,12 +1,12 @@
-"""One segment of the durable log: numbered, checksummed, sealed records in an append-only file.
+"""One segment of the durable log: numbered, checksummed, encrypted records in an append-only file.
 
-A record is a 24-byte head (magic, length, sequence number, crc32 of length, number and payload) and its payload,
-padded to 8 bytes. Numbers run on through all segments. The first record is a LogFileHeader in clear.
+A record is a 24-byte header (magic, length, sequence number, crc32 of length, number and payload) and its payload,
+padded to 8 bytes. Sequence numbers continue across segments. The first record is an unencrypted LogFileHeader.
 
-Every record is synced before the next one is written, so losing power can only spoil the last record. `read_segment`
-therefore takes a bad record for a torn tail only when no later record can be found behind it; anything else is damage
-that must not be papered over, because acknowledged entries may be in it. After a failed write the tail may be what the
-disk had there before, such as records of a deleted log: these are earlier ones, or sealed with keys that are not ours.
+Every record is synced before the next is written, so a power loss can corrupt only the last record. `read_segment`
+therefore treats a bad record as a torn tail only if no later record follows it. Anything else is corruption and must be
+reported, because it may affect acknowledged entries. After a failed write, the tail may hold the disk's previous
+contents, such as records of a deleted log. Those have lower numbers, or are encrypted with unknown keys.
 """
 
 import os
@@ -32,7 +32,7 @@ VERSION = 1
 _MAGIC = b"FLRG"
 _HEAD = struct.Struct("<4sIQII")
 _ALIGN = 8
-# Bytes of a file's first record, at most.
+# The maximum size of a file's first record, in bytes.
 _MAX_HEAD = 4096
 CURE = (
     "the log is damaged and entries this manager promised to keep may be lost; demote it on another manager, run "
@@ -50,7 +50,7 @@ def _place(number: int) -> bytes:
 
 
 def encode_record(number: int, payload: bytes) -> bytes:
-    """A record as it stands in the file."""
+    """Encode a record in its on-disk format."""
     crc = zlib.crc32(payload, zlib.crc32(struct.pack("<IQ", len(payload), number)))
     record = _HEAD.pack(_MAGIC, len(payload), number, crc, 0) + payload
     return record + bytes(-len(record) % _ALIGN)
@@ -71,7 +71,7 @@ def decode_record(data: memoryview, offset: int) -> tuple[int, memoryview, int] 
 
 
 def read_record(file: BinaryIO, left: int) -> tuple[int, bytes, int] | None:
-    """Number, payload and length of the valid record where `file` stands, or None; `left` is how many bytes remain."""
+    """Read the next valid record as (number, payload, length), or None. `left` is the number of bytes remaining."""
     head = file.read(_HEAD.size)
     length = _HEAD.unpack(head)[1] if len(head) == _HEAD.size else left
     if _HEAD.size + length > left:
@@ -97,7 +97,7 @@ def checked_key(path: Path, header: LogFileHeader, keys: KeyRing) -> str:
 
 
 class SegmentWriter:
-    """The segment being written. After an OSError only `close` may be called: what the file holds is unknown."""
+    """The segment being written. After an OSError its contents are unknown, so nothing more may be appended."""
 
     def __init__(self, directory: Path, number: int, keys: KeyRing) -> None:
         self._keys = keys
@@ -113,7 +113,7 @@ class SegmentWriter:
             sync_directory(directory)
         except OSError:
             os.close(self._descriptor)
-            # The next attempt must create the name again: a later sync does not write a name that a failed one lost.
+            # Make the next attempt recreate the file: a later sync would not persist a name that a failed sync lost.
             with suppress(OSError):
                 self.path.unlink()
             raise
@@ -135,13 +135,12 @@ class SegmentWriter:
         os.fsync(self._descriptor)
 
     def close(self) -> None:
-        """Let go of the file."""
         os.close(self._descriptor)
 
 
 @dataclass
 class SegmentEnd:
-    """How a segment ended: number of the record that should come next, and how many bytes are good."""
+    """The end of a segment: the number of the next expected record, and the length of the valid data in bytes."""
 
     next_number: int
     good_bytes: int
@@ -149,9 +148,9 @@ class SegmentEnd:
 
 
 def read_segment(path: Path, number: int, limit: int | None, keys: KeyRing) -> Iterator[bytes | SegmentEnd]:
-    """The plain records of a segment that begins with record `number`, then its SegmentEnd. Raises StorageCorrupt.
+    """Yield the decrypted records of the segment that starts at `number`, then its SegmentEnd. Raises StorageCorrupt.
 
-    Record `limit` is in the next segment: records here from that number on were left by a failed write.
+    `limit` is the first number of the next segment. Records from that number on were left here by a failed write.
     """
     data = memoryview(path.read_bytes())
     offset, key_id = 0, ""
@@ -159,7 +158,7 @@ def read_segment(path: Path, number: int, limit: int | None, keys: KeyRing) -> I
         found = decode_record(data, offset)
         record = None
         if found is not None and found[0] == number:
-            # The first one is in clear.
+            # The first record is not encrypted.
             record = _unsealed(keys, key_id, found[1], number) if offset else bytes(found[1])
         if found is None or record is None:
             if _has_later_record(data, offset, number, keys):
@@ -176,16 +175,16 @@ def read_segment(path: Path, number: int, limit: int | None, keys: KeyRing) -> I
 
 
 def _unsealed(keys: KeyRing, key_id: str, payload: memoryview, number: int) -> bytes | None:
-    """What was sealed as this record; None if nothing was."""
+    """Decrypt a record's payload. Return None if it fails authentication."""
     try:
         return keys.unseal(key_id, bytes(payload), _place(number))
     except (InvalidTag, ValueError):
-        # ValueError: it is too short.
+        # A ValueError means that the payload is too short.
         return None
 
 
 def _has_later_record(data: memoryview, offset: int, number: int, keys: KeyRing) -> bool:
-    """Whether a record of this log that comes after `number` is somewhere from `offset` on: a sign of damage."""
+    """Whether a record of this log with a higher number follows `offset`, which would indicate corruption."""
     raw = data.obj
     assert isinstance(raw, bytes)
     at = raw.find(_MAGIC, offset)

@@ -1,8 +1,8 @@
-"""Sends the core's messages: two to the same member become one where nothing is lost by it.
+"""Sends the core's messages, and coalesces commit index updates with later appends.
 
-Messages take most of the time of a small commit. So followers learn of a new commit index with the next entries, or a
-moment later if there are none. Nobody waits for it: an answer to a read tells it first, and so does a change of the
-group.
+Messages account for most of the time of a small commit. Followers therefore learn of a new commit index with the next
+entries, or after a short delay if there are none. The delay blocks nobody, because a read response or a membership
+change flushes the update first.
 """
 
 import asyncio
@@ -11,12 +11,12 @@ from collections.abc import Callable
 from flota.manager.raft.transport import RaftTransport
 from flota.v1.raft_pb2 import RaftMessage
 
-# Seconds that a new commit index waits for entries to travel with.
+# The maximum seconds that a commit index update waits for entries to accompany it.
 _PAUSE = 0.05
 
 
 class Sender:
-    """See the module's docstring. `close` ends it."""
+    """Sends and coalesces one member's outgoing messages. The owner must call `close`."""
 
     def __init__(
         self,
@@ -25,22 +25,22 @@ class Sender:
         is_probed: Callable[[int], bool],
     ) -> None:
         self._transport, self._send_snapshot, self._is_probed = transport, send_snapshot, is_probed
-        # Appends without entries (news of the commit index), by receiver; when the first came.
+        # The delayed empty appends (commit index updates) by recipient, and the time when the first was delayed.
         self._held: dict[int, RaftMessage] = {}
         self._held_since = 0.0
         self._release: asyncio.TimerHandle | None = None
         self._closed = False
 
     def send(self, messages: list[RaftMessage]) -> None:
-        """Send these in their order."""
+        """Send the messages in order."""
         for message in messages:
             news = message.type == RaftMessage.TYPE_APPEND and not message.entries
-            # A member gets no entries until it has answered a probe.
+            # Never delay a probe: the member gets no entries until it has answered.
             if news and not self._is_probed(message.to):
                 self._hold(message)
                 continue
             held = self._held.pop(message.to, None)
-            # An append says all that the one before it said. Anything else keeps its place.
+            # A new append supersedes the delayed one. Before any other message, send the delayed one to keep the order.
             if held is not None and message.type != RaftMessage.TYPE_APPEND:
                 self._transport.send(held)
             if message.type == RaftMessage.TYPE_SNAPSHOT:
@@ -58,7 +58,7 @@ class Sender:
             self._release = asyncio.get_running_loop().call_later(_PAUSE, self._send_if_due)
 
     def _send_if_due(self) -> None:
-        """Send what is held, unless it is newer than what this timer was set for: then wait on."""
+        """Flush the delayed messages if they are due. If they are newer than this timer, restart the timer."""
         self._release = None
         due = self._held_since + _PAUSE
         if self._held and due > (loop := asyncio.get_running_loop()).time():
@@ -67,7 +67,7 @@ class Sender:
             self.flush()
 
     def flush(self) -> None:
-        """Send at once what is held."""
+        """Send the delayed messages now."""
         if self._release is not None:
             self._release.cancel()
             self._release = None
@@ -76,7 +76,7 @@ class Sender:
             self._transport.send(message)
 
     def close(self) -> None:
-        """Drop what is held, and send nothing more."""
+        """Drop the delayed messages, and delay no further ones."""
         self._closed = True
         self._held.clear()
         self.flush()

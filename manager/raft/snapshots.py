@@ -1,7 +1,7 @@
-"""Snapshot files: the state machine as it was at one index, sealed and checksummed in chunks.
+"""Snapshot files: the state machine at one index, encrypted and checksummed in chunks.
 
-A file appears under its name only when it is complete and synced, so a name is a promise. Files are written and read a
-chunk at a time: however large a state is, one chunk of it is in memory. Blocking calls.
+A file gets its final name only when it is complete and synced. Files are written and read one chunk at a time, so only
+one chunk is in memory regardless of the state's size. All calls block.
 """
 
 import os
@@ -39,14 +39,14 @@ class SnapshotDraft:
     def __init__(
         self, path: Path, draft: Path, meta: SnapshotMeta, keys: KeyRing, drafts: "set[SnapshotDraft]"
     ) -> None:
-        """The draft is in `drafts` until it is kept or discarded. Raises OSError."""
+        """The draft stays registered in `drafts` until it is kept or discarded. Raises OSError."""
         self._path, self._draft, self._keys = path, draft, keys
         self.key_id = keys.current
         self._drafts = drafts
         drafts.add(self)
         self._kept = False
         self._number = 0
-        # The piece to write next: held back until it is known whether it is the last, because that is sealed with it.
+        # The next chunk to write. It is held back because its associated data says whether it is the last chunk.
         self._next = meta.SerializeToString()
         self._gathered = bytearray()
         self._descriptor: int | None = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -84,7 +84,7 @@ class SnapshotDraft:
         self._close()
 
     def keep(self) -> Path:
-        """Give it its name. May be called again, whether it failed or not. Raises OSError."""
+        """Rename the draft to its final name. Idempotent, and safe to retry after an error. Raises OSError."""
         if self._kept:
             return self._path
         if not self._draft.exists():
@@ -95,8 +95,8 @@ class SnapshotDraft:
         try:
             sync_directory(self._path.parent)
         except OSError:
-            # A sync that failed is not tried again on the same names: the kernel may take them for clean. A name that
-            # was there before stays: under it is the same state, and perhaps the only one.
+            # Undo the rename, because the kernel may consider it clean and skip it in a retried sync. If the name
+            # existed before, keep it: it holds the same state, and may be the only copy.
             if not replaces:
                 with suppress(OSError):
                     self._path.replace(self._draft)
@@ -134,7 +134,7 @@ class SnapshotFiles:
         return sorted(self.directory.glob(f"*{_SUFFIX}"))
 
     def draft(self, meta: SnapshotMeta) -> SnapshotDraft:
-        """Begin one; several may be written at once. Raises OSError."""
+        """Begin a new snapshot file. Several may be written at once. Raises OSError."""
         path = self.directory / _name(meta)
         draft = path.with_name(f"{path.name}.{next(self._numbers)}{_DRAFT}")
         return SnapshotDraft(path, draft, meta, self._keys, self._drafts)
@@ -157,9 +157,9 @@ class SnapshotFiles:
             raise
 
     def read(self, path: Path) -> tuple[SnapshotMeta, Generator[bytes, None, None]]:
-        """A snapshot's metadata, and its state, a chunk at a time: it is complete if all chunks could be read.
+        """Return a snapshot's metadata and an iterator over its chunks. The state is valid only if all can be read.
 
-        The file may be removed meanwhile. Raises OSError and StorageCorrupt, now and with each chunk.
+        The file may be deleted during reading. This call and the iterator both raise OSError and StorageCorrupt.
         """
         parts = self._parts(path)
         return SnapshotMeta.FromString(next(parts)), parts

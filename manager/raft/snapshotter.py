@@ -1,10 +1,10 @@
 """Snapshots and keys of a running member: takes, sends, receives and installs snapshots, and renews keys.
 
-Theory of operation. A serialized state is never in memory as a whole: it goes in pieces from the state machine into a
-file, from that file to another member, there into a file again (a draft, synced before it is reported), and from the
-file into that member's state machine. A received snapshot stays a draft until the core has said whether it wants it.
+Theory of operation. A serialized state is never held in memory as a whole. It is streamed from the state machine to a
+file, from that file to a draft file on another member, and from there into that member's state machine. The draft is
+synced before it is reported, and remains a draft until the core accepts or rejects the snapshot.
 
-To renew keys, it begins a new segment at once, and takes a snapshot that replaces all files under the old keys.
+Renewing the keys starts a new segment at once, and takes a snapshot that replaces all files that use the old keys.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ _PAUSE_IN_SENDING = 0.5
 
 
 class Snapshotter:
-    """See the module's docstring. Its threads are to be shut down."""
+    """Manages one member's snapshots. The owner must shut down `threads`."""
 
     def __init__(
         self,
@@ -55,20 +55,20 @@ class Snapshotter:
         """`config` may change at any time. `wake` is called when the core has a new Ready."""
         self._raft, self._storage, self._state_machine, self._transport = raft, storage, state_machine, transport
         self._disk, self._metrics, self._config, self._wake = disk, metrics, config, wake
-        # Own snapshots are written in parallel with those that are sent and received.
+        # Separate threads, so that local snapshots are written in parallel with sending and receiving.
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="raft-snapshot")
         self._carrier = ThreadPoolExecutor(1, thread_name_prefix="raft-carrier")
         self.threads = self._writer, self._carrier
-        # Tasks that send and take snapshots; None: the member does not run.
+        # The task group for sending and taking snapshots. None while the member is not running.
         self.tasks: TaskGroup | None = None
         # Received snapshots that the core has not decided on yet, by index and term.
         self._arrived: dict[tuple[int, int], IncomingSnapshot] = {}
         # Bytes of the entries applied since the newest snapshot was begun.
         self.bytes_since = 0
         self._taking = False
-        # A snapshot is due, whatever the log's length.
+        # Forces a snapshot, regardless of the log's length.
         self._wanted = False
-        # Files up to this index must be replaced by files under the newest keys; None: none.
+        # Files up to this index must be replaced by files that use the newest keys. None if there are no such files.
         self._resealing: int | None = raft.log.last_index if len(storage.keys.ids) > 1 else None
 
     # Receiving.
@@ -78,7 +78,7 @@ class Snapshotter:
         return IncomingSnapshot(message.snapshot, self._storage.snapshots, self._carrier, self._disk.report_failure)
 
     def arrived(self, meta: SnapshotMeta, arrival: IncomingSnapshot) -> None:
-        """A snapshot is complete and on the disk: keep it until the core says whether it wants it."""
+        """Register a fully received and synced snapshot, until the core accepts or rejects it."""
         if (other := self._arrived.get((meta.index, meta.term))) is not None:
             other.discard()
         self._arrived[meta.index, meta.term] = arrival
@@ -90,11 +90,11 @@ class Snapshotter:
         self._arrived.clear()
 
     async def install(self, meta: SnapshotMeta) -> None:
-        """Replace the state here by one that has arrived."""
+        """Replace the local state with a received snapshot."""
         arrival = self._arrived.pop((meta.index, meta.term))
         keep = self._config().max_snapshots
         await self._disk.retry_until_written(lambda: self._storage.keep_snapshot(arrival.draft, keep))
-        # Reading it takes a second for 50,000 tasks, and the other members wait for our heartbeats.
+        # Mark the disk as busy so that heartbeats continue: reading a snapshot takes a second for 50,000 tasks.
         self._disk.busy_since = time.monotonic()
         replace = await self._disk.thread.call(lambda: self._state_machine.reader(self._storage.state(), meta.index))
         replace()
@@ -104,7 +104,7 @@ class Snapshotter:
     # Sending.
 
     def send(self, message: RaftMessage) -> None:
-        """Send the newest snapshot to a member, and tell the core how that went."""
+        """Send the newest snapshot to a member, and report the result to the core."""
         if self.tasks is not None:
             self.tasks.create_task(self._send(message))
 
@@ -119,7 +119,7 @@ class Snapshotter:
         except FlotaError as error:
             _log.warning("a snapshot was not delivered", to=f"{message.to:x}", reason=str(error))
         except (OSError, StorageCorrupt) as error:
-            # The state is in memory, too.
+            # The state is still in memory, so a new snapshot can replace the unreadable one.
             _log.error("the snapshot cannot be read: taking another one", reason=str(error))
             self._wanted = True
             self.take_if_due()
@@ -147,7 +147,7 @@ class Snapshotter:
             or log.applied - log.snapshot.index >= config.snapshot_entries
             or self.bytes_since >= config.snapshot_bytes
         )
-        # A snapshot from the leader may be on its way in: then the state here is not the log's.
+        # While a snapshot from the leader is being installed, the state machine does not match the log.
         whole = log.applied >= log.snapshot.index
         if due and whole and not self._taking and self.tasks is not None:
             self._taking, self._wanted = True, False
@@ -167,7 +167,7 @@ class Snapshotter:
         except OSError as error:
             _log.error("a snapshot cannot be saved", reason=str(error))
             conditions.report(Code.COMPONENT_FAILING, _SAVING, str(error))
-            # The reason why it was due was reset above.
+            # `take_if_due` has reset the trigger, so request the snapshot again.
             self._wanted = True
             await asyncio.sleep(_PAUSE)
             return
@@ -198,14 +198,14 @@ class Snapshotter:
     # Keys.
 
     async def renew_keys(self, kek: bytes | None) -> None:
-        """Renew the keys: new records use them at once, existing files are replaced by a new snapshot.
+        """Renew the keys. New records use them at once, and a new snapshot replaces the existing files.
 
-        `kek` stays off the disk (autolock); None: the directory opens without a key from outside. Raises OSError.
+        A given `kek` is not stored on disk (autolock). With None, the directory needs no unlock key. Raises OSError.
         """
         try:
             await self._disk.thread.call(lambda: self._storage.renew_keys(kek))
         finally:
-            # The keys may have been renewed although the write under them failed: the rest must follow.
+            # The keys may have been renewed even if the first write with them failed. Old files must still be replaced.
             if len(self._storage.keys.ids) > 1:
                 self._resealing = self._raft.log.last_index
         self.take_if_due()
@@ -225,5 +225,5 @@ class Snapshotter:
         if finished:
             self._resealing = None
         elif current:
-            # Not at once in a loop, but with the next entry.
+            # Retry after the next entry, to avoid a busy loop.
             self._resealing = max(index + 1, self._resealing or 0)

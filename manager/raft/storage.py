@@ -1,14 +1,15 @@
-"""What a member keeps on disk: identity, hard state, log, snapshots. Blocking: the driver calls it in one thread.
+"""A member's on-disk state: identity, hard state, log and snapshots. Calls block, and the driver makes them in a
+thread.
 
-`persist` returns when everything given to it is on disk (one record, one fdatasync). After an OSError nothing of that
-call counts; calling again with the same (or more) starts a new segment, because after a failed sync the kernel may
-have dropped the pages of the old one. What is read at the start is what the disk has (`settle`): this member will vouch
-for it. A commit index alone is never written: the leader tells it again.
+`persist` returns when all its arguments are on disk (one record, one fdatasync). After an OSError, nothing from that
+call counts as written. A retry with the same or more data starts a new segment, because after a failed sync the kernel
+may have dropped the old segment's pages. Startup reads from the disk rather than the page cache (`settle`), because
+this member will vouch for that data. A commit index alone is never written, since the leader sends it again.
 
-A leader's snapshot replaces the log in two steps: its file gets its name, and a record says that all before it is void
-(`restored`). A member that crashes in between starts from the snapshot all the same: its state was committed. Entries
-in the log that contradict it are void from the start, and the next record says so, whatever else is in it: nothing that
-is written after a snapshot can be taken for a continuation of the entries before it.
+A leader's snapshot replaces the log in two steps: its file gets its final name, and then a record voids all earlier
+records (`restored`). A member that crashes in between still starts from the snapshot, whose state was committed. Log
+entries that contradict the snapshot are discarded at startup, and the next record marks them as void. Entries written
+after a snapshot can therefore never be mistaken for a continuation of the entries before it.
 
     RAFT/member.json   RAFT/keys.json   RAFT/log/NUMBER.log   RAFT/snapshots/INDEX-TERM.snap   RAFT/lock
 """
@@ -34,25 +35,25 @@ MEMBER = "member.json"
 
 @dataclass
 class Loaded:
-    """What was on disk."""
+    """The state that was read from disk at startup."""
 
     hard_state: HardState = field(default_factory=HardState)
-    # Its state is read from the disk when it is needed: `Storage.state`.
+    # Only the metadata. `Storage.state` reads the snapshot's state on demand.
     snapshot: SnapshotMeta = field(default_factory=SnapshotMeta)
     entries: list[Entry] = field(default_factory=list)
-    # Records do not say which snapshot replaced the log, see `_follows_the_snapshot`.
+    # True if a snapshot replaced the log without a record that says so. See `_follows_the_snapshot`.
     ambiguous: bool = False
 
 
 @dataclass
 class _Segment:
     path: Path
-    # Highest index of an entry in it.
+    # The highest entry index in this segment.
     last_index: int = 0
 
 
 class Storage:
-    """See the module's docstring. A lock file keeps other processes out."""
+    """One Raft directory. A lock file keeps other processes out."""
 
     def __init__(self, directory: Path, keys: KeyRing, lock: int, segment_bytes: int) -> None:
         self._directory = directory
@@ -67,7 +68,7 @@ class Storage:
         self._writer: SegmentWriter | None = None
         self._next_number = 0
         self._hard_state = HardState()
-        # Index of the snapshot that has replaced all records so far, which the next record must say; 0: none has.
+        # The index of a snapshot that has voided all existing records, which the next record must state. 0 if none.
         self._restored = 0
         # Whether the disk was too full to refill the reserve (disk_reserve.py), so that records use it up.
         self.is_on_reserve = False
@@ -76,7 +77,7 @@ class Storage:
     def open(
         cls, directory: Path, keks: Sequence[bytes] = (), segment_bytes: int = 64 << 20
     ) -> "tuple[Storage, Loaded]":
-        """Open (or make) a Raft directory and read it; `keks` may open a locked one.
+        """Open or create a Raft directory, and load it. `keks` are candidate keys for a locked directory.
 
         Raises StorageCorrupt, StorageLocked, OSError.
         """
@@ -97,7 +98,7 @@ class Storage:
 
     @staticmethod
     def is_of_a_member(directory: Path) -> bool:
-        """Whether a group has taken in the member that this directory belongs to."""
+        """Whether the directory belongs to a member that has joined a group."""
         return (directory / MEMBER).exists()
 
     def member(self) -> Member | None:
@@ -134,7 +135,7 @@ class Storage:
         for path in reversed(paths):
             settle(path)
             if key_of(path):
-                # This segment has a head: all records of older ones were on the disk before it was begun.
+                # This segment has a header, so all older segments were synced before it was created.
                 break
         for position, path in enumerate(paths):
             limit = numbers[position + 1] if position + 1 < len(paths) else None
@@ -142,7 +143,7 @@ class Storage:
         self._join(loaded)
         self._hard_state = loaded.hard_state
         if loaded.ambiguous:
-            # Record it now: after another snapshot it could not be found out any more which entries were void.
+            # Record the restore now. After another snapshot, the void entries could no longer be identified.
             self.persist(loaded.hard_state, loaded.entries, loaded.snapshot.index)
         return loaded
 
@@ -188,7 +189,7 @@ class Storage:
                 entries.clear()
                 self._restored = meta.index
         if loaded.hard_state.term < meta.term:
-            # The snapshot was saved, the term that came with it was not yet.
+            # The snapshot was saved, but the crash came before its term was written.
             loaded.hard_state = HardState(term=meta.term, commit=meta.index)
         last = entries[-1].index if entries else meta.index
         loaded.hard_state.commit = min(max(loaded.hard_state.commit, meta.index), last)
@@ -196,7 +197,7 @@ class Storage:
     # Writing.
 
     def persist(self, hard_state: HardState | None, entries: Sequence[Entry], restored: int = 0) -> None:
-        """Put these on disk; `restored` says that a snapshot at this index has replaced the log. Raises OSError."""
+        """Write one record. `restored` is the index of a snapshot that has replaced the log. Raises OSError."""
         if hard_state is not None:
             self._hard_state = hard_state
         record = LogRecord(hard_state=hard_state, entries=entries, restored=restored or self._restored)
@@ -209,9 +210,9 @@ class Storage:
                     disk_reserve.release(self._segments[-1].path)
                 self._writer = SegmentWriter(self._log_directory, self._next_number, self.keys)
                 self._segments.append(_Segment(self._writer.path))
-                # At once: another writer may be waiting for the space that was just released.
+                # Reserve at once, before another process takes the space that was just released.
                 self.refill_reserve()
-                # Each segment can stand at the beginning of the log.
+                # Start each segment with the hard state, because older segments may be deleted.
                 record.hard_state.CopyFrom(self._hard_state)
             self._writer.append(record.SerializeToString())
         except OSError:
@@ -224,7 +225,7 @@ class Storage:
         self.refill_reserve()
 
     def refill_reserve(self) -> None:
-        """Allocate what is missing of the reserve, and update `is_on_reserve`."""
+        """Top up the reserve, and update `is_on_reserve`."""
         if self._writer is not None:
             self.is_on_reserve = not self._writer.reserve.refill(self._writer.size)
 
@@ -236,7 +237,7 @@ class Storage:
         try:
             writer.discard_failed_append()
         except OSError:
-            # Readers know where the next segment begins, and ignore what stands here from that number on.
+            # Harmless: readers ignore any record here whose number belongs to the next segment.
             pass
         finally:
             writer.close()
@@ -260,12 +261,12 @@ class Storage:
         return self.newest_snapshot()[1]
 
     def renew_keys(self, kek: bytes | None) -> None:
-        """Use new keys from the next record and snapshot on; `kek` None keeps it unlocked. Raises OSError."""
+        """Use new keys for all further records and snapshots. If `kek` is None, no autolock applies. Raises OSError."""
         self.keys.renew(kek)
         if self._writer is not None:
             self._writer.close()
             self._writer = None
-        # Begins a segment under the new key, so that the old ones can go.
+        # Start a segment under the new key, so that the old segments can be deleted.
         self.persist(None, [])
 
     def newest_snapshot_is_current(self) -> bool:
@@ -279,9 +280,9 @@ class Storage:
         return len(self.keys.ids) == 1
 
     def release(self, index: int) -> None:
-        """Remove segments that only hold entries up to `index` (which a snapshot covers). Raises OSError.
+        """Remove the segments whose entries are all at most `index`, which a snapshot covers. Raises OSError.
 
-        One that cannot be removed is the first to go the next time: a gap in the numbers is taken for damage.
+        Segments are removed strictly in order, even after an error, because a gap in the numbers counts as corruption.
         """
         current = self._writer.path if self._writer is not None else None
         while len(self._segments) > 1 and self._segments[0].last_index <= index:
@@ -323,14 +324,14 @@ def _replay(record: LogRecord, loaded: Loaded, segment: _Segment) -> None:
 
 
 def _follows_the_snapshot(first: Entry, loaded: Loaded) -> bool:
-    """Whether the snapshot had replaced the log when this entry was written, though no record says so.
+    """Whether the snapshot had replaced the log when this entry was written, although no record says so.
 
-    Logs of the first release have this after a start that found such a snapshot. Their entries go on behind it, and
-    what stands before them either ends too early, or differs from it and cannot have been decided.
+    The first release wrote such logs after starting from a snapshot that had replaced the log. The new entries continue
+    after the snapshot. The older entries either end before it, or conflict with it and so were never committed.
     """
     snapshot, kept = loaded.snapshot, loaded.entries
     if first.index != snapshot.index + 1:
-        # A gap, and it is only the one before an older snapshot when a newer one covers it.
+        # A gap in the log. It is harmless only if the current snapshot covers it: an older snapshot left it.
         return first.index <= snapshot.index
     position = snapshot.index - kept[0].index
     if position >= len(kept):

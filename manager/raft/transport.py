@@ -1,11 +1,12 @@
-"""Carries Raft messages between managers: one gRPC stream per ordered pair, snapshots on calls of their own.
+"""Carries Raft messages between managers: one gRPC stream per ordered pair, and a separate call for each snapshot.
 
-Sending never blocks and never fails: Raft repeats what is lost. Messages that gather while a batch is being written
-leave together in the next one. An idle stream carries an empty batch now and then, so that members that exchange
-nothing else (two followers) notice each other's failure long before TCP does. Batches also tell when their sender's
-disk cannot be written: such a member answers, but takes no part in decisions. A broken stream is opened again after a
-jittered, growing pause; what was queued is dropped and the member reported unreachable, so that the core probes instead
-of pushing.
+Sending never blocks and never fails, because Raft retransmits lost messages. Messages that are queued while a batch is
+being written go out together in the next batch. An idle stream periodically carries an empty batch, so that members
+that exchange nothing else (two followers) detect each other's failure long before TCP does. Batches also report when
+the sender's disk cannot be written. Such a member responds, but does not count towards a quorum.
+
+A broken stream is reopened with jittered exponential backoff. Its queue is dropped and the member is reported as
+unreachable, so that the core probes instead of pipelining.
 """
 
 import asyncio
@@ -47,7 +48,7 @@ _KEEPALIVE = 0.2
 _CONNECT = 2.0
 # Seconds for calling back a joining manager; SwarmKit's value.
 _CALL_BACK = 5.0
-# Seconds for an address at which no manager may be any longer.
+# The timeout in seconds for checking an address that may no longer belong to a manager.
 _ASK = 1.5
 _CALL = 10.0
 _SNAPSHOT_TIMEOUT = 600.0
@@ -62,7 +63,7 @@ class _Peer:
         self._own, self._channel_for, self._random = own, channel_for, random
         self._queue: deque[RaftMessage] = deque()
         self._queued_bytes = 0
-        # What the writer waits for when there is nothing to write.
+        # The future that the writer waits on while the queue is empty.
         self._news: asyncio.Future[None] | None = None
         self.task: asyncio.Task[None] | None = None
 
@@ -114,7 +115,7 @@ class _Peer:
             await asyncio.gather(writing, reading, return_exceptions=True)
 
     async def _write(self, call: Any) -> None:
-        # Introduces this member, so that it is told at once if it was removed, and others know where to answer.
+        # Introduce this member first, so that the peer learns its address and can report a removal at once.
         own = self._own
         hello = RaftMessage(to=self.member.raft_id)
         setattr(hello, "from", own.raft.id)
@@ -128,7 +129,7 @@ class _Peer:
                     await self._news
                 finally:
                     keepalive.cancel()
-            # An empty batch, if there was no news: a keepalive.
+            # If the queue is empty, this sends an empty batch as a keepalive.
             await call.write(self._next_batch())
 
     def _next_batch(self) -> RaftBatch:
@@ -148,25 +149,26 @@ class _Peer:
 
 
 class RaftTransport:
-    """Both directions; see the module's docstring. `run` owns all its tasks."""
+    """Sends and receives one member's Raft messages. `run` owns all its tasks."""
 
     def __init__(self, node_id: str, channel_for: ChannelFor, random: Random | None = None) -> None:
         self._channel_for, self._random = channel_for, random or Random()
         self.servicer = TransportServicer(node_id, lambda: self.addresses(connected=True))
         self._own: Receiver | None = None
         self._peers: dict[int, _Peer] = {}
-        # As the configuration has them; and where some were found instead (member_discovery.py), until that changes.
+        # The members as configured, and the addresses where some were found instead (member_discovery.py). A found
+        # address applies until the member's configuration changes.
         self._members: dict[int, Member] = {}
         self._found: dict[int, str] = {}
         self._tasks: TaskGroup | None = None
 
     def attach(self, receiver: Receiver) -> None:
-        """Set the member that sends and receives; until then other members are told to wait."""
+        """Set the local member. Until then, streams from other members have to wait."""
         self._own = receiver
         self.servicer.attach(receiver)
 
     def detach(self) -> None:
-        """Stop taking messages."""
+        """Stop accepting messages."""
         self.servicer.receiver = None
 
     async def run(self) -> None:
@@ -180,7 +182,7 @@ class RaftTransport:
             self._tasks = None
 
     def set_peers(self, members: Iterable[Member]) -> None:
-        """All members but ourselves, with their newest addresses."""
+        """Set the peers to connect to, with their newest addresses. The local member is skipped."""
         own = self._own
         assert own is not None
         wanted = {member.raft_id: member for member in members if member.raft_id != own.raft.id and member.address}
@@ -197,12 +199,12 @@ class RaftTransport:
             self._connect()
 
     def address_of(self, raft_id: int) -> str:
-        """Where messages for this member go; empty for one that is no peer."""
+        """Return the address that this member's messages are sent to; empty if it is not a peer."""
         peer = self._peers.get(raft_id)
         return peer.member.address if peer is not None else ""
 
     def addresses(self, connected: bool = False) -> list[str]:
-        """Where messages go; with `connected`, only where a manager answers."""
+        """Return the peers' addresses. With `connected`, only those with an open stream."""
         return [peer.member.address for peer in self._peers.values() if peer.connected or not connected]
 
     def _connect(self) -> None:
@@ -230,11 +232,11 @@ class RaftTransport:
         return peer is not None and peer.connected
 
     def last_heard(self, raft_id: int) -> float:
-        """When (time.monotonic) this member last sent something while it took part; minus infinity for never."""
+        """The time (time.monotonic) of the member's last message without a disk error; minus infinity if none."""
         return self.servicer.heard.get(raft_id, float("-inf"))
 
     def problem_of(self, raft_id: int) -> str:
-        """Why this member, although it answers, takes no part; empty when it does."""
+        """Return the disk error that the member last reported; empty if it is healthy."""
         return self.servicer.problems.get(raft_id, "")
 
     def send(self, message: RaftMessage) -> None:
@@ -244,7 +246,7 @@ class RaftTransport:
             peer.send(message)
 
     async def deliver_snapshot(self, message: RaftMessage, pieces: AsyncIterator[bytes]) -> None:
-        """Send a snapshot on a call of its own, no faster than its receiver writes it. Raises a FlotaError."""
+        """Send a snapshot in a separate call, with backpressure from the receiver's disk. Raises a FlotaError."""
         peer = self._peers.get(message.to)
         if peer is None:
             raise Unavailable("it is no member")
@@ -281,7 +283,7 @@ class RaftTransport:
         return answer.node_id
 
     async def ask(self, address: str) -> RaftCheckResponse | None:
-        """What the manager at `address` says of itself; None when none of this swarm answers soon."""
+        """Ask the manager at `address` for its identity. None if no manager of this swarm answers in time."""
         return await who_answers(self._channel_for(address))
 
     async def join(self, through: str, address: str, raft_id: int = 0) -> RaftJoinResponse:
@@ -295,7 +297,7 @@ class RaftTransport:
 
 
 async def who_answers(channel: grpc.aio.Channel) -> RaftCheckResponse | None:
-    """What the manager at the other end says of itself; None when none answers soon. Closes the channel."""
+    """Ask the manager on `channel` for its identity. None if none answers in time. Closes the channel."""
     try:
         async with channel:
             return await RaftTransportStub(channel).Check(RaftCheckRequest(), timeout=_ASK)
@@ -304,7 +306,7 @@ async def who_answers(channel: grpc.aio.Channel) -> RaftCheckResponse | None:
 
 
 async def _chunks(message: RaftMessage, pieces: AsyncIterator[bytes]) -> AsyncIterator[SnapshotChunk]:
-    """The first chunk carries the message; the last is empty, as a reader of `pieces` cannot tell which one is last."""
+    """Yield a snapshot's chunks. The first carries the message, and a final empty one marks the end of `pieces`."""
     crc = 0
     yield SnapshotChunk(message=message)
     async for piece in pieces:

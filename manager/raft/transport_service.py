@@ -1,6 +1,6 @@
-"""Takes what other managers send (transport.py): streams of messages, and snapshots on calls of their own.
+"""The receiving side of transport.py: message streams, and a separate call for each snapshot.
 
-Added to the server before there is a member: one that joins must answer `Check` first.
+The service is added to the server before the local member exists, because a joining manager must answer `Check`.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from flota.v1.raft_pb2 import (
 )
 from flota.v1.raft_pb2_grpc import RaftTransportServicer
 
-# Seconds that another member waits for this one to begin.
+# Seconds that an incoming stream waits for the local member to start.
 _BEGINNING = 1.0
 
 
@@ -41,55 +41,58 @@ class Receiver(Protocol):
 
     @property
     def disk_problem(self) -> str:
-        """Why this member cannot write, and so takes no part; empty when it can."""
+        """Why this member cannot write to its disk, and so cannot participate; empty if it can."""
 
     def receive(self, messages: Iterable[RaftMessage]) -> None:
-        """Messages arrived."""
+        """Process incoming messages."""
 
     def add_sender(self, member: Member) -> None:
-        """Connect to a member that sends to this one, also if it is not in the configuration yet."""
+        """Connect back to a member that has connected to this one, even if it is not in the configuration yet."""
 
     def connected(self) -> None:
-        """There is a stream to another member now."""
+        """Called when a stream to another member has been opened."""
 
     def begin_snapshot(self, message: RaftMessage) -> IncomingSnapshot:
-        """A snapshot begins to arrive."""
+        """Return the destination for a snapshot that is starting to arrive."""
 
     def receive_snapshot(self, message: RaftMessage, arrival: IncomingSnapshot) -> None:
         """A whole snapshot arrived, and is on the disk; the member owns it from now on."""
 
     def mark_removed(self, reason: str) -> None:
-        """Another member says that we were removed."""
+        """Called when another member reports that this member was removed."""
 
 
 class TransportServicer(RaftTransportServicer):
-    """See the module's docstring."""
+    """The RaftTransport gRPC service."""
 
     def __init__(self, node_id: str, other_addresses: Callable[[], Iterable[str]] = tuple) -> None:
         self._node_id = node_id
         self._other_addresses = other_addresses
         self.receiver: Receiver | None = None
         self._begun = asyncio.Event()
-        # When each member last sent something while it took part, and why others do not take part.
+        # By Raft id: the time of each member's last healthy batch, and the disk errors that members have reported.
         self.heard: dict[int, float] = {}
         self.problems: dict[int, str] = {}
-        # Feature levels of the members' releases, as they last said.
+        # The feature level that each member last reported.
         self.levels: dict[int, int] = {}
 
     def attach(self, receiver: Receiver) -> None:
-        """The member that messages are for; until then other members wait, and are turned away."""
+        """Set the member that receives the messages.
+
+        Until then, incoming streams wait briefly and are then rejected.
+        """
         self.receiver = receiver
         self._begun.set()
 
     async def _beginning(self) -> Receiver | None:
-        """The member, once it has begun: a leader connects as soon as it knows of a manager that joins."""
+        """Wait briefly for the local member to start: a leader connects as soon as it learns of a joining manager."""
         with suppress(TimeoutError):
             async with asyncio.timeout(_BEGINNING):
                 await self._begun.wait()
         return self.receiver
 
     async def Stream(self, request_iterator: Any, context: Any) -> AsyncIterator[RaftStreamReply]:
-        """Take batches until the other side goes."""
+        """Receive batches until the peer disconnects."""
         sender = 0
         caller = current_caller()
         if caller.kind != Kind.CALLER_MANAGER:
@@ -124,7 +127,7 @@ class TransportServicer(RaftTransportServicer):
             self.problems.pop(sender, None)
 
     async def SendSnapshot(self, request_iterator: Any, context: Any) -> SnapshotReply:
-        """Take one snapshot."""
+        """Receive one snapshot."""
         receiver, arrival = self.receiver, None
         crc, complete = 0, False
         message = RaftMessage()
@@ -165,9 +168,9 @@ class TransportServicer(RaftTransportServicer):
 
 
 def _check_sender(receiver: Receiver, messages: Iterable[RaftMessage], introduced: str = "", sender: int = 0) -> None:
-    """Messages are all of one member, which is the caller, and introduce no other node. Raises PermissionDenied.
+    """Raise PermissionDenied unless all messages come from the caller's own member and introduce no other node.
 
-    `sender` is the member that has sent on the same stream before.
+    `sender` is the member that sent earlier messages on the same stream.
     """
     node_id = current_caller().node_id
     senders = {sender_of(message) for message in messages}
