@@ -70,5 +70,5 @@ def _down(lab: Lab, down: Callable[[Lab], None] = Lab.down) -> None:
 
 _ACCOUNTING_TREES = [tree for tree in cgroups.hierarchies() if tree.unified or "cpuacct" in tree.options.split(",")][:1]
 _cpu_by_lab: dict[str, float] = {}
-Lab.down = _down  # type: ignore[method-assign]
+Lab.down = _down  # type: ignore[assignment]
 cpu.other_sources.append(_cpu_seconds)
