@@ -1,4 +1,4 @@
-"""Keeps the import names of released modules working after a move: a former name gives the very same module.
+"""Keeps the import names of released modules working after a move: a former name imports the same module object.
 
 flota itself uses current names only.
 """

@@ -1,14 +1,14 @@
-"""Background tasks: an error in a task that is never awaited is still reported.
+"""Background tasks whose errors are reported even if the task is never awaited.
 
-    essential(work, name)   the process is of no use without it: its error ends the process, which says why
-    lasting(run, name)      `run` again and again: after an error with backoff
-    to_the_end(work)        awaited, and finished even if its caller is cancelled
-    cancel(task, …)         cancelled, and awaited until they have ended
-    TaskGroup               asyncio's, after whose failure the task that waited for it can go on
+- `essential(work, name)`: a task that the process cannot do without. Its error stops the process.
+- `lasting(run, name)`: restarts `run` after an error, with backoff.
+- `to_the_end(work)`: finishes `work` even if the caller is cancelled.
+- `cancel(task, …)`: cancels tasks and waits until they have ended.
+- `TaskGroup`: asyncio's, except that the parent task stays usable after a child fails.
 
-Tasks in a TaskGroup or `gather` raise their errors there and need neither. The main function of each process installs a
-`Watch`, which logs every exception that asyncio reports as never retrieved, and ends the process for those of essential
-tasks.
+Tasks in a TaskGroup or `gather` raise their errors to the parent and need no wrapper. The main function of each process
+installs a `Watch`, which logs every exception that asyncio reports as never retrieved, and stops the process if the
+task was essential.
 """
 
 import asyncio
@@ -27,24 +27,23 @@ _log = structlog.get_logger("background")
 _ESSENTIAL = "essential"
 _FIRST_PAUSE = 0.1
 _MAX_PAUSE = 10.0
-# After a run of so many seconds the backoff starts again at its first value.
+# The backoff is reset after a run of this many seconds.
 _STABLE = 30.0
 # Seconds without an error after which a restarted task no longer counts as failing.
 _RECOVERED_AFTER = 90.0
 
 
 class TaskGroup(asyncio.TaskGroup):
-    """To be used in place of asyncio's, which cancels the task that waits for it when one of its own fails, and does
-    not take that back.
+    """Replaces asyncio's TaskGroup, which cancels the parent task when a child fails and never uncancels it.
 
-    With Python 3.11.2 (Debian 12) the next `asyncio.timeout` in that task would raise CancelledError when its time is
-    over, and the task would end without a word. (Later versions only count wrong: `asyncio.Task.cancelling`.)
+    With Python 3.11.2 (Debian 12), the next `asyncio.timeout` in the parent would then raise CancelledError on expiry,
+    and the task would end silently. Later versions only miscount `asyncio.Task.cancelling`.
     """
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # What was asked for before, asyncio takes back by itself.
+        # asyncio itself undoes a cancellation that it requested before this point.
         was_asked = self._is_parent_cancelled()
         try:
             await super().__aexit__(kind, error, trace)
@@ -59,7 +58,7 @@ class TaskGroup(asyncio.TaskGroup):
 
 
 def essential(work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-    """Start `work`. Its owner cancels it; an error in it ends the process."""
+    """Start `work` as a task whose error stops the process. The caller must cancel the task eventually."""
     task = asyncio.create_task(work, name=name)
     task.add_done_callback(_report_failure)
     return task
@@ -108,7 +107,7 @@ async def to_the_end(work: Awaitable[T]) -> T:
             break
     if cancelled:
         if not task.cancelled():
-            task.exception()  # seen
+            task.exception()  # Mark the exception as retrieved.
         raise cancelled
     return task.result()
 
@@ -131,17 +130,17 @@ async def until_any_set(*events: asyncio.Event, limit: float | None = None) -> N
 
 
 def reason(error: BaseException) -> str:
-    """An error in one line. Of a group of errors the first."""
+    """Format an error as one line. For an exception group, use its first error."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return " ".join(f"{type(error).__name__}: {error}".split())
 
 
 class Watch:
-    """Installed for the running loop; `end` is called once, with the reason, when an essential task has failed."""
+    """The running loop's exception handler. It calls `end` once, with the reason, when an essential task fails."""
 
     def __init__(self, end: Callable[[str], None]) -> None:
-        # Why the process has to end; empty while all is well.
+        # Why the process must stop; empty until a failure occurs.
         self.reason = ""
         self._end = end
         asyncio.get_running_loop().set_exception_handler(self._handle)
@@ -153,7 +152,7 @@ class Watch:
             self.fail(f"{message}: {reason(error)}")
 
     def fail(self, why: str) -> None:
-        """The process has to end."""
+        """Stop the process. Only the first reason is recorded."""
         if not self.reason:
             self.reason = why
             self._end(why)

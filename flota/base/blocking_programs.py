@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Result(NamedTuple):
-    """The exit status of a program (negative for a signal) and what it wrote."""
+    """A program's exit status (negative for a signal) and output."""
 
     code: int
     stdout: bytes

@@ -19,7 +19,7 @@ def ready() -> None:
 
 
 def failed(reason: str) -> int:
-    """Tell the daemon why it is not; gives the exit status."""
+    """Tell the daemon why this process cannot serve, and return the exit status."""
     _write(f"failed {' '.join(reason.split())}")
     return 1
 
@@ -35,9 +35,9 @@ def watch(stopping: asyncio.Event) -> Watch:
 
 
 def serve_metrics(address: str, stack: AsyncExitStack) -> None:
-    """Serve /metrics on host:port (empty = not at all) until `stack` closes.
+    """Serve /metrics on host:port until `stack` closes. An empty address disables metrics.
 
-    A process without metrics is better than none, so a port that is taken is only logged.
+    A port conflict is only logged, because the process is still useful without metrics.
     """
     if not address:
         return
@@ -51,7 +51,7 @@ def serve_metrics(address: str, stack: AsyncExitStack) -> None:
 
 
 def _write(line: str) -> None:
-    # Fails if the daemon is gone, which EOF on our standard input reports as well.
+    # The write fails if the daemon has exited. EOF on standard input reports that too.
     with suppress(OSError):
         sys.stdout.write(f"{line}\n")
         sys.stdout.flush()

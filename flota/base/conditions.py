@@ -1,4 +1,4 @@
-"""Node conditions: what this process keeps failing to do, for the leader's list of problems.
+"""Node conditions: this process's persistent failures, for the leader's list of problems.
 
 Any part of a node, on any thread, calls `report` when an attempt fails and `clear` when one succeeds. A condition is
 listed only once it has persisted, so callers need not tell transient failures from lasting ones. The worker sends the
@@ -29,7 +29,7 @@ CARRY_OVER = 60.0
 MAX_LISTED = 20
 MAX_TRACKED = 1000
 MAX_TEXT_LENGTH = 300
-# How the subject of a BALANCER_LOSS ends if the port is not that of a service.
+# The suffix of a BALANCER_LOSS subject whose port belongs to the reverse proxy instead of a service.
 OF_REVERSE_PROXY = "of the reverse proxy"
 
 
@@ -119,7 +119,7 @@ class Conditions:
         self._of_daemon = list(conditions)
 
     def carry_over(self, conditions: Iterable[NodeCondition]) -> None:
-        """List the conditions of the previous worker until this one has had the time to find them again."""
+        """Keep the previous worker's conditions listed until this worker has had time to detect them again."""
         with self._lock:
             self._carried = {_key(one): one for one in conditions}
             self._carried_until = self._clock() + CARRY_OVER

@@ -1,4 +1,4 @@
-"""The part of a disk that flota's own work leaves to the tasks."""
+"""The disk reserve: free space that flota's own operations leave for tasks."""
 
 import asyncio
 import os
@@ -13,7 +13,10 @@ _SHARE, _MAX_BYTES, _MAX_FILES = 20, 1 << 30, 10_000
 
 
 def beyond_reserve(place: Path) -> tuple[int, int]:
-    """The bytes and inodes that flota may use on the file system that has, or will have, `place`. Raises OSError."""
+    """Return the bytes and inodes that flota may use on the file system of `place`, which need not exist yet.
+
+    Raises OSError.
+    """
     disk = os.statvfs(next(path for path in (place, *place.parents) if path.exists()))
     reserve = min(disk.f_blocks * disk.f_frsize // _SHARE, _MAX_BYTES)
     # btrfs has no fixed number of inodes, and reports none.

@@ -1,8 +1,7 @@
-"""Serves /metrics in one thread with its own event loop, whatever the number and behaviour of clients.
+"""Serves /metrics from a single thread with its own event loop, regardless of the number and behaviour of clients.
 
-So rendering the page does not delay the loop that carries heartbeats. Clients are not trusted: each has a limited time
-to send its request and to read the response, and when too many are idle, the one that has been idle longest is
-disconnected.
+The separate loop keeps rendering from delaying heartbeats. Clients are not trusted: each has a limited time to send its
+request and to read the response. When too many are idle, the one that has been idle longest is disconnected.
 """
 
 import asyncio
@@ -23,19 +22,19 @@ from prometheus_client.registry import Collector
 from flota.base.background import cancel
 
 _log = structlog.get_logger("process")
-# Concurrent clients, seconds to receive a request and to send a response, bytes of a request.
+# Limits: concurrent clients, seconds to receive a request, seconds to send a response, and bytes per request.
 MAX_CLIENTS = 32
 REQUEST_LIMIT = 5.0
 ANSWER_LIMIT = 20.0
 _MAX_REQUEST = 16 << 10
 _COMPRESSION = 1
 _GZIP = 16 + zlib.MAX_WBITS
-# What OpenMetrics ends with.
+# The terminator of an OpenMetrics page.
 _END = b"# EOF\n"
 
 
 class Exposition:
-    """The page of one registry on one socket; `close` ends it."""
+    """Serves one registry's metrics on one socket until `close` is called."""
 
     def __init__(self, listener: socket.socket, registry: CollectorRegistry = REGISTRY) -> None:
         self._listener = listener
@@ -90,8 +89,7 @@ class Exposition:
                 writer.close()
                 await writer.wait_closed()
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError, asyncio.CancelledError):
-            # The client disconnected, sent too little or too much, or was disconnected: the task ends here in each
-            # case.
+            # The client disconnected, sent an incomplete or oversized request, or was evicted.
             pass
         finally:
             self._unreachable.pop(client, None)
@@ -120,18 +118,18 @@ class Exposition:
 
 
 class WrittenFamily(Metric):
-    """A family whose lines are written already: where there are thousands of them, that is most of the work."""
+    """A metric family with pre-rendered lines. With thousands of series, rendering is most of the cost of a scrape."""
 
     def __init__(self, series: str, text: str, kind: str, lines: list[str]) -> None:
-        """`series` is what all lines begin with."""
-        # The library adds a counter's ending itself.
+        """`series` is the sample name with which all `lines` begin."""
+        # prometheus_client appends `_total` to a counter's name itself.
         super().__init__(series.removesuffix("_total") if kind == "counter" else series, text, kind)
         self.series = series
         self.lines = lines
 
 
 class _One(Collector):
-    """One family, for the library's encoders."""
+    """Wraps one metric family as a collector, for prometheus_client's encoders."""
 
     def __init__(self, family: Metric) -> None:
         self._family = family
@@ -143,7 +141,7 @@ class _One(Collector):
 def _written(
     registry: CollectorRegistry, encode: Callable[[Collector], bytes], names: frozenset[str]
 ) -> Iterator[bytes]:
-    """The whole page, or the series of these names; between families other threads have their turn."""
+    """Yield the encoded page, limited to `names` if any are given. Other threads may run between families."""
     end = b""
     for family in registry.collect():
         lines = family.lines if isinstance(family, WrittenFamily) else []
@@ -162,7 +160,7 @@ def _written(
 
 
 def _packed(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """As gzip has it, so that the page is never in memory as a whole."""
+    """Gzip the parts as a stream, so that the uncompressed page is never in memory as a whole."""
     packer = zlib.compressobj(_COMPRESSION, wbits=_GZIP)
     for part in parts:
         yield packer.compress(part)

@@ -15,9 +15,10 @@ _CHUNK = 64 << 10
 
 
 def fingerprint(path: str, name: str, status: os.stat_result) -> bytes:
-    """Cover what a context's tar has of the regular file at `path`, which is `name` there. Raises OSError.
+    """Return the fingerprint of the regular file at `path`, which is `name` in the context's tar. Raises OSError.
 
-    The modification time is left out, because a new checkout changes that of every file.
+    The fingerprint covers the name, mode, capabilities and content. The modification time is left out, because a new
+    checkout changes it for every file.
     """
     facts = (os.fsencode(name), stat.S_IMODE(status.st_mode), capability_of(path))
     digest = hashlib.sha256(repr(facts).encode())

@@ -1,4 +1,4 @@
-"""Runs git's own client against a repository that a user named, with nothing of this machine's settings or keys."""
+"""Runs the git client against a user's repository, isolated from this machine's git settings and keys."""
 
 import base64
 import os
@@ -9,7 +9,7 @@ from flota.base import programs
 
 _PASSED_ON = ("PATH", "http_proxy", "https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY")
 _SETTINGS = {
-    # A pack stays one file, which a limit on the size of files bounds.
+    # Keep a fetched pack as one file, so that the file size limit bounds it.
     "fetch.unpackLimit": "1",
     "transfer.fsckObjects": "true",
     "fetch.fsck.zeroPaddedFilemode": "ignore",
@@ -19,21 +19,21 @@ _SETTINGS = {
 
 
 class GitError(Exception):
-    """The message is one line for the user."""
+    """A failed git operation. The message is one line for the user."""
 
 
 def is_ssh(url: str) -> bool:
-    """Also git's short form, HOST:PATH."""
+    """Whether a URL uses SSH, including git's short form HOST:PATH."""
     return url.startswith("ssh://") or "://" not in url
 
 
 def passed_on() -> dict[str, str]:
-    """All that a child gets of this process's environment."""
+    """Return the environment variables that child processes inherit."""
     return {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
 
 
 class Remote:
-    """One repository. `folder` is private and in memory: it gets the key of SSH.
+    """A remote repository. The SSH key is written to `folder`, which must be private and in memory.
 
     `nested` means that this process leads a process group that its parent kills; git then stays in that group.
     """
@@ -53,7 +53,7 @@ class Remote:
             self._environment["GIT_SSH_COMMAND"] = self._ssh(credentials, known_hosts)
         elif login := credentials.strip():
             basic = base64.b64encode(login if b":" in login else b"oauth2:" + login).decode()
-            # git would send the header on to wherever a redirect leads.
+            # Disable redirects, because git would send the credentials to the redirect's target.
             settings |= {"http.extraHeader": f"Authorization: Basic {basic}", "http.followRedirects": "false"}
         self._environment["GIT_CONFIG_COUNT"] = str(len(settings))
         for number, (key, value) in enumerate(settings.items()):
@@ -61,7 +61,7 @@ class Remote:
 
     def _ssh(self, key: bytes, known_hosts: str) -> str:
         (key_file := self._folder / "key").touch(0o600)
-        # ssh takes no key without its last line break.
+        # ssh rejects a key that lacks its final newline.
         key_file.write_bytes(key.strip().replace(b"\r\n", b"\n") + b"\n")
         self._hosts_file.write_text(known_hosts)
         options = (
@@ -73,7 +73,7 @@ class Remote:
 
     @property
     def known_hosts(self) -> str:
-        """With the key that a server has shown at the first contact."""
+        """The known_hosts content, including a server key that was accepted on first use."""
         return self._hosts_file.read_text() if is_ssh(self.url) else ""
 
     async def head(self, branch: str, limit: float) -> str:
@@ -86,7 +86,7 @@ class Remote:
         raise GitError(f"it has no branch {branch}")
 
     async def git(self, *arguments: str, limit: float) -> bytes:
-        """The output of a command that takes at most `limit` seconds. Raises GitError."""
+        """Run a git command with a timeout of `limit` seconds, and return its output. Raises GitError."""
         try:
             status, output, errors = await programs.run(
                 ["git", *arguments], timeout=limit, env=self._environment, cwd=self._folder, own_group=not self._nested
@@ -102,7 +102,7 @@ class Remote:
         if status:
             lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
             said = [line for line in lines if not line.startswith(("@", "Warning: Permanently", "hint:"))][:2]
-            # The server writes some of it.
+            # Part of the text comes from the server, so control characters are removed.
             text = "".join(filter(str.isprintable, " ".join(line.removeprefix("fatal: ") for line in said)))
             raise GitError(text[:400] or f"git ended with {status}")
         return output

@@ -1,8 +1,8 @@
-"""How long the peers of this process's connections have been silent, according to the kernel.
+"""The idle time of this process's TCP connections, according to the kernel.
 
-Both ends of a connection between machines ping each other when nothing else is said (`KEEPALIVE` in channels.py), in
-gRPC's own threads. So silence reveals a machine that lost power, and a thousand live ones cost no message in Python:
-only a read of their sockets' TCP_INFO.
+Both ends of an idle connection between machines send pings from gRPC's own threads (`KEEPALIVE` in channels.py). A long
+idle time therefore reveals a machine that lost power. Watching a thousand live peers costs no message handling in
+Python, only a read of each socket's TCP_INFO.
 """
 
 import math
@@ -18,25 +18,25 @@ from urllib.parse import unquote
 # tcpi_last_data_recv of struct tcp_info (linux/tcp.h): milliseconds.
 _LAST_DATA = struct.Struct("=52xI")
 End = tuple[str, int]
-# Seconds between searches: with some thousand connections one takes some milliseconds.
+# Minimum seconds between scans of the open sockets. With a few thousand connections, a scan takes milliseconds.
 _PAUSE = 1.0
 
 
 class IdleTimes:
-    """gRPC does not expose its sockets, so they are found by their peer's address."""
+    """Looks up idle times. gRPC does not expose its sockets, so they are found by the peer's address."""
 
     def __init__(self) -> None:
         self._descriptors: dict[End, int] = {}
         self._searched = -math.inf
 
     def seconds(self, peer: str) -> float:
-        """Since the last byte of `peer` (gRPC's name for the other end); 0 if there is no such connection."""
+        """Return the seconds since the last byte from `peer` (a gRPC peer string); 0 if there is no such connection."""
         end = _end_of(peer)
         if end is None:
             return 0.0
         found = self._check(end)
         if found is None:
-            # It is new, or its descriptor is another one's by now.
+            # The connection is new, or its descriptor has been reused.
             if time.monotonic() < self._searched + _PAUSE:
                 return 0.0
             self._search()
@@ -48,7 +48,7 @@ class IdleTimes:
         if descriptor is None:
             return None
         with suppress(OSError):
-            # Nothing is asked of the socket but what it is.
+            # Passing family, type and protocol saves the system calls that would query them.
             connection = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, socket.IPPROTO_TCP, descriptor)
             try:
                 if _plain(connection.getpeername()) == end:
@@ -74,14 +74,14 @@ class IdleTimes:
 
 
 def _plain(address: tuple[str, int]) -> End:
-    """Host and port; an IPv4 address that a socket for both has as IPv6 is one."""
+    """Return (host, port), with an IPv4-mapped IPv6 address converted to IPv4."""
     host = address[0]
     return host.removeprefix("::ffff:") if "." in host else host, address[1]
 
 
 @lru_cache(maxsize=1 << 14)
 def _end_of(peer: str) -> End | None:
-    """Of "ipv4:10.0.0.1:4711" and "ipv6:%5B::1%5D:4711"; None for sockets."""
+    """Parse a gRPC peer such as "ipv4:10.0.0.1:4711" or "ipv6:%5B::1%5D:4711". Return None for unix sockets."""
     kind, _, rest = peer.partition(":")
     if kind not in ("ipv4", "ipv6"):
         return None

@@ -1,8 +1,8 @@
-"""Structured logs: one JSON object a line on standard error, with the request id of the current call.
+"""Structured logs: one JSON object per line on standard error, with the request id of the current call.
 
-Logging neither ends nor blocks a process, whatever standard error is: a file on a full disk, a pipe without a reader, a
-closed terminal. A separate thread writes; lines that cannot be written are counted, and the next one that can be says
-how many are missing.
+Logging never crashes or blocks the process, even if standard error is a file on a full disk, a pipe without a reader or
+a closed terminal. A separate thread does the writing. Lines that cannot be written are counted, and the count is logged
+after the next successful write.
 """
 
 import atexit
@@ -24,14 +24,14 @@ from structlog.tracebacks import ExceptionDictTransformer
 
 # Queue length for a slow reader; further lines are dropped.
 _MAX_WAITING = 10_000
-# Bytes written in one go.
+# The size in bytes at which a batch of lines is written.
 _PIECE = 64 << 10
 _JSON = structlog.processors.JSONRenderer()
-# Docker's forms of both.
+# Matches join tokens and unlock keys, in Docker's format.
 _TOKEN = re.compile(r"(SWM(?:TKN|KEY))-[\w+/=-]+")
 # Seconds that a process waits for its last lines when it exits.
 _LAST_LINES = 1.0
-# The rate limit: seconds, repetitions of a line in that time, and different lines that are remembered.
+# The rate limit: the window in seconds, the repetitions allowed per window, and the number of distinct lines tracked.
 _REPEAT_WINDOW, _MAX_REPEATS, _MAX_WINDOWS = 60.0, 5, 1000
 
 
@@ -51,7 +51,7 @@ class Lines(io.TextIOBase):
         self._thread.start()
 
     def write(self, text: str) -> int:
-        """Never waits, never raises."""
+        """Queue the text, or drop it if the queue is full. Never blocks or raises."""
         if self._waiting.qsize() < _MAX_WAITING:
             self._waiting.put(text)
         else:
@@ -59,19 +59,17 @@ class Lines(io.TextIOBase):
         return len(text)
 
     def writable(self) -> bool:
-        """It is."""
         return True
 
     def fileno(self) -> int:
-        """For programs that are to write there themselves."""
+        """Return the descriptor, for child programs that write to it directly."""
         return self._descriptor
 
     def isatty(self) -> bool:
-        """Whether a person sees it."""
         return os.isatty(self._descriptor)
 
     def finish(self) -> None:
-        """Wait a moment for queued lines."""
+        """Flush the queued lines, waiting at most _LAST_LINES seconds."""
         self._waiting.put(None)
         self._thread.join(_LAST_LINES)
 
@@ -142,7 +140,7 @@ class RateLimit:
 
 
 def _written(logger: object, method: str, event: structlog.typing.EventDict) -> str:
-    """As JSON, without join tokens and unlock keys, which may be part of an error's words."""
+    """Render an event as JSON. Join tokens and unlock keys, which error messages may contain, are redacted."""
     line = str(_JSON(logger, method, event))
     return _TOKEN.sub(r"\1-…", line) if "SWM" in line else line
 
@@ -154,7 +152,7 @@ def configure(process: str, node: str = "") -> None:
     shared = {"process": process} | ({"node": node} if node else {})
     lines = Lines(sys.stderr.fileno())
     atexit.register(lines.finish)
-    # Also for tracebacks, and for libraries with a log of their own.
+    # This also covers tracebacks, and libraries that write to standard error themselves.
     sys.stderr = cast(TextIO, lines)
 
     def add_process(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
@@ -167,7 +165,7 @@ def configure(process: str, node: str = "") -> None:
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso"),
             add_process,
-            # Without the values of variables: a secret may be among them.
+            # Omit local variables, which may hold secrets.
             ExceptionRenderer(ExceptionDictTransformer(show_locals=False)),
             _written,
         ],

@@ -1,4 +1,4 @@
-"""Metrics that are shown under a second name, too: the one that Docker gives the same figure."""
+"""Exposes metrics under a second name: the name of Docker's equivalent metric."""
 
 from collections.abc import Iterable, Mapping
 from typing import Protocol
@@ -11,12 +11,12 @@ class Source(Protocol):
     """A gauge, counter or histogram of prometheus_client."""
 
     def collect(self) -> Iterable[Metric]:
-        """Its figures now."""
+        """Return the current samples."""
         ...
 
 
 class MetricAliases(Collector):
-    """Shows each of `sources` again, under the key's name and with these labels besides."""
+    """Exposes each metric in `sources` under its key as the name, with `labels` added."""
 
     def __init__(self, sources: Mapping[str, Source], **labels: str) -> None:
         self._sources = sources

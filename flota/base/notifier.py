@@ -5,21 +5,21 @@ from collections.abc import Callable
 
 
 class Notifier:
-    """`notify` after each change. Whatever a waiting coroutine checks stays so until its next await."""
+    """Call `notify` after each change. State that a woken coroutine checks cannot change until its next await."""
 
     def __init__(self) -> None:
         self._next = asyncio.Event()
 
     def notify(self) -> None:
-        """Wake all that wait now."""
+        """Wake all current waiters."""
         event, self._next = self._next, asyncio.Event()
         event.set()
 
     async def wait(self) -> None:
-        """Until the next change."""
+        """Wait for the next change."""
         await self._next.wait()
 
     async def wait_for(self, condition: Callable[[], object]) -> None:
-        """Until a condition holds, which is checked now and after each change."""
+        """Wait until `condition` is true. It is checked immediately and after each change."""
         while not condition():
             await self._next.wait()

@@ -14,26 +14,26 @@ _libc = ctypes.CDLL(None)
 _PR_SET_DUMPABLE = 4
 # mallopt(3), malloc.h
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
-# What glibc's malloc does: threads share two arenas (with one for each a worker of 100 tasks needs 5 MiB more), and
-# what is free at the end of the heap goes back to the kernel, also after large blocks were in use (an image that is
-# unpacked would cost 5 MiB for good).
+# glibc malloc settings. Threads share two arenas: with one per thread, a worker with 100 tasks needs 5 MiB more. Free
+# memory at the end of the heap is returned to the kernel even after large blocks were used: otherwise unpacking an
+# image would cost 5 MiB permanently.
 ARENAS, TRIM_THRESHOLD = 2, 128 << 10
-# glibc maps each larger block by itself, and the kernel then has to provide and clear all its pages anew.
+# glibc allocates each larger block with its own mmap, and the kernel must then provide and zero all its pages.
 _MMAP_THRESHOLD = 128 << 10
-# Both thresholds within `reusing_large_blocks`, and how many threads or tasks are there.
+# The thresholds that apply within `reusing_large_blocks`, and the number of threads or tasks currently inside it.
 _REUSING_MMAP_THRESHOLD, _REUSING_TRIM_THRESHOLD = 4 << 20, 32 << 20
 _reusing = 0
 _reusing_lock = threading.Lock()
 
 
 def disable_core_dumps() -> None:
-    """The kernel writes no core dump of this process, and lets only root look into it. Programs it starts are free."""
+    """Disable core dumps of this process, and let only root inspect it. Programs that it starts are not affected."""
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 
 
 def limit_heap() -> None:
     """Apply the malloc settings above to this process."""
-    # Other C libraries have no such thing.
+    # Only glibc has mallopt.
     with suppress(AttributeError):
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_ARENA_MAX, ARENAS)
@@ -42,9 +42,9 @@ def limit_heap() -> None:
 
 @contextmanager
 def reusing_large_blocks() -> Iterator[None]:
-    """For work that moves data in large parts: meanwhile the whole process keeps freed blocks for the next parts.
+    """Make malloc keep freed large blocks for reuse, process-wide, while data is moved in large chunks.
 
-    unused_memory.py returns them to the kernel afterwards.
+    unused_memory.py returns the blocks to the kernel afterwards.
     """
     _count_reusing(1)
     try:
@@ -62,10 +62,10 @@ def _count_reusing(change: int) -> None:
 
 
 def shorten_garbage_collection() -> None:
-    """For a process with a million objects, whose event loop must not stand still for as long as one election takes.
+    """Tune the garbage collector so that a process with a million objects never pauses for an election timeout.
 
-    What was imported is never looked at again. New objects are, after 20,000 (20 ms) and after 100,000 (50 ms); all
-    others only when there were 100 million: the store's messages have no cycles.
+    Objects created by imports are never scanned again. New objects are scanned after 20,000 allocations (20 ms) and
+    after 100,000 (50 ms). A full collection runs only after 100 million, because the store's messages have no cycles.
     """
     gc.collect()
     gc.freeze()
@@ -74,12 +74,12 @@ def shorten_garbage_collection() -> None:
 
 def set_command_line(words: Sequence[str]) -> None:
     """Replace the command line that `ps` and /proc show for this process."""
-    # Where they are: proc(5), arg_start and arg_end of stat.
+    # The arguments' memory range is arg_start to arg_end in /proc/self/stat (proc(5)).
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     start, end = int(fields[45]), int(fields[46])
     room = end - start
     line = "\0".join(words).encode()
     if len(line) >= room:
-        # Without the program's folder.
+        # Drop the program's directory to save space.
         line = line[line.rfind(b"/", 0, len(words[0])) + 1 :]
     ctypes.memmove(start, line[: room - 1].ljust(room, b"\0"), room)

@@ -1,4 +1,4 @@
-"""Files of flota's Debian package: what one contains, and one made from the installed files. All of it blocks.
+"""Inspects flota's Debian package files, and rebuilds one from the installed files. All functions block.
 
 Reading needs no dpkg, so that it works on any user's computer. The format is deb(5): an ar archive whose second member
 is control.tar, with the fields of deb-control(5).
@@ -37,7 +37,7 @@ _REPACKED = "Flota-Repacked"
 
 
 class BadPackage(Exception):
-    """A file is not flota's package, or none can be made; the message says why."""
+    """A file is not a flota package, or a package cannot be built. The message says why."""
 
 
 def running_version(prefix: Path = Path(sys.prefix)) -> str:
@@ -107,7 +107,7 @@ def _control_text(name: bytes, data: bytes) -> str:
 
 
 def pack_installed(version: str, target: Path) -> None:
-    """Make the package of `version` again from its installed files, as dpkg-repack does. Raises BadPackage."""
+    """Rebuild the package of `version` from its installed files, as dpkg-repack does. Raises BadPackage."""
     status = _run("dpkg-query", "--status", "flota")
     if f"\nVersion: {version}\n" not in status or " ok installed\n" not in status:
         raise BadPackage(f"dpkg does not have flota {version} installed")

@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class Pipe(Generic[T]):
-    """`size`: so many items wait in it at most."""
+    """A queue that holds at most `size` items."""
 
     def __init__(self, size: int = 4) -> None:
         self._size = size
@@ -24,7 +24,7 @@ class Pipe(Generic[T]):
         self._changed = asyncio.Event()
 
     async def put(self, item: T) -> bool:
-        """Write, and wait while it is full. False when the reader has closed."""
+        """Add an item, waiting while the pipe is full. Return False if either side has closed the pipe."""
         while len(self._items) >= self._size and not self._closed and not self._ended:
             await self._wait()
         if self._closed or self._ended:
@@ -34,7 +34,7 @@ class Pipe(Generic[T]):
         return True
 
     def widen(self, size: int) -> None:
-        """Let so many items wait from now on."""
+        """Change the pipe's capacity."""
         self._size = size
         self._changed.set()
 
@@ -45,7 +45,7 @@ class Pipe(Generic[T]):
             self._changed.set()
 
     def close(self) -> None:
-        """The reader closes."""
+        """Close the reader's side, and discard the queued items."""
         self._closed = True
         self._items.clear()
         self._changed.set()
@@ -61,7 +61,7 @@ class Pipe(Generic[T]):
             await self._wait()
 
     async def __aiter__(self) -> AsyncIterator[T]:
-        """Read until the end. Raises what the writer ended with."""
+        """Yield items until the writer ends. Raises the error that the writer passed to `end`."""
         while True:
             if self._items:
                 item = self._items.popleft()

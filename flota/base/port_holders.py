@@ -1,4 +1,4 @@
-"""Which process of this machine has a port, for error messages. Reads /proc; other users' need root."""
+"""Finds the process that is bound to a port, for error messages. Reads /proc, which needs root for other users."""
 
 import os
 from collections.abc import Iterator
@@ -9,10 +9,13 @@ _LISTEN = "0A"
 
 
 def holder(port: int, protocol: str = "tcp", proc: Path = Path("/proc")) -> str:
-    """ "dockerd, process 612"; empty if no process has it (the kernel itself may: VXLAN, WireGuard)."""
+    """Describe the port's process, such as "dockerd, process 612".
+
+    Return "" if no process has the port. The kernel itself may still use it, for VXLAN or WireGuard.
+    """
     sockets = {f"socket:[{inode}]" for inode in _inodes(port, protocol, proc)}
     for process in proc.glob("[0-9]*") if sockets else ():
-        # It may end meanwhile, or be none of ours.
+        # The process may exit meanwhile, or belong to another user.
         with suppress(OSError):
             if any(os.readlink(one) in sockets for one in (process / "fd").iterdir()):
                 return f"{(process / 'comm').read_text().strip()}, process {process.name}"
@@ -20,7 +23,7 @@ def holder(port: int, protocol: str = "tcp", proc: Path = Path("/proc")) -> str:
 
 
 def _inodes(port: int, protocol: str, proc: Path) -> Iterator[str]:
-    """Sockets that have it, in the columns of proc(5): …, local address, remote address, state, …, inode."""
+    """Yield the inodes of the sockets that are bound to the port. proc(5) describes the columns of /proc/net."""
     for name in (protocol, f"{protocol}6"):
         with suppress(OSError):
             for line in (proc / "net" / name).read_text().splitlines()[1:]:

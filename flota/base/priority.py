@@ -1,6 +1,6 @@
 """Raises this process's CPU priority without passing it on to the programs that it starts.
 
-A child with the manager's priority would get 28 times the processor time of the node's worker and proxy. The kernel's
+A child with the manager's priority would get 28 times the CPU time of the node's worker and proxy. The kernel's
 SCHED_RESET_ON_FORK does not fit, because it also lowers new threads, which share the interpreter lock.
 """
 
@@ -12,7 +12,7 @@ _inherited: int | None = None
 
 
 def raise_own(nice: int) -> None:
-    """Call it before any thread starts. Without the privilege it changes nothing."""
+    """Set this process's nice value, if it has the privilege. Call this before any thread starts."""
     global _inherited
     _inherited = os.getpriority(os.PRIO_PROCESS, 0)
     with suppress(OSError):

@@ -1,6 +1,6 @@
-"""Reads and writes whole files with the fewest system calls, for those that every container has.
+"""Reads and writes whole files with the fewest system calls, for the small files that every container has.
 
-`Path.read_bytes` and `write_bytes` make about twice as many, and at each one another thread may take the interpreter.
+`Path.read_bytes` and `write_bytes` make about twice as many, and each one lets another thread take the GIL.
 """
 
 import os
@@ -10,7 +10,7 @@ _CHUNK = 16 << 10
 
 
 def read(path: Path | str) -> bytes:
-    """All of a file. Raises OSError."""
+    """Return a file's content. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         chunks = []

@@ -14,7 +14,7 @@ GROUP = "flota"
 
 @contextmanager
 def root_only() -> Iterator[None]:
-    """A socket that is bound meanwhile has mode 0600 from its first moment on."""
+    """Set the umask so that a socket that is bound within the block is created with mode 0600."""
     before = os.umask(0o177)
     try:
         yield
@@ -23,7 +23,7 @@ def root_only() -> Iterator[None]:
 
 
 def share(path: Path) -> None:
-    """Let the members of the group use a socket, if there is the group."""
+    """Give the `flota` group access to a socket, if that group exists."""
     try:
         group = grp.getgrnam(GROUP).gr_gid
     except KeyError:

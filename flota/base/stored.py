@@ -1,13 +1,12 @@
 """Versioning rules of all stored data, so that both upgrades and downgrades are safe.
 
-* A file is of version 1 of its format unless it says more. A higher one comes with the release that wrote it, and a
-  release that does not read it says so and leaves the file alone.
-* A new field needs no new version when a release that ignores it does no harm: readers ignore fields they do not know,
-  and writers keep them.
-* Only a file that is not there is absent. One that cannot be read is an error, never an empty one.
+* A file without a version has format version 1. A file with a higher version also names the release that wrote it. A
+  release that cannot read that version reports an error and leaves the file alone.
+* A new field needs no new version if ignoring it is harmless: readers ignore unknown fields, and writers keep them.
+* Only a missing file counts as absent. An unreadable file is an error, and is never treated as empty.
 
-`version` is what the caller's format is at. JSON documents carry it as "version" and "release", messages as a
-StoredVersion behind their own fields.
+The `version` arguments are the caller's current format version. JSON documents store it as "version" and "release", and
+protobuf messages as a StoredVersion after their own fields.
 """
 
 import json
@@ -29,17 +28,17 @@ T = TypeVar("T")
 
 
 class Unreadable(ValueError):
-    """A file is there and cannot be read. The message is for users and names it."""
+    """A file exists but cannot be read. The message is for users, and names the file."""
 
 
 @cache
 def release() -> str:
-    """What this flota is called."""
+    """Return the version of this flota release."""
     return version_of("flota")
 
 
 def newer(place: object, found: int, known: int, writer: str = "") -> str:
-    """Why a file is refused whose format is of a later version than the one known here."""
+    """Return the error message for a file whose format version is newer than this release supports."""
     by = f"flota {writer}" if writer else "a newer flota"
     return (
         f"{place} was written by {by} in version {found} of its format; this is flota {release()}, which reads version "
@@ -48,7 +47,7 @@ def newer(place: object, found: int, known: int, writer: str = "") -> str:
 
 
 def check(place: object, found: int, known: int, writer: str = "") -> None:
-    """Raises Unreadable for a version that is not known here."""
+    """Raise Unreadable if the `found` version is newer than the `known` one."""
     if found > known:
         raise Unreadable(newer(place, found, known, writer))
 
@@ -57,7 +56,7 @@ def check(place: object, found: int, known: int, writer: str = "") -> None:
 
 
 def read_json(path: Path, version: int = 1) -> dict[str, Any] | None:
-    """The document; None when there is no such file. Raises Unreadable."""
+    """Read a JSON document, or return None if the file does not exist. Raises Unreadable."""
     try:
         text = small_files.read(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -68,7 +67,7 @@ def read_json(path: Path, version: int = 1) -> dict[str, Any] | None:
 
 
 def parse_json(text: bytes | str, place: object, version: int = 1) -> dict[str, Any]:
-    """What a file holds. Raises Unreadable."""
+    """Parse a stored JSON document and check its version. Raises Unreadable."""
     try:
         document = json.loads(text)
     except ValueError as error:
@@ -83,23 +82,23 @@ def parse_json(text: bytes | str, place: object, version: int = 1) -> dict[str, 
 def json_text(
     document: Mapping[str, Any], version: int = 1, before: Mapping[str, Any] | None = None, *, indent: int | None = 1
 ) -> bytes:
-    """A document for `read_json`, with the fields of the one `before` that are not known here.
+    """Serialize a document for `read_json`, keeping the unknown fields of the previous document `before`.
 
-    Without `indent` it is one line, which Python writes much faster.
+    Without `indent` the result is one line, which Python writes much faster.
     """
     stamp = {"version": version, "release": release()} if version > 1 else {}
     return json.dumps({**(before or {}), **document, **stamp}, indent=indent).encode()
 
 
 def existing(path: Path) -> Mapping[str, Any]:
-    """The document that a new one is about to replace, for its unknown fields; a damaged one has none."""
+    """Read a document that is about to be replaced, to keep its unknown fields. An unreadable one counts as empty."""
     with suppress(Unreadable):
         return read_json(path) or {}
     return {}
 
 
 def to_dataclass(kind: type[T], found: Mapping[str, Any], place: object) -> T:
-    """A dataclass from its fields, without those that it does not have. Raises Unreadable."""
+    """Build a dataclass from a document, ignoring unknown fields. Raises Unreadable."""
     try:
         return kind(**{one.name: found[one.name] for one in fields(kind) if one.name in found})  # type: ignore[arg-type]
     except (TypeError, ValueError) as error:
@@ -110,9 +109,9 @@ def to_dataclass(kind: type[T], found: Mapping[str, Any], place: object) -> T:
 
 
 def parse_message(data: bytes, kind: type[M], place: object, version: int = 1) -> M:
-    """What a file holds. Raises Unreadable."""
+    """Parse a stored message and check its version. Raises Unreadable."""
     if not data:
-        # Of a file that was being made when the machine went down only the name may be left.
+        # A crash while the file was being created can leave it empty.
         raise Unreadable(f"{place} is empty")
     try:
         found = StoredVersion.FromString(data)
@@ -123,6 +122,6 @@ def parse_message(data: bytes, kind: type[M], place: object, version: int = 1) -
 
 
 def message_bytes(message: Message, version: int = 1) -> bytes:
-    """A message for `parse_message`. (Fields that are not known here it has kept itself.)"""
+    """Serialize a message for `parse_message`. Protobuf itself preserves unknown fields."""
     stamp = StoredVersion(version=version, release=release()) if version > 1 else StoredVersion()
     return message.SerializeToString() + stamp.SerializeToString()

@@ -1,10 +1,9 @@
-"""Threads for an event loop's blocking calls.
+"""A thread pool for an event loop's blocking calls.
 
-As `run_in_executor` with a pool, in less than half the processor time: a worker makes a dozen such calls for each
-container.
+It works like `run_in_executor`, in less than half the CPU time. A worker makes a dozen such calls per container.
 
-While calls wait for a thread, results go to the loop in batches. Both sides then run the same code many times in a row,
-with warm processor caches, instead of taking the interpreter from each other after every call.
+While calls are queued, results are delivered to the loop in batches. Both sides then run the same code many times in a
+row, with warm CPU caches, instead of competing for the GIL after every call.
 """
 
 import asyncio
@@ -17,12 +16,12 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 T = TypeVar("T")
 
-# Seconds that a result waits for those of queued calls at most.
+# The maximum time in seconds for which a result is held back for batching.
 MAX_BATCH = 0.05
 
 
 class _Kept(asyncio.Future[T]):
-    """A future whose caller is cancelled only once it is done."""
+    """A future that defers its caller's cancellation until the future is done."""
 
     def cancel(self, msg: Any = None) -> bool:
         return False
@@ -35,10 +34,10 @@ class _Call(NamedTuple, Generic[T]):
 
 
 class Threads:
-    """`most` threads, started when there is something to do. On one event loop; `stop` after the last call."""
+    """A pool of at most `most` threads, started on demand. Use it from one event loop, and `stop` it afterwards."""
 
     def __init__(self, name: str, most: int = 1, begin: Callable[[], object] = lambda: None) -> None:
-        """`begin` is called first on each thread; if that fails, so do all calls there."""
+        """`begin` initializes each thread. If it fails, all calls on that thread fail."""
         self._name = name
         self._most = most
         self._begin = begin
@@ -46,22 +45,22 @@ class Threads:
         self._under_way = 0
         self._calls: SimpleQueue[_Call[Any] | None] = SimpleQueue()
         self._results: deque[tuple[asyncio.Future[Any], object, BaseException | None]] = deque()
-        # Whether the loop will come for the results by itself, and its timer for that.
+        # Whether a batched delivery of results is scheduled, and its timer.
         self._is_batching = False
         self._timer: asyncio.TimerHandle | None = None
 
     def call(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Run `function` on a thread. If the caller is cancelled, it goes on unless it has not begun."""
+        """Run `function` on a thread. Cancelling the caller skips the function only if it has not started yet."""
         loop = asyncio.get_running_loop()
         return self._put(function, loop.create_future(), loop)
 
     def finish(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Run `function` on a thread. A caller that is cancelled meanwhile waits for it, and is cancelled then."""
+        """Run `function` on a thread. A cancellation of the caller is deferred until the function has returned."""
         loop = asyncio.get_running_loop()
         return self._put(function, _Kept(loop=loop), loop)
 
     def stop(self) -> None:
-        """Wait for what has begun, give up the rest, and end the threads."""
+        """Cancel the queued calls, wait for the running ones, and stop the threads."""
         with suppress(Empty):
             while (call := self._calls.get_nowait()) is not None:
                 asyncio.Future.cancel(call.future)
@@ -76,7 +75,7 @@ class Threads:
     ) -> asyncio.Future[T]:
         self._under_way += 1
         if len(self._threads) < min(self._under_way, self._most):
-            # A process that ends without `stop` does not wait for it.
+            # A daemon thread does not keep the process alive if `stop` is never called.
             thread = threading.Thread(target=self._work, name=f"{self._name}_{len(self._threads)}", daemon=True)
             self._threads.append(thread)
             thread.start()
@@ -91,7 +90,7 @@ class Threads:
             failure = error
         while (call := self._calls.get()) is not None:
             self._run(call, failure)
-            # Until the next one comes, this thread keeps nothing of it.
+            # Do not keep the call's objects alive while waiting for the next call.
             del call
 
     def _run(self, call: _Call[T], failure: BaseException | None) -> None:
@@ -100,12 +99,12 @@ class Threads:
             try:
                 result = call.function()
             except StopIteration:
-                # No coroutine can get this one.
+                # StopIteration cannot be raised into a coroutine.
                 failure = RuntimeError(f"{call.function} raised StopIteration")
             except BaseException as error:  # noqa: BLE001 - the caller gets it
                 failure = error
         self._results.append((call.future, result, failure))
-        # The loop may have been closed meanwhile: then nobody waits.
+        # The loop may have been closed meanwhile, in which case no caller is waiting.
         with suppress(RuntimeError):
             if self._calls.empty():
                 call.loop.call_soon_threadsafe(self._deliver)
@@ -121,7 +120,7 @@ class Threads:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        # First: a result that comes after the last one taken here must begin a new batch.
+        # Reset the flag first, so that a result that arrives after the loop below starts a new batch.
         self._is_batching = False
         while self._results:
             self._under_way -= 1
@@ -129,7 +128,7 @@ class Threads:
 
 
 def settle(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
-    """Tell a caller what became of its call, if it still waits."""
+    """Set a future's result or error, unless it is already done."""
     if future.done():
         return
     if error is not None:

@@ -1,6 +1,6 @@
-"""Frees what a process no longer uses: reference cycles, and free pages of its heap.
+"""Frees memory that a process no longer uses: reference cycles, and free heap pages.
 
-Without the latter a worker that has started 50 containers keeps 7 MiB of heap that it no longer uses.
+Without trimming the heap, a worker that has started 50 containers keeps 7 MiB that it no longer uses.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ _MAX_GROWTH = 2 << 20
 # In blocks of Python's allocator: the growth after which cycles are collected, and the size from which a
 # collection would stop the event loop for too long.
 _MIN_NEW_BLOCKS, _MAX_BLOCKS = 2000, 1_000_000
-# The share of a processor that collections may take.
+# The maximum share of one CPU that collections may use.
 _MAX_SHARE = 0.001
 
 
@@ -27,7 +27,7 @@ class _Heap(ctypes.Structure):
 
 
 async def give_back_memory(interval: float = 5.0) -> None:
-    """Run until cancelled."""
+    """Periodically return free heap pages to the kernel. Runs until cancelled."""
     lowest = _anonymous_bytes()
     while True:
         await asyncio.sleep(interval)
@@ -40,10 +40,10 @@ async def give_back_memory(interval: float = 5.0) -> None:
 
 
 async def collect_cycles(interval: float = 5.0) -> None:
-    """For a process that rarely collects old garbage by itself (`shorten_garbage_collection`). Run until cancelled.
+    """Periodically collect reference cycles, in a process that uses `shorten_garbage_collection`. Runs until cancelled.
 
-    Cancelled task groups and failed gRPC streams are in cycles with their exceptions. They hold the state of former
-    terms, and connections that gRPC closes only when their calls are freed.
+    Cancelled task groups and failed gRPC streams form cycles with their exceptions. These keep alive the state of
+    former Raft terms, and connections that gRPC closes only when their calls are freed.
     """
     lowest = sys.getallocatedblocks()
     while True:
@@ -65,7 +65,7 @@ def _anonymous_bytes() -> int:
 
 def _free_on_heap() -> int:
     library = ctypes.CDLL(None)
-    # Other C libraries have no such thing.
+    # Only glibc has mallinfo2.
     if not hasattr(library, "mallinfo2"):
         return 0
     library.mallinfo2.restype = _Heap

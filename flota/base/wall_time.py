@@ -30,12 +30,12 @@ def wall_time() -> WallTime:
 
 
 def wall_time_ns() -> int:
-    """The same in nanoseconds, for timestamps and comparisons with them."""
+    """The current Unix time in nanoseconds, for timestamps and comparisons with them."""
     return time.time_ns()
 
 
 def age_of(date: float) -> float:
-    """Seconds since a Unix time that outlives processes or comes from elsewhere. Any value is possible after a step."""
+    """Return the seconds since a stored or received Unix time. After a clock step, any value is possible."""
     return time.time() - date
 
 
@@ -45,5 +45,5 @@ def seconds_until(date: float) -> float:
 
 
 def date_before(seconds: float) -> float:
-    """The Unix time so many seconds ago, to select records by their dates."""
+    """Return the Unix time `seconds` ago, to select records by their dates."""
     return time.time() - seconds

@@ -1,4 +1,4 @@
-"""`python -m flota.node`: what `flota daemon` becomes. Reads the flags, runs the daemon."""
+"""`python -m flota.node`: the process that `flota daemon` runs. It parses the flags and runs the daemon."""
 
 import argparse
 import sys
@@ -15,7 +15,7 @@ def prepare() -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Give the exit status."""
+    """Run the daemon, and return its exit status."""
     standard = DaemonOptions()
     parser = argparse.ArgumentParser(prog="flota daemon", allow_abbrev=False)
     parser.add_argument("--state-dir", type=Path, default=standard.state_directory)
@@ -60,14 +60,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _address(given: str | None, usual: str, host: str) -> str:
-    """The address of one flag, or the default one, with the host that applies to both."""
+    """Return the flag's metrics address if it was given. Otherwise return the default, with `host` if that is set."""
     if given is not None or not host:
         return usual if given is None else given
     return f"[{host}]{usual[usual.rindex(':') :]}" if ":" in host else host + usual[usual.rindex(":") :]
 
 
 def _percents(text: str) -> tuple[int, int]:
-    """HIGH:LOW, or HIGH for both. What is allowed is checked with the other options."""
+    """Parse HIGH:LOW, or HIGH for both. The values are validated later, with the other options."""
     high, _, low = text.partition(":")
     try:
         return int(high), int(low or high)

@@ -1,8 +1,8 @@
-"""Follows the machine's addresses while the daemon runs: a new DHCP lease, a renumbered network.
+"""Tracks the machine's addresses while the daemon runs, for example after a new DHCP lease.
 
-The kernel reports addresses that come and go (rtnetlink(7)). When one of the node's is gone and its successor is
-known (addresses.followed), the record is changed, the worker is configured again in place and the manager restarts.
-Containers are not touched.
+The kernel reports added and removed addresses (rtnetlink(7)). When one of the node's addresses is gone and its
+replacement is known (addresses.followed), the daemon updates the node record, reconfigures the worker in place and
+restarts the manager. Containers are not touched.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from flota.v1.process_pb2 import NodeRecord
 _log = structlog.get_logger("node")
 # RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR; RTM_DELADDR; length and type of a message.
 _GROUPS, _DELETED, _HEADER = 0x10 | 0x100, 21, struct.Struct("=IH")
-# Seconds in which a DHCP client has replaced an address, or put the same one back.
+# Seconds to wait for a DHCP client to replace an address, or to restore the same one.
 _SETTLE = 0.2
 # Seconds between polls when the kernel reports no change: while an address is missing, after an address change, and
 # otherwise (for DNS records and routes).
@@ -34,7 +34,7 @@ _WHILE_MISSING, _AFTER_MOVE, _OTHERWISE = 2.0, 5.0, 30.0
 
 
 class AddressWatch:
-    """`run` it while the node lives."""
+    """Watches the machine's addresses, and applies changes to the node."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -44,7 +44,7 @@ class AddressWatch:
         self._private = ""
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run until cancelled."""
         loop = asyncio.get_running_loop()
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE) as kernel:
             kernel.bind((0, _GROUPS))
@@ -64,7 +64,7 @@ class AddressWatch:
                 loop.remove_reader(kernel)
 
     def _read(self, kernel: socket.socket) -> None:
-        """Floating addresses and containers' interfaces come and go all the time: most messages are no news."""
+        """Trigger a poll if a netlink message concerns the node. Most concern floating addresses or containers."""
         try:
             message = kernel.recv(1 << 16)
         except BlockingIOError:
@@ -85,7 +85,7 @@ class AddressWatch:
             self._news.set()
 
     def _move(self) -> Move | None:
-        """The last one, while it may still be taken back."""
+        """Return the last address change, if it is recent enough to be reverted."""
         move = self._node.move
         return move if move is not None and time.monotonic() < move.began + ORIGINAL_WITHIN else None
 
@@ -104,7 +104,7 @@ class AddressWatch:
         node.missing_addresses = await addresses.missing(after, addresses.machine_interfaces)
         private = await self._private_address(after)
         self._is_missing = bool(node.missing_addresses) or private is None
-        # The worker listens on it.
+        # The worker listens on the private address, so a change must be applied.
         has_other_private = bool(private and self._private) and private != self._private
         if is_back or changed or has_other_private:
             async with node.lock:
@@ -123,12 +123,12 @@ class AddressWatch:
         if reason := await clone.returned_original(node.identity, move.former, record):
             async with node.lock:
                 if node.move is move and node.record is not None:
-                    # As on the disk that was copied: `swarm join` asks at the original's address again.
+                    # Restore the copied disk's record, so that `swarm join` probes the original's address again.
                     node.record.CopyFrom(move.former)
                     await node.become_clone(reason)
 
     async def _private_address(self, record: NodeRecord) -> str | None:
-        """The machine's own address behind a NAT; empty without a NAT, None while it has lost that address."""
+        """Return the machine's private address behind a NAT: "" without a NAT, None while the address is missing."""
         if record.data_path_interface:
             return ""
         if self._private and await addresses.interface_with(self._private, addresses.machine_interfaces):
@@ -163,7 +163,7 @@ async def take_addresses(node: Node, record: NodeRecord, restart_manager: bool =
         node.begin(node.gateway.names_changed())
     if not (node.is_manager and (moved or restart_manager)):
         return
-    # Stopped first: whoever answers as this node afterwards is another machine, as after a copy of a running one.
+    # Stop the manager first: anything that then answers as this node is another machine, such as a clone's original.
     await node.manager.stop()
     if reason := await clone.original_manager(node.identity, before):
         node.record.CopyFrom(before)
@@ -173,7 +173,7 @@ async def take_addresses(node: Node, record: NodeRecord, restart_manager: bool =
 
 
 def faults(node: Node) -> list[InfoResponse.AddressFault]:
-    """What keeps other nodes from reaching this one at its addresses."""
+    """Return the address problems that prevent other nodes from reaching this one."""
     record, session = node.record, node.session
     if record is None or node.identity is None or node.operation:
         return []
@@ -185,7 +185,7 @@ def faults(node: Node) -> list[InfoResponse.AddressFault]:
         )
         for host, (flag, interface) in node.missing_addresses.items()
     ]
-    # Managers keep no address of a home network that another home has, too.
+    # Behind a NAT, managers may omit the node's private address, because another site can use the same one.
     if found or session is None or session.node.id != node.identity.node_id or is_hidden(session.node):
         return found
     known = session.node.description.data_path_address or session.node.status.address

@@ -1,8 +1,8 @@
 """A node's listen and advertise addresses: from the command line, or found on this machine's interfaces.
 
-An address is an IP address or the name of an interface, with a port where one makes sense; the rules and most of the
-sentences are Docker's (moby's daemon/cluster/listen_addr.go). The advertised one may be a DNS name, too. Interfaces are
-looked up only when something depends on them.
+An address is an IP address or an interface name, with a port where one makes sense. The rules and most error messages
+are Docker's (moby's daemon/cluster/listen_addr.go). The advertise address may also be a DNS name. Interfaces are listed
+only when necessary.
 """
 
 import asyncio
@@ -28,14 +28,14 @@ DEFAULT_LISTEN = f"0.0.0.0:{DEFAULT_PORT}"
 _LIST_TIMEOUT = 60.0
 # Virtual interfaces of containers, virtual machines and overlays: usually no other machine is reachable there.
 _INNER = frozenset({"vxlan", "wireguard", "tun", "dummy", "ipvlan", "macvtap", "geneve", "gre", "ipip", "sit"})
-# netdevice(7): asks for an interface's first IPv4 address. The structure has the name, and room for a sockaddr_in.
+# The ioctl for an interface's first IPv4 address (netdevice(7)). Its structure has the name and a sockaddr_in.
 _SIOCGIFADDR = 0x8915
 _IFREQ = struct.Struct("16s4x4s16x")
-# Asks for its MTU, which is an int in the place of the sockaddr_in.
+# The ioctl for an interface's MTU, which is returned as an int in place of the sockaddr_in.
 _SIOCGIFMTU = 0x8921
 # The last label of a DNS name is not a number (RFC 1123, 2.1).
 _NAME = re.compile(r"([A-Za-z0-9_-]+\.)*[A-Za-z0-9_-]*[A-Za-z][A-Za-z0-9_-]*\.?")
-# For each of `hosts`: its flag, and the record's field for its interface.
+# For each address that `hosts` returns: its flag, and the NodeRecord field with its interface.
 _USES = (
     ("--advertise-addr", "advertise_interface"),
     ("--data-path-addr", "data_path_interface"),
@@ -88,7 +88,7 @@ def _interface(link: dict[str, object]) -> Interface:
 async def new_record(
     wanted: InitRequest | JoinRequest | RestoreRequest.Options, toward: str = "", interfaces: Interfaces | None = None
 ) -> NodeRecord:
-    """The addresses of a node that enters a cluster, through the manager `toward` if there is one.
+    """Return the record with the addresses of a new node. `toward` is the manager that it joins through, if any.
 
     Raises InvalidArgument, FailedPrecondition.
     """
@@ -103,9 +103,10 @@ async def new_record(
 async def change(
     record: NodeRecord, wanted: InitRequest | JoinRequest, toward: str = "", interfaces: Interfaces | None = None
 ) -> None:
-    """Give a member the addresses that `wanted` names. Those that were the advertised one follow it.
+    """Update a member's record to the addresses in `wanted`.
 
-    Raises InvalidArgument, FailedPrecondition.
+    Listen and data path addresses that equalled the advertise address change with it. Raises InvalidArgument,
+    FailedPrecondition.
     """
     interfaces = interfaces or machine_interfaces
     before = hosts(record)
@@ -127,7 +128,7 @@ async def change(
 
 
 async def _set_advertised(record: NodeRecord, text: str, toward: str, interfaces: Interfaces) -> None:
-    """`text` may be a DNS name, too. Raises InvalidArgument, FailedPrecondition."""
+    """Set the advertise address from an address, interface or DNS name. Raises InvalidArgument, FailedPrecondition."""
     listen = record.listen_address
     name, port = _split("advertise address", text, int(listen.rpartition(":")[2]))
     there = await interfaces() if _NAME.fullmatch(name) else None
@@ -144,7 +145,7 @@ async def _set_advertised(record: NodeRecord, text: str, toward: str, interfaces
         )
     named = [host for host in found if not _is_loopback(host)]
     own = [host for host in named if any(host in one.addresses for one in there)]
-    # Debian gives a machine's own name a loopback address, which says nothing of where others find it.
+    # Debian resolves a machine's own name to a loopback address, which is useless to other nodes.
     host = (own or named or [_host(await advertise_address("", listen, toward, interfaces))])[0]
     record.advertise_address, record.advertise_name = _join(host, port), name
 
@@ -156,10 +157,10 @@ async def listen_address(text: str, interfaces: Interfaces) -> str:
 
 
 async def advertise_address(text: str, listen: str, toward: str, interfaces: Interfaces) -> str:
-    """host:port where others reach us.
+    """Return the host:port at which other nodes reach this one. Raises InvalidArgument, FailedPrecondition.
 
-    By default: where we listen, if that is one address; the address with which the manager `toward` is
-    reached, if there is one; else the only address there is. Raises InvalidArgument, FailedPrecondition.
+    The default is the listen address if that is a single address, else the source address toward the manager `toward`,
+    else the machine's only address.
     """
     listen_host, listen_port = _split("listen address", listen, DEFAULT_PORT)
     if text:
@@ -182,7 +183,7 @@ async def data_path_address(text: str, advertise: str, interfaces: Interfaces) -
 
 
 def _split(field: str, text: str, default_port: int) -> tuple[str, int]:
-    """host[:port], the host of IPv6 with or without brackets."""
+    """Split host[:port]. An IPv6 host may be written with or without brackets."""
     host, port = text.strip(), ""
     bracketed = re.fullmatch(r"\[([^\]]*)\](?::(.*))?", host)
     if bracketed:
@@ -226,7 +227,7 @@ def _of_interface(field: str, text: str, name: str, interfaces: Sequence[Interfa
         )
     if not found.addresses:
         raise InvalidArgument.of(field, text, f"interface {name} has no IP address")
-    # IPv4 goes before IPv6.
+    # IPv4 is preferred to IPv6.
     same = [one for one in found.addresses if (":" in one) == (":" in found.addresses[0])]
     if len(same) > 1:
         raise InvalidArgument.of(field, text, f"interface {name} has several addresses, name one: {', '.join(same)}")
@@ -237,7 +238,7 @@ def _first_holder(host: str) -> str:
     """The interface of this machine whose first IPv4 address is `host`; empty for none."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
         for _, name in socket.if_nameindex():
-            # Some have no IPv4 address, and others may have gone meanwhile.
+            # An interface may have no IPv4 address, or may have been removed meanwhile.
             with suppress(OSError):
                 answer = fcntl.ioctl(asking, _SIOCGIFADDR, _IFREQ.pack(os.fsencode(name), b""))
                 if socket.inet_ntoa(_IFREQ.unpack(answer)[1]) == host:
@@ -246,7 +247,7 @@ def _first_holder(host: str) -> str:
 
 
 def mtu_of(interface: str) -> int:
-    """In bytes; 0 if this machine has no such interface."""
+    """Return an interface's MTU in bytes, or 0 if this machine has no such interface."""
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
         answer = fcntl.ioctl(asking, _SIOCGIFMTU, _IFREQ.pack(os.fsencode(interface), b""))
         return int.from_bytes(answer[16:20], sys.byteorder)
@@ -254,9 +255,9 @@ def mtu_of(interface: str) -> int:
 
 
 async def interface_with(address: str, interfaces: Interfaces) -> str:
-    """Name of the interface that has the host of `address` (host:port); empty when none has, or it is unknown."""
+    """Return the name of the interface with the host of `address` (host:port), or "" if none is found."""
     host = _split("advertise address", address, DEFAULT_PORT)[0]
-    # Mostly this finds it, without a program to start.
+    # The fast path usually succeeds, and avoids running `ip`.
     if interfaces is machine_interfaces and (name := _first_holder(host)):
         return name
     try:
@@ -266,12 +267,12 @@ async def interface_with(address: str, interfaces: Interfaces) -> str:
 
 
 def hosts(record: NodeRecord) -> list[str]:
-    """The IP addresses that the node advertises, has as its data path, and listens on."""
+    """Return the node's advertise, data path and listen IP addresses."""
     return [_host(record.advertise_address), record.data_path_address, _host(record.listen_address)]
 
 
 def advertised(record: NodeRecord) -> str:
-    """host:port by which other nodes call this one's manager: its DNS name, if one was given."""
+    """Return the host:port at which other nodes reach this node's manager, with the DNS name if one was given."""
     port = record.advertise_address.rpartition(":")[2]
     return f"{record.advertise_name}:{port}" if record.advertise_name else record.advertise_address
 
@@ -281,14 +282,14 @@ def _host(address: str) -> str:
 
 
 async def note_interfaces(record: NodeRecord, interfaces: Interfaces) -> None:
-    """Remember which interface has each of the record's addresses, where one has."""
+    """Store in the record which interface has each of its addresses, if any does."""
     for host, (_, field) in zip(hosts(record), _USES, strict=True):
         if not ipaddress.ip_address(host).is_unspecified and (name := await interface_with(host, interfaces)):
             setattr(record, field, name)
 
 
 async def missing(record: NodeRecord, interfaces: Interfaces) -> dict[str, tuple[str, str]]:
-    """The record's addresses that an interface has had and none has now → their flag, and that interface."""
+    """Map each of the record's addresses that has disappeared from the machine to its flag and former interface."""
     found: dict[str, tuple[str, str]] = {}
     for host, (flag, field) in zip(hosts(record), _USES, strict=True):
         if (name := getattr(record, field)) and host not in found and not await interface_with(host, interfaces):
@@ -297,10 +298,10 @@ async def missing(record: NodeRecord, interfaces: Interfaces) -> dict[str, tuple
 
 
 async def followed(record: NodeRecord, interfaces: Interfaces, managers: Sequence[str] = ()) -> bool:
-    """Take over the addresses that our interfaces have by now, as after a new DHCP lease; True when there was one.
+    """Replace missing addresses with their interfaces' new ones, as after a DHCP change. Return whether any changed.
 
-    Only when the old one is on no interface any more, and the new one is beyond doubt: the interface's only one of that
-    family, or the one from which `managers` are reached. Behind a NAT, a DNS name is followed instead.
+    An address is replaced only if no interface has it and its replacement is unambiguous: the interface's only address
+    of that family, or the source address toward `managers`. Behind a NAT, the advertised DNS name is resolved instead.
     """
     before = hosts(record)
     for old, (_, name) in (await missing(record, interfaces)).items():
@@ -311,7 +312,7 @@ async def followed(record: NodeRecord, interfaces: Interfaces, managers: Sequenc
             if new in same:
                 _replace(record, old, new)
     if record.advertise_name and not record.advertise_interface:
-        # One of the two queries may have failed.
+        # Stay in the same address family, because one of the A and AAAA queries may have failed.
         same = [host for host in await _look_up(record.advertise_name) if (":" in host) == (":" in before[0])]
         named = [host for host in same if not _is_loopback(host)]
         if named and before[0] not in named:
@@ -320,9 +321,9 @@ async def followed(record: NodeRecord, interfaces: Interfaces, managers: Sequenc
 
 
 async def returned(record: NodeRecord, former: NodeRecord, interfaces: Interfaces) -> bool:
-    """Go back to the addresses of `former` that their interfaces have again; True when there was one.
+    """Revert to the addresses of `former` that have reappeared on their interfaces. Return whether any changed.
 
-    While a lease is renewed, a second address of the interface looks like the successor.
+    During a DHCP renewal, a second address of the interface can be mistaken for the replacement.
     """
     before = hosts(record)
     for old, host, (_, field) in zip(hosts(former), before, _USES, strict=True):
@@ -341,7 +342,7 @@ def _replace(record: NodeRecord, old: str, new: str) -> None:
 
 
 async def own_toward(managers: Sequence[str]) -> str:
-    """Our address on the way to the first of these managers that there is a route to; empty when there is none."""
+    """Return the source address toward the first of `managers` that has a route, or "" if none has."""
     for manager in managers:
         if own := await asyncio.to_thread(_address_toward, manager):
             return own
@@ -349,7 +350,7 @@ async def own_toward(managers: Sequence[str]) -> str:
 
 
 async def _look_up(name: str) -> list[str]:
-    """The addresses of a DNS name, IPv4 first; none when it has none."""
+    """Resolve a DNS name, with IPv4 addresses first. Return an empty list on failure."""
     try:
         found = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_DGRAM)
     except (OSError, UnicodeError):
@@ -362,9 +363,9 @@ def _is_loopback(host: str) -> bool:
 
 
 def _only_address(interfaces: Sequence[Interface]) -> str:
-    """The one address others can reach this machine under. Raises FailedPrecondition that lists what there is."""
+    """Return the machine's only external address. Raises FailedPrecondition if there are several or none."""
     able = [one for one in interfaces if one.addresses and one.kind not in (*_INNER, "loopback")]
-    # A veth, a bond or a bridge may be this machine's only way out; beside real hardware with an address it is not.
+    # Prefer physical interfaces. A veth, bond or bridge counts only if no physical interface has an address.
     outer = [one for one in able if not one.kind] or [one for one in able if one.kind != "bridge"] or able
     for version in (4, 6):
         choice = [(one.name, text) for one in outer for text in one.addresses if (":" in text) == (version == 6)]
@@ -383,7 +384,7 @@ def _only_address(interfaces: Sequence[Interface]) -> str:
 
 
 def _address_toward(manager: str) -> str:
-    """Our address on the way to a manager (host:port); empty when there is no way. Sends nothing."""
+    """Return the source address toward a manager (host:port), or "" if there is no route. Sends nothing to it."""
     host, port = _split("manager address", manager, DEFAULT_PORT)
     try:
         for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 from flota.manager.raft.encryption import KEYS, KeyRing
 from flota.v1.local_pb2 import ManagerReport
 
-# Docker's words.
+# Docker's error message.
 LOCKED = (
     'Swarm is encrypted and needs to be unlocked before it can be used. Please use "flota swarm unlock" to unlock it.'
 )
@@ -29,34 +29,34 @@ LOCKED = (
 
 @dataclass(frozen=True)
 class Keys:
-    """What the daemon keeps in memory for its manager; never written anywhere."""
+    """The keys that the daemon keeps for its manager. They are only in memory."""
 
     # Keys that may decrypt the Raft directory; the newest last.
     unlock_keys: tuple[bytes, ...] = ()
-    # Whether a key from outside is needed for that.
+    # Whether decrypting the Raft directory needs an unlock key.
     locked: bool = False
-    # The last one seals the certificate's key next time.
+    # The secrets that encrypt the certificate's key. The last one is used for the next write.
     secrets: tuple[bytes, ...] = ()
 
     @classmethod
     def of_report(cls, report: ManagerReport) -> "Keys":
-        """What the manager process says."""
+        """Return the keys that the manager process has reported."""
         return cls(tuple(report.unlock_keys), report.locked, tuple(report.identity_secrets))
 
     @classmethod
     def of_directory(cls, raft: Path, unlock_keys: Sequence[bytes] = ()) -> "Keys":
-        """What the Raft directory says; blocking. Raises StorageLocked (no or wrong key), StorageCorrupt."""
+        """Read the keys from the Raft directory. Blocks. Raises StorageLocked (no or wrong key), StorageCorrupt."""
         if not (raft / KEYS).exists():
             return cls()
         ring = KeyRing.open(raft, unlock_keys)
         return cls((ring.kek,) if ring.locked else (), ring.locked, tuple(ring.identity_secrets))
 
     def on_disk(self, key_pem: bytes, is_manager: bool) -> bytes:
-        """The certificate's key as it may be written to the disk."""
+        """Return the certificate's key for storage on disk: encrypted on a locked manager, otherwise unchanged."""
         return seal(key_pem, self.secrets[-1]) if self.locked and is_manager and self.secrets else key_pem
 
     def opened(self, key_pem: bytes) -> bytes:
-        """The certificate's key in clear. Raises ValueError when no secret fits."""
+        """Return the certificate's key, decrypted. Raises ValueError if no secret fits."""
         if not is_sealed(key_pem):
             return key_pem
         for secret in reversed(self.secrets):
@@ -67,7 +67,7 @@ class Keys:
         raise ValueError("key.pem is sealed, and nothing here opens it")
 
     def is_right(self, key_pem: bytes, is_manager: bool) -> bool:
-        """Whether the key on disk is encrypted, or in clear, as it should be."""
+        """Whether the key on disk is in the required form: encrypted with the newest secret, or unencrypted."""
         if not (self.locked and is_manager and self.secrets):
             return not is_sealed(key_pem)
         try:
@@ -77,7 +77,7 @@ class Keys:
 
 
 def is_sealed(key_pem: bytes) -> bool:
-    """Whether a private key needs a secret to be read."""
+    """Whether a private key is encrypted."""
     return b"BEGIN ENCRYPTED PRIVATE KEY" in key_pem
 
 

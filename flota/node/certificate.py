@@ -14,34 +14,35 @@ from flota.manager.ca.clocks import clocks_differ
 
 
 def now() -> datetime.datetime:
-    """What this machine's clock says."""
+    """Return this machine's current time."""
     return datetime.datetime.now(datetime.UTC)
 
 
 @dataclass(frozen=True)
 class OtherClock:
-    """What the clock of a manager said, and when that was in seconds that no clock can turn (monotonic)."""
+    """A reading of a manager's clock (`said`), and the local monotonic time at which it was received."""
 
     address: str
     said: datetime.datetime
     heard: float
 
     def now(self) -> datetime.datetime:
-        """What it says now."""
+        """Estimate the manager's current time."""
         return self.said + datetime.timedelta(seconds=monotonic() - self.heard)
 
 
 def is_good(certificate: x509.Certificate, now: datetime.datetime) -> bool:
-    """Whether it is valid at the time `now`."""
+    """Whether the certificate is valid at the time `now`."""
     return certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
 
 
 def problem(
     certificate: x509.Certificate, now: datetime.datetime, other: OtherClock | None = None, signing_error: str = ""
 ) -> str:
-    """What is wrong with a certificate and what to do; empty when it is good.
+    """Describe a certificate's validity problem and its remedy. Return "" if the certificate is valid.
 
-    `other`: a manager's clock, if one could be asked. `signing_error`: why a manager signs no other one for itself.
+    `other` is a manager's clock, if one was reachable. `signing_error` is why a manager could not renew its own
+    certificate.
     """
     if is_good(certificate, now):
         return ""

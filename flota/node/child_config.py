@@ -19,7 +19,7 @@ class BootstrapOptions:
 
     request: InitRequest
     root_key: bytes
-    # A StoreSnapshot to begin with, and the index it was taken at.
+    # A StoreSnapshot file with the initial state, and the Raft index at which it was taken.
     restore_file: Path | None = None
     restore_index: int = 0
 
@@ -32,7 +32,7 @@ def worker_config(
     identity: Identity | None,
     managers: Sequence[str],
 ) -> WorkerConfig:
-    """The worker's configuration; without `record` and `identity` that of a machine outside a cluster."""
+    """Return the worker's configuration. `record` and `identity` are None for a machine outside a cluster."""
     config = WorkerConfig(
         hostname=hostname,
         state_directory=str(paths.state),

@@ -1,9 +1,9 @@
-"""A machine that was booted from a copy of another node's disk: how the daemon notices it, and what it says.
+"""Detects and reports a clone: a machine that was booted from a copy of another node's disk.
 
-The leader notices a second worker (manager/dispatcher/identity/clones.py). The clone of an only manager would be its
-own leader, so a manager that is not at its stored address asks who answers there before it starts, and for some minutes
-after. A clone takes no part until it leaves, or `swarm join` says that it is the node after all: it would get the node
-whenever the original restarts.
+The leader detects a second worker (manager/dispatcher/identity/clones.py). The clone of a single manager would be its
+own leader. A manager that is not at its stored address therefore probes that address before it starts, and for some
+minutes afterwards. A clone stays out of the swarm until it leaves, or until `swarm join` confirms that it is the node.
+Otherwise it would take over the node whenever the original restarts.
 """
 
 import secrets
@@ -25,20 +25,20 @@ REMEDY = (
     "to make it a node of its own, change its hostname, restart flota, run flota swarm leave here (the original is "
     "not affected), and join; if the original is gone for good, flota swarm join MANAGER makes this machine that node"
 )
-# Seconds between two reports, and for one of them.
+# The interval between clone reports, and the timeout of each, in seconds.
 REPORT_EVERY = 3.0
 _KERNEL_BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
 def problem(reason: str) -> str:
-    """What a clone answers to every command."""
+    """Return the error with which a clone answers every command."""
     return f"this machine is a clone and takes no part in the swarm ({reason}): {REMEDY}"
 
 
 def boot_id(path: Path) -> str:
-    """The same for all daemons of this machine until it boots again; kept in `path`. Empty if that cannot be written.
+    """Return a random id that lasts until the machine reboots. It is stored in `path`; "" if that cannot be written.
 
-    The kernel's id is not enough: machines that are containers share it.
+    The kernel's boot id is not enough: machines that are containers share it.
     """
     kernel = ""
     with suppress(OSError):
@@ -56,9 +56,9 @@ def boot_id(path: Path) -> str:
 
 
 async def original_manager(identity: Identity | None, stored: NodeRecord) -> str:
-    """Why this machine is the clone of a manager; empty if it is none, as far as can be seen.
+    """Return why this machine is the clone of a manager, or "" if no original is found.
 
-    `stored` is the record before any change of address. No manager of this machine may answer at its address.
+    `stored` is the record before any address change. This machine's own manager must not be running.
     """
     if identity is None or not identity.is_manager:
         return ""
@@ -69,7 +69,7 @@ async def original_manager(identity: Identity | None, stored: NodeRecord) -> str
 
 
 async def returned_original(identity: Identity | None, former: NodeRecord, record: NodeRecord) -> str:
-    """The same while this machine's manager runs: the original may have booted later than its clone."""
+    """Like `original_manager`, but while this machine's manager runs: the original may boot later than its clone."""
     if identity is None or not identity.is_manager or former.advertise_address == record.advertise_address:
         return ""
     there = await who_answers(node_channel(identity, former.advertise_address))
@@ -86,7 +86,7 @@ def _reason(identity: Identity, stored: NodeRecord) -> str:
 
 
 async def report(identity: Identity, managers: Sequence[str]) -> None:
-    """Tell a manager that this clone is still there, for `doctor`."""
+    """Report to a manager that this clone still exists, for `doctor`."""
     for address in managers:
         with suppress(grpc.aio.AioRpcError):
             async with node_channel(identity, address) as channel:

@@ -39,9 +39,9 @@ _log = structlog.get_logger("node")
 _RENEWAL, _NEW_ROOT = "renewal", "the new root certificate"
 # A renewal fails while the swarm has no leader, and is retried up to a minute later.
 _REPORT_RENEWAL_AFTER = 120.0
-# Between two looks at a worker that does not answer.
+# Seconds before reconnecting to the worker or manager process.
 _PAUSE = 0.1
-# Between two tries to get a certificate: grows from the first to the second.
+# The initial and maximum backoff between certificate renewal attempts, in seconds.
 _FIRST_RETRY = 0.2
 _MAX_RETRY = 60.0
 # Seconds between checks of the clock, which may have been corrected, or the machine suspended.
@@ -49,20 +49,21 @@ _MAX_WAIT = 10.0
 
 
 class ClusterSync:
-    """See the module's docstring; `run` it while the node lives."""
+    """Applies the changes from the worker's session to the node, and renews its certificate."""
 
     def __init__(self, node: Node, random: Random | None = None) -> None:
         self._node = node
         self._random = random or SystemRandom()
         self._changed = asyncio.Event()
-        # The last message that asked for a certificate: the worker repeats its last one to each new listener.
+        # The last session message whose certificate request was handled. The worker repeats its last message to each
+        # new watcher.
         self._answered: SessionMessage | None = None
         # The managers regard a certificate as delivered once they have issued it, and do not ask again.
         self._failed_to_store = False
         self._due: tuple[x509.Certificate, datetime.datetime] | None = None
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run until cancelled."""
         async with TaskGroup() as group:
             group.create_task(self._follow_worker())
             group.create_task(self._follow_manager())
@@ -133,7 +134,7 @@ class ClusterSync:
         self._changed.set()
 
     async def _trust_root(self, identity: Identity, root_pem: bytes) -> None:
-        """The cluster has a new root: it is trusted once our certificate is signed by it."""
+        """Trust the cluster's new root, provided that it has signed this node's certificate."""
         try:
             identity.certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(root_pem))
             await self._node.trust_root(identity, root_pem)

@@ -39,7 +39,7 @@ async def forward_conditions(worker: Child, manager: Child) -> None:
 
 
 async def _conditions_of(manager: Child, known: list[NodeCondition]) -> list[NodeCondition]:
-    """The known conditions stay while the manager process does not answer."""
+    """Return the manager process's conditions, or the `known` ones if it does not answer."""
     if not manager.wanted:
         return []
     try:

@@ -40,10 +40,10 @@ _READY_LIMIT = 5.0
 
 
 def run(options: DaemonOptions, programs: Programs | None = None) -> int:
-    """Run the daemon until SIGTERM or SIGINT; gives the exit status. A refusal to start is one line on stderr."""
+    """Run the daemon until SIGTERM or SIGINT, and return the exit status. A startup error is one line on stderr."""
     notifier, programs, forks = Notifier(), programs or Programs(), Prefork()
     paths = NodePaths(options.state_directory, options.run_directory)
-    # Before there is a thread, such as the log's. A machine that is a worker needs no manager yet.
+    # Fork before any thread exists, including the logging thread. A worker node does not need a manager process yet.
     is_worker = os.path.exists(paths.record) and not os.path.exists(paths.raft)
     forks.fork([programs.worker] if is_worker else [programs.worker, programs.manager])
     try:
@@ -65,17 +65,16 @@ def run(options: DaemonOptions, programs: Programs | None = None) -> int:
 
 
 class Notifier:
-    """The service manager that started us (sd_notify).
+    """Sends status messages to the service manager (sd_notify).
 
-    The address is taken out of the environment: a container runtime that inherits it would wait for the container to
-    speak.
+    The socket's address is removed from the environment: a container runtime that inherited it would wait for a
+    notification from the container.
     """
 
     def __init__(self) -> None:
         self._address = os.environ.pop(_NOTIFY, "")
 
     def notify(self, state: str) -> None:
-        """Send `state`."""
         address = self._address
         if not address.startswith(("/", "@")):
             return
@@ -86,7 +85,7 @@ class Notifier:
 
 
 async def _run(node: Node, notifier: Notifier) -> str:
-    """Run until a signal or a fatal error; returns the reason for the latter."""
+    """Run until a signal or a fatal error. Return the error's reason, or "" after a signal."""
     stopping = asyncio.Event()
     watch = Watch(lambda _: stopping.set())
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -94,7 +93,7 @@ async def _run(node: Node, notifier: Notifier) -> str:
     async with AsyncExitStack() as stack:
         stack.callback(node.gateway.close)
         stack.push_async_callback(node.stop)
-        # Both sockets are there for as long as the worker is: it mounts them into containers.
+        # Both sockets must exist whenever the worker runs, because it mounts them into containers.
         server = socket_server(node)
         node.gateway.open()
         await node.start()

@@ -1,7 +1,7 @@
-"""The dashboard for users: on managers, while the cluster's spec has a port for it.
+"""Runs the dashboard on managers while the cluster's spec has a port for it.
 
-A separate process serves it (`flota.dashboard`); this module follows the spec and runs that process. The server's
-certificate is made here, for this machine's names, unless another one was put in its place.
+A separate process serves it (`flota.dashboard`). This module watches the spec and supervises that process. It also
+creates a server certificate for this machine's names, unless one has been provided.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ _BACKDATE = datetime.timedelta(hours=1)
 
 
 class Dashboard:
-    """See the module's docstring; `run` it while the node lives."""
+    """Starts and stops the dashboard process according to the cluster's spec."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Dashboard:
         is_manager: Callable[[], bool],
         host: str = "0.0.0.0",
     ) -> None:
-        """`directory` is for the server's PEM files, `identity` has the manager's; `manager` gives its channel."""
+        """`directory` has the server's PEM files, and `identity` the manager's. `manager` returns its channel."""
         self._argv = [*argv, f"--daemon=unix://{daemon}", f"--tls={directory}", f"--identity={identity}"]
         self._directory = directory
         self._names = names
@@ -59,11 +59,11 @@ class Dashboard:
         self._host = host
         self._wanted = DashboardConfig()
         self._serving: asyncio.Task[None] | None = None
-        # Set while it can be visited.
+        # Set while the dashboard is serving.
         self.serving = asyncio.Event()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run until cancelled."""
         try:
             while True:
                 channel = await self._manager()
@@ -84,21 +84,21 @@ class Dashboard:
                 await self.apply(message.object.cluster.spec.dashboard)
 
     async def apply(self, wanted: DashboardConfig) -> None:
-        """Serve as this says, or no longer."""
-        # The process follows the other settings by itself.
+        """Start, restart or stop the dashboard to match `wanted`."""
+        # The dashboard process watches the other settings itself.
         if wanted.port == self._wanted.port:
             return
         self._wanted = wanted
         serving, self._serving = self._serving, None
         if serving is not None:
             serving.cancel()
-            # Its process has to be gone, also when the daemon stops meanwhile.
+            # Wait until the process has exited, even if the daemon is stopping.
             await to_the_end(asyncio.wait([serving]))
         if wanted.port:
             self._serving = asyncio.create_task(self._serve(wanted), name="dashboard")
 
     async def _serve(self, wanted: DashboardConfig) -> None:
-        """Have a process serve, again and again, until cancelled."""
+        """Run the dashboard process, and restart it whenever it exits, until cancelled."""
         while True:
             try:
                 await asyncio.to_thread(self._write_files)
@@ -121,7 +121,7 @@ class Dashboard:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not (self._directory / "cert.pem").exists():
             certificate, key = server_certificate(self._names())
-            # The certificate comes last: while it is missing both are made again.
+            # Write the certificate last: as long as it is missing, both files are generated again.
             path = self._directory / "key.pem"
             with suppress(FileNotFoundError):
                 path.unlink()

@@ -1,8 +1,7 @@
-"""Socket activation for RUN/docker.sock: the daemon listens, and starts the gateway at the first request.
+"""Socket activation for RUN/docker.sock: the daemon listens, and starts the Docker API server on the first request.
 
-So the Docker Engine API costs neither start time nor memory until it is used. The daemon never accepts connections
-here: they wait in the kernel's backlog until the gateway's process (`flota.docker_api`) accepts them, also while that
-process is replaced.
+The Docker API thus costs neither start time nor memory until it is used. The daemon never accepts connections here.
+They wait in the kernel's backlog until the server process (`flota.docker_api`) accepts them, even across its restarts.
 """
 
 import asyncio
@@ -20,13 +19,13 @@ from flota.node.process import ChildFailed, ChildProcess
 
 _log = structlog.get_logger("gateway")
 _WAITING_CONNECTIONS = 128
-# A gateway that ends at once is not started again at once.
+# A server process that exits within _STABLE seconds is restarted only after _PAUSE.
 _STABLE = 5.0
 _PAUSE = 1.0
 
 
 class Gateway:
-    """See the module's docstring. `open` it, `run` it, `close` it."""
+    """Owns the Docker API's sockets, and starts the server on demand. Call `open`, `run` and `close` in this order."""
 
     def __init__(
         self,
@@ -39,10 +38,10 @@ class Gateway:
         identity: Path | None = None,
         names: Callable[[], Sequence[str]] = tuple,
     ) -> None:
-        """`link` is another path that shall lead to the socket at `path`.
+        """`link` is an additional path that should point to the socket at `path`.
 
-        Without `tls` other machines are served with certificates of the swarm, in which the machine has `identity`, and
-        they know it by `names`.
+        Without `tls`, remote clients are served with a swarm certificate for `names`, requested with the node's
+        `identity`.
         """
         self._argv = [*argv, f"--daemon=unix://{daemon}"]
         if identity is not None:
@@ -56,12 +55,12 @@ class Gateway:
         self._process: ChildProcess | None = None
 
     async def names_changed(self) -> None:
-        """End a process whose certificate has the old names; the next request starts another one."""
+        """Stop a server whose certificate has the old names. The next request starts a new one."""
         if self._process is not None and self._listen and self._tls is None:
             await self._process.end()
 
     def open(self) -> None:
-        """Listen. Raises CannotStart."""
+        """Create the listening sockets. Raises CannotStart."""
         self._path.unlink(missing_ok=True)
         plain = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._sockets.append(plain)
@@ -80,7 +79,7 @@ class Gateway:
             one.setblocking(False)
 
     def close(self) -> None:
-        """Listen no longer."""
+        """Close and remove the sockets."""
         for one in self._sockets:
             one.close()
         if self._sockets:
@@ -90,7 +89,7 @@ class Gateway:
         self._sockets.clear()
 
     async def run(self) -> None:
-        """Run the process that answers requests, until cancelled."""
+        """Start the server process whenever a connection is waiting, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             await self._until_request()
@@ -125,7 +124,7 @@ class Gateway:
 
 
 def _make_link(link: Path, path: Path) -> None:
-    """Have `link` lead to `path`; a link of ours that a crash has left is taken over. Raises CannotStart."""
+    """Create the symlink `link` to `path`, or reuse an identical one that a crash left. Raises CannotStart."""
     if _leads_to(link, path):
         return
     try:

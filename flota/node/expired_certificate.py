@@ -1,4 +1,4 @@
-"""What a node does when its certificate is not valid and the managers refuse to renew it."""
+"""Recovery for a node whose certificate is invalid and cannot be renewed by the managers."""
 
 import asyncio
 from collections.abc import Sequence
@@ -11,11 +11,11 @@ from flota.node.node import Node
 
 
 async def after_refusal(node: Node, managers: Sequence[str]) -> bool:
-    """After a failed renewal: find out why, or, on a manager, sign a certificate locally; returns whether it did."""
+    """Diagnose a failed renewal. On a manager, sign a certificate locally, and return whether that succeeded."""
     identity = node.identity
     if identity is None or is_good(identity.certificate, certificate.now()):
         return False
-    # This node's own manager has the same clock, so it is no witness.
+    # Skip this node's own manager, which has the same clock.
     own = node.record.advertise_address if node.record is not None else ""
     node.other_clock = await _ask([address for address in managers if address != own])
     clock_is_wrong = node.other_clock is not None and is_good(identity.certificate, node.other_clock.now())
@@ -29,6 +29,6 @@ async def after_refusal(node: Node, managers: Sequence[str]) -> bool:
 
 
 async def _ask(managers: Sequence[str]) -> OtherClock | None:
-    """The clock of a manager, if one tells it."""
+    """Read the clock of the first of `managers` that responds."""
     said = await asyncio.gather(*(asyncio.to_thread(clock_at, address) for address in managers))
     return next((OtherClock(a, time, monotonic()) for a, time in zip(managers, said, strict=True) if time), None)

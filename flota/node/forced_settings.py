@@ -1,4 +1,4 @@
-"""Gives a cluster that was forced anew the settings that came with `swarm init --force-new-cluster`."""
+"""Applies the settings given with `swarm init --force-new-cluster` to the new cluster."""
 
 import asyncio
 
@@ -13,13 +13,13 @@ from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.specs_pb2 import ClusterSpec
 
 _LIMIT = 30.0
-# Parts whose fields belong together.
+# Messages that are replaced as a whole instead of merged, because their fields belong together.
 _WHOLE = ("lost_after", "default_log_driver")
 _FAILED = "the new cluster was forced, but its settings are not in force"
 
 
 async def apply_settings(node: Node, asked: ClusterSpec) -> None:
-    """Set what `asked` has, and keep the rest; with autolock, wait until the keys are encrypted.
+    """Apply the fields that are set in `asked`. With autolock, wait until the keys are encrypted.
 
     Raises FailedPrecondition.
     """
@@ -34,7 +34,7 @@ async def apply_settings(node: Node, asked: ClusterSpec) -> None:
 
 
 async def _update(node: Node, asked: ClusterSpec) -> bool:
-    """False if the cluster changed meanwhile."""
+    """Try to update the cluster's spec. Return False on a version conflict."""
     control = ControlStub(node.manager.channel)
     try:
         cluster = (await control.GetCluster(GetClusterRequest())).cluster
@@ -51,7 +51,7 @@ async def _update(node: Node, asked: ClusterSpec) -> bool:
 
 
 def _overwrite(target: Message, source: Message) -> None:
-    """As MergeFrom, but lists and durations are replaced whole."""
+    """Merge like MergeFrom, except that lists and durations are replaced as a whole."""
     for field, value in source.ListFields():
         if isinstance(value, Message) and not isinstance(value, Duration) and field.name not in _WHOLE:
             _overwrite(getattr(target, field.name), value)

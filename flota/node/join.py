@@ -1,4 +1,4 @@
-"""Creates a cluster, or joins one with a token. Both are atomic: after a failure nothing is left."""
+"""Creates a cluster, or joins one with a token. Both are atomic: a failure leaves nothing behind."""
 
 import asyncio
 import copy
@@ -45,9 +45,9 @@ from flota.v1.types_pb2 import NodeAvailability, NodeRole, Peer
 
 _log = structlog.get_logger("node")
 ALREADY = 'This node is already part of a swarm. Use "flota swarm leave" to leave this swarm and join another one.'
-# Docker waits for 20 s; a manager may have to wait for an election on its way in.
+# Docker's timeout is 20 s. This one is longer, because a joining manager may have to wait for an election.
 _LIMIT = 30.0
-# Seconds to tell the managers that a join was given up.
+# The timeout, in seconds, for telling the managers that a join was aborted.
 _UNDO_LIMIT = 5.0
 
 
@@ -70,7 +70,7 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         request.data_path_address = record.data_path_address
         request.data_path_mtu = addresses.mtu_of(record.data_path_interface)
         node.bootstrap = BootstrapOptions(request, root_key)
-        # In this order: a worker that comes too early backs off for longer than both take.
+        # Start the manager first: a worker that connects too early backs off for longer than both starts take.
         await node.manager.start(node.manager_config)
         await enter_session(node)
         if request.spec.encryption.auto_lock_managers:
@@ -95,7 +95,7 @@ async def join(node: Node, request: JoinRequest) -> JoinResponse:
         record = await addresses.new_record(request, toward=managers[0])
         record.managers.extend(Peer(address=address) for address in managers)
         record.join_addresses.extend(managers)
-        # Also when the caller cancels, so that it can be undone.
+        # Finish even if the caller cancels, so that the enrolment can be undone.
         issued = await to_the_end(_enrol(node, request, record))
         async with TaskGroup() as group:
             if issued.role == NodeRole.NODE_ROLE_MANAGER:
@@ -124,27 +124,28 @@ def _of_namesake(session: SessionMessage, other: Peer) -> str:
 
 
 async def _address_ranges(node: Node, record: NodeRecord) -> list[str]:
-    """This machine's, and its advertised address, which no interface has behind NAT. Raises a FlotaError."""
-    # The worker reads them: the daemon does without the overlay's modules.
+    """Return this machine's address ranges, plus its data path address in case of NAT. Raises a FlotaError."""
+    # Ask the worker, so that the daemon need not import the overlay's modules.
     try:
         status = await AgentStub(node.worker.channel).Status(AgentStatusRequest(with_address_ranges=True))
     except grpc.aio.AioRpcError as error:
         if error.code() != grpc.StatusCode.UNAVAILABLE:
             raise error_from(error) from None
-        # A worker that is away reports them with its session, and doctor names what collides.
+        # The worker will report the ranges with its session, and `doctor` then shows any collisions.
         _log.warning("cannot read this machine's addresses and routes", reason=error.details())
         return reported([record.data_path_address])
     return reported([*status.address_ranges, record.data_path_address])
 
 
 async def _enrol(node: Node, request: JoinRequest, record: NodeRecord) -> IssuedIdentity:
-    """Get a certificate, which makes us a node of the cluster, and keep it. Raises a FlotaError."""
+    """Request and store a node certificate, which makes this machine a member. Raises a FlotaError."""
     managers = [peer.address for peer in record.managers]
     issued = await request_certificate(
         request.token, managers, request.availability, await _address_ranges(node, record)
     )
     record.data_path_port = issued.data_path_port
-    # Before our manager can become a voter: if it forgot its membership in a power failure, the quorum would miss it.
+    # Store the record before our manager can become a voter. A voter that forgot its membership in a power failure
+    # would be missing from the quorum.
     storing = asyncio.create_task(asyncio.to_thread(records.store_joining, node.paths.record, record))
     try:
         await node.take_identity(issued)
@@ -161,13 +162,13 @@ async def enter_session(node: Node) -> None:
 
 
 async def _force_new_cluster(node: Node, request: InitRequest) -> InitResponse:
-    """Make a cluster of this one manager, from what it has on its disk: the way out when the others are gone for good.
+    """Create a single-manager cluster from this manager's state, to recover from the permanent loss of the others.
 
     Raises a FlotaError.
     """
     if node.operation:
         raise _busy(node)
-    # What the daemon may be doing by itself, such as renewing a certificate, is waited for.
+    # The lock also waits for the daemon's own work, such as a certificate renewal.
     async with node.lock:
         node.require_manager()
         record, identity = node.record, node.identity
@@ -179,7 +180,7 @@ async def _force_new_cluster(node: Node, request: InitRequest) -> InitResponse:
         record.CopyFrom(changed)
         del record.managers[:]
         record.managers.add(node_id=identity.node_id, address=record.advertise_address)
-        # Those managers are of another cluster from now on.
+        # The managers that this node joined through now belong to another cluster.
         del record.join_addresses[:]
         node.operation = "force-new-cluster"
         node.bootstrap = BootstrapOptions(request, b"")
@@ -219,7 +220,7 @@ async def join_instructions(node: Node) -> InitResponse:
 
 
 def check_init(request: InitRequest) -> None:
-    """Raises InvalidArgument."""
+    """Validate an init request. Raises InvalidArgument."""
     check_cluster_spec(request.spec)
     if (ca := request.spec.ca).signing_certificate or ca.signing_key:
         given_root(ca.signing_certificate, ca.signing_key, datetime.now(UTC))
@@ -241,7 +242,7 @@ def _busy(node: Node) -> FailedPrecondition:
 
 @asynccontextmanager
 async def entering(node: Node, what: str) -> AsyncIterator[None]:
-    """One at a time, within the limit; whatever goes wrong inside, the machine is as it was before."""
+    """Run an init, join or restore exclusively and with a timeout. Any failure in the block is rolled back."""
     if node.lock.locked():
         raise FailedPrecondition(ALREADY) if node.is_member and not node.operation else _busy(node)
     async with node.lock:
@@ -263,7 +264,7 @@ async def entering(node: Node, what: str) -> AsyncIterator[None]:
 
 
 def _reason(node: Node, what: str, failure: BaseException) -> BaseException:
-    """The error for the caller; determined before anything is undone."""
+    """Return the error for the caller. Call this before the rollback changes the node's state."""
     if isinstance(failure, BaseExceptionGroup):
         found = next((one for one in failure.exceptions if isinstance(one, FlotaError | OSError)), None)
         failure = found or failure.exceptions[0]
@@ -284,7 +285,7 @@ def _reason(node: Node, what: str, failure: BaseException) -> BaseException:
 
 
 async def _undo(node: Node) -> None:
-    """Take back what was done of an init or join, here and in the cluster."""
+    """Roll back a partial init or join, locally and in the cluster."""
     was_known = node.identity is not None
     bootstrap, node.bootstrap = node.bootstrap, None
     if was_known and bootstrap is None:
@@ -302,9 +303,10 @@ async def _undo(node: Node) -> None:
 
 
 async def _withdraw(node: Node, from_cluster: bool) -> None:
-    """Leave the Raft group, which must be before our manager ends: two of two may be needed to let one go.
+    """Leave the Raft group and, with `from_cluster`, the cluster.
 
-    And with `from_cluster`, the cluster, once nothing of us can enter the group any more.
+    Leave the group before our manager stops: in a group of two, removing a member needs both. Leave the cluster only
+    after the manager has stopped, so that it cannot rejoin the group.
     """
     identity = node.identity
     assert identity is not None

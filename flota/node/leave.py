@@ -1,9 +1,8 @@
 """Leaves a cluster.
 
-A manager first becomes a worker, the way `node demote` does it: out of the Raft group, never below what keeps a
-quorum. Then the node's tasks stop, with their signal and grace period also when the leave is forced, and what makes it
-a member goes: node.json first, so that after a power failure the machine is either still a member or cleans up at its
-next start.
+A manager is first demoted, as by `node demote`: it leaves the Raft group, unless that would break the quorum. Then the
+node's tasks stop, with their signal and grace period even in a forced leave. Finally the membership files are removed,
+node.json first, so that after a power failure the machine is either still a member or cleans up at its next start.
 """
 
 import asyncio
@@ -29,12 +28,12 @@ _log = structlog.get_logger("node")
 # Seconds for a leadership transfer, one membership change of the Raft group, and the role manager's reaction.
 _DEMOTION_LIMIT = 15.0
 _CALL = 5.0
-# For removing all tasks, beyond their grace periods; more than the default one.
+# Seconds for removing all tasks, in addition to their grace periods. This also covers the default grace period.
 _CLEAN_UP = 40.0
 _POLL_INTERVAL = 0.05
 _ATTEMPTS = 5
 
-# Docker's words.
+# Docker's error messages.
 _MANAGER = "You are attempting to leave the swarm on a node that is participating as a manager. "
 _LAST = "Removing the last manager erases all current state of a swarm. Use `--force` to ignore this message."
 _QUORUM = (
@@ -48,7 +47,7 @@ _FORCE = (
 
 
 async def leave(node: Node, force: bool) -> None:
-    """Leave the cluster; with `force` also when the managers that stay cannot decide anything. Raises a FlotaError."""
+    """Leave the cluster. With `force`, leave even if the remaining managers lose their quorum. Raises a FlotaError."""
     if not node.is_member:
         raise FailedPrecondition("This node is not part of a swarm")
     if node.operation:
@@ -78,7 +77,7 @@ async def _leave(node: Node, force: bool) -> None:
     except (grpc.aio.AioRpcError, FlotaError) as error:
         if isinstance(error, grpc.aio.AioRpcError) and error.code() == grpc.StatusCode.FAILED_PRECONDITION:
             raise error_from(error) from None
-        # Another worker, which begins without a cluster, removes what it finds.
+        # The next worker starts without a cluster, and removes any tasks that it finds.
         reason = error.details() if isinstance(error, grpc.aio.AioRpcError) else str(error)
         _log.warning("the worker did not remove its tasks", reason=reason)
         await node.worker.stop()
@@ -89,14 +88,14 @@ async def _leave(node: Node, force: bool) -> None:
 
 
 async def _stop_limit(node: Node) -> float:
-    """Seconds in which all tasks have stopped, unless the worker hangs: a forced leave must end even then."""
+    """Return the timeout for stopping all tasks, so that a forced leave ends even if the worker hangs."""
     tasks = (await AgentStub(node.worker.channel).ListTasks(ListLocalTasksRequest(), timeout=_CLEAN_UP)).tasks
     # Tasks that write to mounts stop before the others.
     return _CLEAN_UP + 2 * max((task.spec.container.stop_grace_period.ToSeconds() for task in tasks), default=0)
 
 
 async def _demote_or_fail(node: Node, force: bool) -> None:
-    """Be a worker for the rest of the cluster. Raises FailedPrecondition; with `force` only tries."""
+    """Demote this node to a worker. Raises FailedPrecondition on failure, unless `force` is set."""
     try:
         async with asyncio.timeout(_DEMOTION_LIMIT):
             await _demote(node)
@@ -138,7 +137,7 @@ async def _demote(node: Node) -> None:
         except grpc.aio.AioRpcError as error:
             if attempt == _ATTEMPTS - 1 or not isinstance(error_from(error), OutOfSequence):
                 raise
-    # Our own manager is outside of the group by the time there is something to see.
+    # Ask the other managers: our own has left the group by the time the role changes.
     others = [peer.manager_status.address for peer in nodes if peer.id != identity.node_id]
     while True:
         if await _is_worker(node, [address for address in others if address]):
@@ -157,14 +156,14 @@ async def _is_worker(node: Node, managers: Iterable[str]) -> bool:
                 return known.role == NodeRole.NODE_ROLE_WORKER
             except grpc.aio.AioRpcError as error:
                 if error.code() == grpc.StatusCode.PERMISSION_DENIED:
-                    # Only managers may ask.
+                    # Only managers may call GetNode, so this node is no longer one.
                     return True
                 _log.debug("a manager does not say what we are", manager=address, reason=error.details())
     return False
 
 
 def check_departure(node_id: str, nodes: Iterable[NodeObject]) -> str:
-    """Why a manager should not leave, in Docker's words; empty when the others keep a quorum without it. Pure."""
+    """Return Docker's error for a manager that should not leave, or "" if the others keep a quorum. Pure."""
     managers = [one for one in nodes if one.HasField("manager_status") and one.manager_status.raft_id]
     rest = [one for one in managers if one.id != node_id]
     if not rest:

@@ -45,7 +45,7 @@ Every `container_*` series has the labels `id`, `name`, `image` and `container_l
 container, and those that Swarm gives it (`container_label_com_docker_swarm_service_name`, `…_service_id`,
 `…_task_name`, `…_task_id`, `…_node_id`).
 """
-# Of one route, as HAProxy has it.
+# The columns of a sample HAProxy statistics row for one route.
 _COLUMNS = (
     "pxname",
     "svname",
@@ -62,7 +62,7 @@ _LABEL = re.compile(r'(\w+)="')
 
 
 class _Registry(CollectorRegistry):
-    """Remembers what was registered, for its labels."""
+    """A registry that records its collectors, so that their label names can be read."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -83,7 +83,7 @@ class Row(NamedTuple):
 
 
 def manager_rows() -> list[Row]:
-    """What a manager shows."""
+    """Return the rows of a manager's metrics."""
     registry = _Registry()
     swarm_metrics.show(StoreMetrics(Store(), registry), RaftMetrics(registry), "swarm", "node", registry)
     registry.register(ProblemMetrics(Problems(Store(), SteadyClock())))
@@ -91,7 +91,7 @@ def manager_rows() -> list[Row]:
 
 
 def worker_rows() -> list[Row]:
-    """What a worker shows."""
+    """Return the rows of a worker's metrics."""
     stats = TaskStats()
     stats.networks.add()
     stats.blocks.add()
@@ -108,7 +108,7 @@ def worker_rows() -> list[Row]:
 
 
 def _of_modules(package: Any) -> Iterator[Collector]:
-    """Metrics that belong to modules."""
+    """Yield the module-level metrics of a package's `*metrics` modules."""
     for found in walk_packages(package.__path__, f"{package.__name__}."):
         if found.name.endswith("metrics"):
             for thing in vars(import_module(found.name)).values():
@@ -131,7 +131,7 @@ def _rows(collectors: Iterable[Collector]) -> list[Row]:
 
 
 def page() -> str:
-    """The whole page."""
+    """Render the page as Markdown."""
     parts = [_INTRODUCTION]
     for title, rows, more in (("Manager", manager_rows(), ""), ("Worker", worker_rows(), _CONTAINERS)):
         parts += [f"\n## {title}\n{more}\n| name | kind | labels | what |\n| --- | --- | --- | --- |\n"]

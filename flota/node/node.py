@@ -1,8 +1,8 @@
-"""This machine's membership (none, worker or manager), and its two child processes, which depend on it.
+"""This machine's membership (none, worker or manager), and the two child processes that depend on it.
 
-Everything that changes it (join.py, leave.py, cluster_sync.py) holds `lock`. The order of writes makes each change
-atomic: node.json is written last when a membership is created and removed first when it ends; other files without it
-are removed at the next start.
+All code that changes the membership (join.py, leave.py, cluster_sync.py) holds `lock`. The order of writes makes each
+change atomic: node.json is written last when a membership is created, and removed first when it ends. Without
+node.json, the other membership files are removed at the next start.
 """
 
 import asyncio
@@ -64,16 +64,16 @@ class Programs:
 
 @dataclass(frozen=True)
 class Move:
-    """A change of addresses that the node has followed by itself, and may have to take back."""
+    """An address change that the node applied automatically, and may have to revert."""
 
     former: NodeRecord
-    # Whether the daemon found it at its start, as that of a clone does.
+    # Whether the daemon detected the change at startup, as happens on a clone.
     at_start: bool
     began: float = field(default_factory=time.monotonic)
 
 
 class Node:
-    """See the module's docstring. `start` it, end it with `stop`."""
+    """This machine's membership state and child processes. Call `start` first and `stop` last."""
 
     def __init__(
         self,
@@ -108,35 +108,35 @@ class Node:
             self.manager.until_ready,
             lambda: self.is_manager,
         )
-        # Both are there, or neither is; complete once the record is on disk, too.
+        # Either both are set or neither is. The membership is complete once the record is also on disk.
         self.record: NodeRecord | None = None
         self.identity: Identity | None = None
         self.bootstrap: BootstrapOptions | None = None
         # Why this node cannot take part although it is a member; empty when it can.
         self.trouble = ""
-        # If the reason is that this machine is a clone: the identity and the record of its disk.
+        # If this machine is a clone: the identity and the record from its disk.
         self.clone: tuple[Identity, NodeRecord] | None = None
         self._boot_id = ""
-        # Whether its address or a manager's has changed since the daemon started, or the last `swarm join`.
+        # Whether this node's or a manager's address has changed since the daemon started or `swarm join` last ran.
         self.addresses_changed = False
         self.move: Move | None = None
-        # As `addresses.missing` found last.
+        # The last result of `addresses.missing`.
         self.missing_addresses: dict[str, tuple[str, str]] = {}
-        # Whether the reason is a missing unlock key.
+        # Whether the node is waiting for its unlock key.
         self.locked = False
         # The keys for this node's files, and the error that its manager process reported.
         self.keys = Keys()
         self.manager_problem = ""
-        # The private key was on disk in clear until now, or this manager signed its own certificate: request a new one.
+        # A new certificate is needed, because the private key was on disk unencrypted or this manager signed its own.
         self.key_exposed = False
         self._identity_turn = asyncio.Lock()
         self._keys_locked = False
-        # Of a certificate that is not good now: a manager's clock, and why this manager signs no other one for itself.
+        # While the certificate is invalid: a manager's clock, and why this manager cannot sign a new one for itself.
         self.other_clock: certificate.OtherClock | None = None
         self.signing_error = ""
-        # What is under way: init, join, leave.
+        # The operation in progress, such as init, join or leave.
         self.operation = ""
-        # What a manager told the worker last.
+        # The worker's most recent session message.
         self.session: SessionMessage | None = None
         self.lock = asyncio.Lock()
         self._changed = asyncio.Condition()
@@ -145,7 +145,7 @@ class Node:
     def _child(self, name: str, argv: list[str]) -> Child:
         return Child(name, argv, self.paths.child_socket(name), self.paths.child_file(name), self._launch)
 
-    # Life.
+    # Lifecycle.
 
     async def start(self) -> None:
         """Resume the stored membership. Raises CannotStart."""
@@ -157,13 +157,13 @@ class Node:
             # Power failed during a join, and the managers may already count this one as a member.
             self.record = records.adopt_joining(self.paths.record)
         if self.record is None:
-            # Left behind by an init, join or leave that did not come to its end.
+            # Remove the leftovers of an interrupted init, join or leave.
             await asyncio.to_thread(records.remove, self.paths.record)
             await self.forget_files()
             await self.run_outside_cluster()
             return
         if KeyRing.is_locked(self.paths.raft):
-            # No worker either: it would assume that the node has left, and remove its containers.
+            # Do not start the worker either: it would assume that the node has left, and remove its containers.
             self.record, self.trouble, self.locked = None, LOCKED, True
             await asyncio.to_thread(_remove_tree, self.paths.open_identity)
             _log.warning("this manager is locked: it waits for its unlock key", remedy="flota swarm unlock")
@@ -179,7 +179,7 @@ class Node:
             return Keys()
 
     async def resume(self, keys: Keys) -> None:
-        """Be what the record says, once `keys` are known. Raises CannotStart."""
+        """Resume the stored membership with the given `keys`. Raises CannotStart."""
         self.keys = keys
         self.trouble, self.locked, self.clone = "", False, None
         self.record = records.load(self.paths.record)
@@ -190,7 +190,7 @@ class Node:
             Identity.store(self.paths.open_identity, stored.certificate_pem, key_pem, stored.root_pem)
             self.identity = Identity(self.paths.open_identity)
         except (OSError, ValueError) as error:
-            # No worker either, for the reason above.
+            # Do not start the worker: it would assume that the node has left, and remove its containers.
             self.record = None
             self.trouble = (
                 f"the identity in {self.paths.identity} cannot be read ({error}): put it back and restart flota, or "
@@ -212,7 +212,7 @@ class Node:
         if await addresses.followed(record, addresses.machine_interfaces, self.other_managers()):
             self.move = Move(before, at_start=True)
         self.note_move(before)
-        # Earlier releases have not noted all of them.
+        # Earlier releases did not record all interfaces.
         await addresses.note_interfaces(record, addresses.machine_interfaces)
         if record != before:
             try:
@@ -221,7 +221,7 @@ class Node:
                 _log.warning("cannot store the new address", reason=str(error))
 
     def note_move(self, before: NodeRecord) -> None:
-        """The record may have other addresses than `before`."""
+        """Log and timestamp an address change, if the record's addresses differ from those in `before`."""
         assert self.record is not None
         old, new = addresses.hosts(before), addresses.hosts(self.record)
         if old != new:
@@ -231,7 +231,7 @@ class Node:
             self.record.moved_at = int(wall_time())
 
     async def become_clone(self, reason: str) -> None:
-        """Another machine is this node: take no part, also after a restart. The swarm's tasks end here; data stays."""
+        """Mark this machine as a clone, and keep it out of the swarm across restarts. Its tasks stop; data is kept."""
         assert self.identity is not None
         assert self.record is not None
         _log.error("this machine is a clone, and takes no part in the swarm", reason=reason, remedy=clone.REMEDY)
@@ -246,28 +246,28 @@ class Node:
         await self.run_outside_cluster()
 
     async def stop(self) -> None:
-        """End the children; containers stay."""
+        """Stop the child processes. Containers keep running."""
         for task in self._unfinished:
             task.cancel()
         if self._unfinished:
             await asyncio.wait(self._unfinished)
-        # The worker first: it tells the managers that its containers run on, and this manager may be needed for that.
+        # Stop the worker first: it announces its restart to the managers, which may need this node's manager.
         await self.worker.stop()
         await asyncio.gather(self.manager.stop(), self.manager.discard_spare())
         await asyncio.to_thread(_remove_tree, self.paths.open_identity)
 
     def begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run `work` in the background; only the daemon's end cancels it."""
+        """Run `work` in the background. It is cancelled only when the daemon stops."""
         task = asyncio.create_task(work)
         self._unfinished.add(task)
         task.add_done_callback(self._unfinished.discard)
         return task
 
     async def finish(self, work: Coroutine[Any, Any, None]) -> None:
-        """Complete `work` even if the caller is cancelled; only the daemon's end cancels it."""
+        """Complete `work` even if the caller is cancelled. It is cancelled only when the daemon stops."""
         await asyncio.shield(self.begin(work))
 
-    # What it is.
+    # State.
 
     @property
     def is_member(self) -> bool:
@@ -285,7 +285,7 @@ class Node:
 
     @property
     def docker_address(self) -> str:
-        """Where this manager serves Docker's API to users; empty when it does not."""
+        """The host:port at which this manager serves the Docker API to users; empty if it does not."""
         host, _, port = self.options.docker_listen.rpartition(":")
         if not port or self.options.docker_certificates is not None or not self.is_manager or self.record is None:
             return ""
@@ -299,13 +299,13 @@ class Node:
 
     @property
     def expired(self) -> str:
-        """What is wrong with the certificate at this moment, and what to do; empty when it is good."""
+        """The certificate's current validity problem and its remedy; empty if the certificate is valid."""
         if self.identity is None:
             return ""
         return certificate.problem(self.identity.certificate, certificate.now(), self.other_clock, self.signing_error)
 
     def require_manager(self) -> Child:
-        """The manager child. Raises FailedPrecondition with Docker's words when this node is none."""
+        """Return the manager child. Raises FailedPrecondition with Docker's message if this node is no manager."""
         if self.trouble:
             raise FailedPrecondition(self.trouble)
         if self.record is None:
@@ -315,7 +315,7 @@ class Node:
         return self.manager
 
     def require_worker(self) -> Child:
-        """The worker child. Raises FailedPrecondition when it waits for the unlock key."""
+        """Return the worker child. Raises FailedPrecondition while the node is locked."""
         if self.locked:
             raise FailedPrecondition(self.trouble)
         return self.worker
@@ -329,7 +329,7 @@ class Node:
         return list(dict.fromkeys([*own, *known]))
 
     def other_managers(self) -> list[str]:
-        """Addresses of the managers that are not this node; last come those that it joined through."""
+        """Return the other managers' addresses, followed by the addresses that this node joined through."""
         if self.record is None or self.identity is None:
             return []
         known = [peer.address for peer in self.record.managers if peer.node_id != self.identity.node_id]
@@ -337,7 +337,7 @@ class Node:
 
     def worker_config(self) -> WorkerConfig:
         """The worker's current configuration."""
-        # A manager that is joining answers only when it is a voter: until then its worker asks the others.
+        # A joining manager serves calls only once it is a voter. Until then, its worker uses the other managers.
         managers = self.other_managers() if self.operation == "join" else self.manager_addresses()
         config = child_config.worker_config(
             self.options, self.paths, self.hostname, self.record, self.identity, managers
@@ -356,10 +356,10 @@ class Node:
         config.join_addresses.extend(self.other_managers())
         return config
 
-    # Changes. The caller holds `lock`, or starts.
+    # Changes. The caller holds `lock`, except during startup.
 
     async def take_identity(self, issued: IssuedIdentity) -> None:
-        """Take over the identity `issued`, on disk and in memory."""
+        """Store the identity `issued`, on disk and in memory."""
         is_manager = issued.role == NodeRole.NODE_ROLE_MANAGER
         async with self._identity_turn:
             key_pem = await asyncio.to_thread(self.keys.on_disk, issued.key_pem, is_manager)
@@ -371,9 +371,9 @@ class Node:
                 self.identity.reload()
 
     async def sign_locally(self) -> bool:
-        """On a manager whose certificate is not valid now, sign a new one locally; returns whether it did.
+        """On a manager whose certificate is invalid, sign a new one locally. Return whether one was signed.
 
-        Its manager process must not run.
+        The manager process must not be running.
         """
         identity = self.identity
         if identity is None or not identity.is_manager or certificate.is_good(identity.certificate, certificate.now()):
@@ -384,7 +384,7 @@ class Node:
                 sign_for_itself, self.paths.raft, self.keys.unlock_keys, identity, certificate.now()
             )
             await self.take_identity(issued)
-            # The cluster is to know the certificate that is used, and its own clock decides how long that lives.
+            # Renew soon: the cluster must know the certificate in use, and the cluster's clock must set its lifetime.
             self.key_exposed, self.signing_error = True, ""
         except (FlotaError, StorageCorrupt, StorageLocked, OSError, ValueError) as error:
             self.signing_error = str(error)
@@ -398,7 +398,7 @@ class Node:
         return True
 
     async def apply_manager_report(self, report: ManagerReport) -> None:
-        """Our manager process said something: keep its keys in memory, and the certificate's key on disk as it says."""
+        """Keep the keys from the manager's report in memory, and encrypt or decrypt the stored private key to match."""
         self.manager_problem = report.trouble
         self.keys = Keys.of_report(report)
         async with self._identity_turn:
@@ -409,7 +409,7 @@ class Node:
             self._changed.notify_all()
 
     async def until_keys_locked(self) -> None:
-        """Wait until nothing of this manager lies on the disk in clear."""
+        """Wait until all of this manager's keys on disk are encrypted."""
         async with self._changed:
             await self._changed.wait_for(lambda: self._keys_locked)
 
@@ -422,19 +422,19 @@ class Node:
         self.key_exposed |= self.keys.locked and not is_sealed(stored.key_pem)
 
     async def save_record(self) -> None:
-        """Write the record as it is now."""
+        """Write the current record to disk."""
         assert self.record is not None
         await asyncio.to_thread(records.store, self.paths.record, copy.deepcopy(self.record))
 
     async def trust_root(self, identity: Identity, root_pem: bytes) -> None:
-        """Trust another root, of which our certificate is, from now on."""
+        """Switch to a new root certificate, which must have signed this node's certificate."""
         same = IssuedIdentity(
             identity.node_id, identity.cluster_id, identity.role, identity.certificate_pem, identity.key_pem, root_pem
         )
         await self.take_identity(same)
 
     async def renewed(self, issued: IssuedIdentity) -> None:
-        """Take over a new certificate, and the role it gives."""
+        """Store a renewed certificate, and apply its role."""
         was_manager = self.is_manager
         await self.take_identity(issued)
         if self.is_manager != was_manager:
@@ -449,12 +449,12 @@ class Node:
         else:
             await self.manager.stop()
             await self.manager.discard_spare()
-            # A manager that is made one again joins as a new member.
+            # If the node is promoted again, it joins as a new Raft member.
             await asyncio.to_thread(_remove_tree, self.paths.raft)
             self.keys, self.manager_problem = Keys(), ""
 
     async def run_outside_cluster(self) -> None:
-        """Run what a machine without a cluster has: its worker, and a manager process that is ready to begin."""
+        """Run the processes of a machine outside a cluster: the worker, and an idle spare manager process."""
         try:
             if self.worker.running:
                 await self.worker.reconfigure(self.worker_config)
@@ -469,21 +469,21 @@ class Node:
             _log.warning("cannot prestart a manager process", reason=str(error))
 
     def forget(self) -> None:
-        """This machine is in no cluster."""
+        """Clear the membership state in memory."""
         self.record = self.identity = self.session = self.clone = self.move = None
         self.trouble = self.signing_error = self.manager_problem = ""
         self.locked = self.key_exposed = self._keys_locked = self.addresses_changed = False
         self.keys, self.missing_addresses = Keys(), {}
 
     async def forget_files(self) -> None:
-        """Remove what is on disk of a membership, beside the record."""
+        """Remove the membership's files, except for the record."""
         for directory in (self.paths.identity, self.paths.open_identity, self.paths.raft):
             await asyncio.to_thread(_remove_tree, directory)
 
-    # What the worker is told.
+    # The worker's session.
 
     async def set_session(self, message: SessionMessage) -> None:
-        """A manager said something over the worker's session."""
+        """Record a new session message, and wake the waiters."""
         async with self._changed:
             self.session = message
             self._changed.notify_all()
@@ -503,7 +503,7 @@ class Node:
 
 
 def _remove_tree(directory: Path) -> None:
-    """Remove a directory and all in it, if it is there: under another name first, so that no half of it is found."""
+    """Remove a directory tree if it exists. It is renamed first, so that a crash never leaves a partial tree."""
     doomed = directory.with_name(f"{directory.name}.removed")
     shutil.rmtree(doomed, ignore_errors=True)
     try:

@@ -13,7 +13,7 @@ from flota.v1.process_pb2 import SubordinateIds
 _REGISTRY = re.compile(r"[A-Za-z0-9.-]+(:[0-9]{1,5})?|\[[0-9A-Fa-f:]+\](:[0-9]{1,5})?")
 _DOCKER_TLS = Path("/etc/flota/docker")
 _SUBUID, _SUBGID = Path("/etc/subuid"), Path("/etc/subgid")
-# What images expect.
+# The number of user and group ids that images expect.
 _FEWEST_IDS = 65536
 
 
@@ -25,7 +25,7 @@ class DaemonOptions:
     run_directory: Path = Path("/run/flota")
     # Containers live in control groups below this one.
     cgroup_parent: str = "/flota"
-    # They tell every client what runs here.
+    # Metrics listen on loopback by default, because they show any client what runs on the node.
     manager_metrics: str = "127.0.0.1:9323"
     worker_metrics: str = "127.0.0.1:9324"
     engine_labels: Mapping[str, str] = field(default_factory=dict)
@@ -35,24 +35,25 @@ class DaemonOptions:
     insecure_registries: Sequence[str] = ()
     # host:port for Docker's clients on other machines; empty = none.
     docker_listen: str = ""
-    # ca.pem, cert.pem and key.pem for them; None = the usual place, if it is there, else certificates of the swarm.
+    # The directory with ca.pem, cert.pem and key.pem for `docker_listen`. None = the default directory if it exists,
+    # otherwise the swarm's certificates.
     docker_tls_directory: Path | None = None
     # Symbolic link to RUN/docker.sock at the default path of Docker's tools, /var/run/docker.sock.
     docker_socket: Path | None = None
-    # Whose subordinate ids (/etc/subuid, /etc/subgid) users of containers have; empty = they are the node's own.
+    # The user whose subordinate ids (/etc/subuid, /etc/subgid) containers use; empty = no remapping.
     userns_remap: str = ""
     # On a manager: the helper (docker-credential-NAME) for a registry, host[:port].
     credential_helpers: Mapping[str, str] = field(default_factory=dict)
-    # Seconds after which an image that no task needs goes; 0 = never.
+    # An unused image is removed after this many seconds; 0 = never.
     image_max_age: float = 0.0
-    # Per cent of the disk that are full before unused images go, and when that ends; 0 = never.
+    # The disk usage, in percent, at which the removal of unused images starts and stops; 0 = never remove.
     image_disk: tuple[int, int] = (85, 80)
-    # As given; see reboot_command.py.
+    # The unparsed value of --reboot-command; see reboot_command.py.
     reboot_command: str | None = None
 
     @property
     def docker_certificates(self) -> Path | None:
-        """The directory for --docker-listen; None: certificates of the swarm."""
+        """The certificate directory for --docker-listen, or None to use the swarm's certificates."""
         if self.docker_tls_directory is None:
             return _DOCKER_TLS if _DOCKER_TLS.is_dir() else None
         return self.docker_tls_directory
@@ -65,7 +66,7 @@ class DaemonOptions:
         return SubordinateIds(first_user=users[0], first_group=groups[0], count=min(users[1], groups[1]))
 
     def check(self) -> None:
-        """Raises CannotStart that names the option, its value and what is allowed."""
+        """Validate the options. Raises CannotStart, which names the option, its value and the allowed values."""
         for option, directory in (("--state-dir", self.state_directory), ("--run-dir", self.run_directory)):
             if not directory.is_absolute():
                 raise CannotStart(f"invalid {option} {str(directory)!r}: an absolute path is needed")
@@ -113,7 +114,7 @@ class DaemonOptions:
 
 
 def _range(path: Path, name: str) -> tuple[int, int]:
-    """Where the first range begins that subuid(5) or subgid(5) has for a name and that is large enough; its size."""
+    """Return the start and size of the first large enough range for `name` in a subuid(5) or subgid(5) file."""
     with suppress(OSError):
         for line in path.read_text(errors="replace").splitlines():
             owner, _, numbers = line.partition(":")

@@ -1,6 +1,6 @@
 """A node's files and directories, and the locks that allow only one daemon at a time.
 
-The locks are the kernel's (flock): they end with the daemon, however that ends.
+The locks use flock, so the kernel releases them however the daemon exits.
 """
 
 import errno
@@ -10,18 +10,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-# What a unix socket's address holds, less its final zero byte (unix(7)).
+# The maximum length of a unix socket's path, without its final zero byte (unix(7)).
 _MAX_SOCKET_PATH = 107
 _LOCK = "daemon.lock"
 
 
 class CannotStart(Exception):
-    """This machine, or its state directory, does not allow a daemon here; the message is for users."""
+    """The daemon cannot start on this machine or with this state directory. The message is for users."""
 
 
 @dataclass(frozen=True)
 class NodePaths:
-    """The paths below the two directories (docs/architecture.md has them too)."""
+    """The paths in the state and run directories (also listed in docs/architecture.md)."""
 
     state: Path
     run: Path
@@ -33,12 +33,12 @@ class NodePaths:
 
     @property
     def open_identity(self) -> Path:
-        """The same with the key in clear, for our processes; the run directory is memory."""
+        """A copy of the identity with the key unencrypted, for flota's processes. The run directory is in memory."""
         return self.run / "identity"
 
     @property
     def record(self) -> Path:
-        """What the daemon remembers of its membership; there exactly while it is a member."""
+        """The membership record, which exists only while the machine is a member."""
         return self.state / "node.json"
 
     @property
@@ -53,7 +53,7 @@ class NodePaths:
 
     @property
     def boot_id(self) -> Path:
-        """What tells this machine from others with a copy of its disk."""
+        """The id that distinguishes this machine from others with a copy of its disk."""
         return self.run / "boot-id"
 
     @property
@@ -67,15 +67,15 @@ class NodePaths:
         return self.run / "docker.sock"
 
     def child_socket(self, name: str) -> Path:
-        """What a child process answers."""
+        """The socket on which a child process listens."""
         return self.run / f"{name}.sock"
 
     def child_file(self, name: str) -> Path:
-        """Which process the child is."""
+        """A child process's pid file."""
         return self.run / f"{name}.pid"
 
     def claim(self) -> list[int]:
-        """Make the directories and take them; gives back descriptors that hold the locks. Raises CannotStart."""
+        """Create and lock both directories. Return the descriptors that hold the locks. Raises CannotStart."""
         longest = len(os.fsencode(self.child_socket("manager")))
         if longest > _MAX_SOCKET_PATH:
             raise CannotStart(

@@ -1,9 +1,9 @@
 """Forks the first worker and manager process from the daemon, after the imports that they have in common.
 
-So they start sooner, and share the memory of these modules. The daemon forks only here, before it has a second
-thread or has used gRPC, which may be used after a fork, not before
-(https://github.com/grpc/grpc/blob/master/doc/fork_support.md). Later children are started with exec, also when one has
-died: so they run the version that an upgrade has installed since.
+The children then start sooner, and share the memory of those modules. The daemon forks only here, before it has a
+second thread or has used gRPC, which may be used after a fork but not before
+(https://github.com/grpc/grpc/blob/master/doc/fork_support.md). Later children, including restarted ones, are started
+with exec, so that they run the version that an upgrade has installed since.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from flota.rpc.auth.tokens import DIGEST_LENGTH, SECRET_LENGTH, JoinToken, joine
 from flota.rpc.contract import methods
 from flota.v1.enums import settle_enums
 
-# What worker and manager both import, beside the daemon's own modules: at their start, and in their first moments.
+# Modules that both worker and manager import at or soon after their start, in addition to the daemon's own.
 _IMPORTS = (
     "_strptime",
     "cryptography.hazmat.backends.openssl.backend",
@@ -35,21 +35,21 @@ _IMPORTS = (
 
 
 def load(modules: Iterable[str] = ()) -> None:
-    """Import what processes forked from now on share: what they have in common, and what these programs run."""
+    """Import the modules that forked processes will share: the common ones, and the entry points of `modules`."""
     for name in (*_IMPORTS, *map(_main_of, modules)):
         importlib.import_module(name)
-    # Each of them would do this at its start.
+    # Otherwise each child would do this at its start.
     settle_enums()
     methods()
     # The first use of the cryptographic library takes milliseconds, for which a join would have to wait.
     joiner_certificate(JoinToken("0" * DIGEST_LENGTH, "0" * SECRET_LENGTH))
     release()
     limit_heap()
-    # What follows keeps the processes from writing to memory that they share, which copies it page by page.
+    # The following steps avoid writes to shared memory, each of which would copy a page.
     # Imported objects are excluded from garbage collection, which writes to them.
     gc.collect()
     gc.freeze()
-    # Names that this cache of methods drops have their references counted.
+    # Clear the method cache now: evicting an entry later would write to a shared name's reference count.
     sys._clear_type_cache()
 
 
@@ -72,18 +72,18 @@ class Prefork:
         self._waiting: dict[str, IdleProcess] = {}
 
     def fork(self, programs: Iterable[Sequence[str]]) -> None:
-        """Have a process for each command line that is one of ours. In it this ends as programs do: by SystemExit."""
+        """Fork a process for each command line that runs a flota module. In the child, this raises SystemExit."""
         load()
         if len(os.listdir("/proc/self/task")) > 1:
-            # A library has started a thread, whose locks would stay locked in a fork: so all children are started with
-            # exec.
+            # A library has started a thread, whose locks would stay locked in a fork. Start all children with exec.
             return
         for name in [argv[-1] for argv in programs if list(argv) == program(argv[-1])]:
             (their_stdin, stdin), (stdout, their_stdout) = os.pipe(), os.pipe()
             pid = os.fork()
             if not pid:
                 _set_up_child(name, their_stdin, their_stdout)
-                # Not before the fork: what this one writes to would stay with the others, too, as it was.
+                # Import only after the fork: otherwise the other processes would keep the original of each page that
+                # this one modifies.
                 sys.exit(importlib.import_module(_main_of(name)).main())
             os.close(their_stdin)
             os.close(their_stdout)
@@ -96,7 +96,7 @@ class Prefork:
         return await execute(argv, descriptors)
 
     def close(self) -> None:
-        """End the processes that were not used."""
+        """Stop the unused processes."""
         for pid, *pipes in self._waiting.values():
             for pipe in pipes:
                 os.close(pipe)
@@ -105,12 +105,12 @@ class Prefork:
 
 
 def _set_up_child(name: str, stdin: int, stdout: int) -> None:
-    """Be like a program that `execute` has started."""
+    """Set up a forked child as if `execute` had started it."""
     os.setsid()
     os.chdir("/")
     os.dup2(stdin, 0)
     os.dup2(stdout, 1)
-    # Among them the other processes' standard inputs: they detect the daemon's end by EOF there.
+    # This closes the pipes to the other children, which detect the daemon's exit by EOF on their standard input.
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
     sys.stdin, sys.stdout = os.fdopen(0, closefd=False), os.fdopen(1, "w", closefd=False)
     for variable, value in ENVIRONMENT.items():
@@ -119,7 +119,7 @@ def _set_up_child(name: str, stdin: int, stdout: int) -> None:
 
 
 class Forked:
-    """A process of the above; to the daemon it is like an asyncio.subprocess.Process."""
+    """A forked child, with the interface of asyncio.subprocess.Process."""
 
     def __init__(self, pid: int, stdin: asyncio.StreamWriter, stdout: asyncio.StreamReader) -> None:
         self.pid = pid
@@ -132,7 +132,7 @@ class Forked:
 
     @classmethod
     async def of(cls, waiting: IdleProcess) -> "Forked":
-        """Take over one that waits."""
+        """Wrap an idle forked process."""
         loop = asyncio.get_running_loop()
         stdout = asyncio.StreamReader(limit=MAX_LINE)
         reading, writing = asyncio.StreamReaderProtocol(stdout), asyncio.StreamReaderProtocol(asyncio.StreamReader())
@@ -147,13 +147,13 @@ class Forked:
         self._ended.set()
 
     def send_signal(self, signal: int) -> None:
-        """Raises ProcessLookupError when it has ended."""
+        """Send a signal. Raises ProcessLookupError if the process has exited."""
         if self.returncode is not None:
             raise ProcessLookupError
         os.kill(self.pid, signal)
 
     async def wait(self) -> int:
-        """Wait for its end; gives its exit status, negative for a signal."""
+        """Wait for the process to exit, and return its exit status, negative for a signal."""
         await self._ended.wait()
         assert self.returncode is not None
         return self.returncode

@@ -1,7 +1,7 @@
-"""One process of a child program, from its start to its end (protocol: process.proto).
+"""The lifecycle of one child process (protocol: process.proto).
 
-It runs in a new session (setsid), so that a ^C in the terminal reaches only the daemon, and it ends at EOF on its
-standard input: also when the daemon is killed.
+The child runs in a new session (setsid), so that a ^C in the terminal reaches only the daemon. It exits at EOF on its
+standard input, which also happens when the daemon is killed.
 """
 
 import asyncio
@@ -21,12 +21,12 @@ from flota.base.own_memory import ARENAS, TRIM_THRESHOLD
 from flota.rpc.errors import FailedPrecondition
 
 _log = structlog.get_logger("child")
-# Seconds from the end of a child's input to SIGTERM, and from there to SIGKILL.
+# Seconds from closing a child's input to SIGTERM, and from SIGTERM to SIGKILL.
 _TIMEOUT = 8.0
 MAX_LINE = 1 << 20
 # Seconds to wait for the last output of a process that has ended.
 _OUTPUT_LIMIT = 1.0
-# For all children: as `limit_heap` has it for ourselves.
+# Gives all children the malloc settings that `limit_heap` applies to the daemon.
 ENVIRONMENT = {"MALLOC_ARENA_MAX": str(ARENAS), "MALLOC_TRIM_THRESHOLD_": str(TRIM_THRESHOLD)}
 
 
@@ -35,7 +35,7 @@ class ChildFailed(FailedPrecondition):
 
 
 class Process(Protocol):
-    """What we need of an asyncio.subprocess.Process."""
+    """The part of asyncio.subprocess.Process that ChildProcess uses."""
 
     stdin: asyncio.StreamWriter | None
     stdout: asyncio.StreamReader | None
@@ -49,7 +49,7 @@ class Process(Protocol):
 
 
 class Launch(Protocol):
-    """How a process is started: with pipes to us, and with our `descriptors`. Raises OSError."""
+    """Starts a process with piped standard input and output, and passes it `descriptors`. Raises OSError."""
 
     async def __call__(self, argv: Sequence[str], descriptors: Sequence[int] = ()) -> Process: ...
 
@@ -74,13 +74,13 @@ async def execute(argv: Sequence[str], descriptors: Sequence[int] = ()) -> Proce
 
 
 class ChildProcess:
-    """See the module's docstring. Make it with `start`, end it with `end`."""
+    """A child process that speaks the configuration protocol. Create it with `start`, and stop it with `end`."""
 
     def __init__(self, name: str, process: Process) -> None:
         self.name = name
         self._process = process
         self._answers: asyncio.Queue[str] = asyncio.Queue()
-        # The reason that it gave for not being able to continue.
+        # The reason from the child's "failed" message.
         self.failure = ""
         self._failed = asyncio.Event()
         self._listening = asyncio.create_task(self._listen(), name=f"words of the {name}")
@@ -89,7 +89,7 @@ class ChildProcess:
     async def start(
         cls, name: str, argv: Sequence[str], descriptors: Sequence[int] = (), launch: Launch = execute
     ) -> "ChildProcess":
-        """Start one; it gets ready to be configured, and has our `descriptors`, too. Raises ChildFailed."""
+        """Start a child that inherits `descriptors` and waits for its configuration. Raises ChildFailed."""
         try:
             process = await launch(argv, descriptors)
         except OSError as error:
@@ -98,16 +98,15 @@ class ChildProcess:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
         return self._process.pid
 
     @property
     def alive(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the process is still running."""
         return self._process.returncode is None and not self._listening.done()
 
     async def configure(self, line: bytes) -> None:
-        """Tell it what it is; returns when it is ready. Raises ChildFailed."""
+        """Send a configuration line, and wait until the child is ready. Raises ChildFailed."""
         stdin = self._process.stdin
         assert stdin is not None
         with suppress(BrokenPipeError, ConnectionResetError):
@@ -118,7 +117,7 @@ class ChildProcess:
             return
         if answer:
             raise ChildFailed(answer.removeprefix("failed "))
-        # For later calls.
+        # Put the EOF marker back for later calls.
         self._answers.put_nowait("")
         raise ChildFailed(f"the {self.name} process ended before it was ready ({_exit_reason(await self.wait())})")
 
@@ -130,7 +129,7 @@ class ChildProcess:
             try:
                 line = await stdout.readline()
             except ValueError:
-                # Longer than any word of ours.
+                # The line is longer than any protocol message.
                 continue
             word = line.decode(errors="replace").strip()
             if word.startswith("failed "):
@@ -143,11 +142,11 @@ class ChildProcess:
         self._answers.put_nowait("")
 
     async def wait(self) -> int:
-        """Wait for its end; gives its exit status, negative for a signal."""
+        """Wait for the process to exit, and return its exit status, negative for a signal."""
         return await self._process.wait()
 
     async def ended(self) -> str:
-        """Wait for its end, or for its message that it has to end; returns the reason."""
+        """Wait until the process exits or reports a failure, and return the reason."""
         ending = {asyncio.create_task(self.wait()), asyncio.create_task(self._failed.wait())}
         try:
             await asyncio.wait(ending, return_when=asyncio.FIRST_COMPLETED)
@@ -155,18 +154,18 @@ class ChildProcess:
             for task in ending:
                 task.cancel()
         if not self.failure:
-            # Its last output may not have been read yet.
+            # The process's last output may not have been read yet.
             await asyncio.wait({self._listening}, timeout=_OUTPUT_LIMIT)
         return self.failure or _exit_reason(await self.wait())
 
     async def discard(self) -> None:
-        """End it at once. Only one that was never configured: it has nothing to put in order."""
+        """Kill the process immediately. Only for a process that was never configured: it has nothing to clean up."""
         with suppress(ProcessLookupError):
             self._process.send_signal(signal.SIGKILL)
         await self.end()
 
     async def end(self) -> None:
-        """End it: by the end of its input, then SIGTERM, then SIGKILL. Returns when it is gone."""
+        """Stop the process by closing its input, then with SIGTERM, then with SIGKILL. Return when it has exited."""
         stdin = self._process.stdin
         assert stdin is not None
         stdin.close()
@@ -189,16 +188,16 @@ def _exit_reason(status: int) -> str:
     return f"exit status {status}"
 
 
-# A file has each child's process id, so that the next daemon can wait for children that a killed one left behind.
+# Pid files let the next daemon wait for children that a killed daemon left behind.
 
 
 def write_pid_file(path: Path, pid: int) -> None:
-    """Write down which process the child is."""
+    """Record a child's process id and start time."""
     path.write_text(f"{pid} {_start_time(pid)}\n")
 
 
 async def until_predecessor_ended(name: str, path: Path) -> None:
-    """Wait until the child that a former daemon left behind is gone; kill it when it does not go by itself."""
+    """Wait for a former daemon's child to exit, and kill it after a timeout."""
     pid, started = _read_pid_file(path)
     try:
         handle = os.pidfd_open(pid) if pid else -1
@@ -218,7 +217,7 @@ async def until_predecessor_ended(name: str, path: Path) -> None:
 
 
 def _read_pid_file(path: Path) -> tuple[int, int]:
-    """Process id and start of the child that stands in the file; zeros when none does."""
+    """Return the process id and start time in a pid file, or zeros if it is missing or invalid."""
     try:
         pid, started = path.read_text().split()
         return int(pid), int(started)

@@ -1,7 +1,7 @@
 """Chooses the command with which this node reboots when the leader tells it to.
 
-A daemon that is not a service of its machine's systemd has none unless it is given one. It may share the kernel with
-others, as in a lab or a test, or run on somebody's workstation.
+The default applies only to a daemon that runs as a systemd service. Any other daemon may share its kernel, as in a lab
+or a test, or may run on a workstation.
 """
 
 import os

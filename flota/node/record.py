@@ -1,9 +1,8 @@
-"""STATE/node.json on disk: read, replaced at once, removed. What stands in it: NodeRecord in process.proto.
+"""Reads, atomically replaces and removes STATE/node.json (NodeRecord in process.proto).
 
-Fields that another release has written stay (base/stored.py). The first release refuses a record with fields that it
-does not know, and a node may go back to it: so later ones are in node.later, with the addresses that they belong to.
-
-During a join the record is called node.joining, until the membership is certain.
+Fields that another release has written are preserved (base/stored.py). The first release rejects a record with unknown
+fields, and a node may be downgraded to it. Later fields are therefore stored in node.later, together with the addresses
+that they belong to. During a join the record is named node.joining, until the membership is certain.
 """
 
 from pathlib import Path
@@ -33,13 +32,13 @@ def load(path: Path) -> NodeRecord | None:
 
 
 def store(path: Path, record: NodeRecord) -> None:
-    """Replace the file; after a loss of power the old one is still there."""
+    """Replace the record atomically, so that a power failure leaves either the old or the new one."""
     _write(path, record)
     _joining(path).unlink(missing_ok=True)
 
 
 def store_joining(path: Path, record: NodeRecord) -> None:
-    """Keep the record of a join that is under way."""
+    """Store the record of a join in progress."""
     _write(_joining(path), record)
 
 
@@ -51,7 +50,7 @@ def _write(path: Path, record: NodeRecord) -> None:
     later = {name: value for name, value in fields.items() if name in names or name in _ADDRESSES}
     versions = existing(_later(path)).get("versions", [])
     if versions[:1] != [later]:
-        # The version before stays, for a loss of power between the two files.
+        # Keep the previous version too, in case power fails between writing the two files.
         _replace(_later(path), json_text({"versions": [later, *versions[:1]]}))
     _replace(path, json_text({name: value for name, value in fields.items() if name not in names}, before=strange))
 
@@ -61,7 +60,7 @@ def _replace(path: Path, text: bytes) -> None:
 
 
 def adopt_joining(path: Path) -> NodeRecord | None:
-    """Make the record of a join that was under way the one that counts; None when there is none."""
+    """Promote the record of a join in progress to node.json, and return it; None if there is none."""
     try:
         _joining(path).rename(path)
     except FileNotFoundError:
@@ -83,7 +82,7 @@ def _unfinished(path: Path) -> Path:
 
 
 def remove(path: Path) -> None:
-    """This machine is in no cluster any longer."""
+    """Remove all record files, which ends the membership."""
     for one in (path, _joining(path), _later(path), _unfinished(path)):
         one.unlink(missing_ok=True)
     sync_directory(path.parent)

@@ -1,6 +1,6 @@
-"""`swarm join` on a member: it learns where the managers are, or its own new address, and stays the node that it is.
+"""`swarm join` on a member: updates the managers' addresses or the node's own, and keeps the node's identity.
 
-The node's certificate is all that it needs. A token only says which swarm is meant; its role is not looked at.
+The node authenticates with its certificate. A token only identifies the swarm, and its role is ignored.
 """
 
 import asyncio
@@ -26,13 +26,16 @@ from flota.v1.types_pb2 import Peer
 
 # Seconds: timeout for connecting to a manager, timeout for the session, and interval between checks of the session.
 _CONNECT, _SESSION, _POLL_INTERVAL = 5.0, 12.0, 0.1
-# For the session of a clone: the leader needs up to three heartbeats to know whether the original is there.
+# The session timeout of a clone: the leader needs up to three heartbeats to know whether the original is alive.
 _VERDICT = 40.0
 _MAX_JOIN_ADDRESSES = 16
 
 
 async def rejoin(node: Node, request: JoinRequest) -> JoinResponse | None:
-    """None when the request is for another swarm, or changes nothing. Raises a FlotaError."""
+    """Rejoin the node's swarm. Return None if the request is for another swarm or changes nothing.
+
+    Raises a FlotaError.
+    """
     async with node.lock:
         identity, stored = node.clone or (node.identity, node.record)
         if identity is None or stored is None or not _is_meant(identity, request.token):
@@ -69,7 +72,7 @@ def _is_meant(identity: Identity, token: str) -> bool:
 
 
 async def _with_own_addresses(stored: NodeRecord, request: JoinRequest, managers: list[str]) -> NodeRecord:
-    """A copy with the addresses that the request names; the others stay, or follow their interfaces."""
+    """Return a copy of the record with the request's addresses. Other addresses follow their interfaces."""
     record = copy.deepcopy(stored)
     await addresses.followed(record, addresses.machine_interfaces, managers)
     await addresses.change(record, request, managers[0])
@@ -112,7 +115,7 @@ async def _apply(node: Node, record: NodeRecord, is_well: bool) -> None:
         node.record.CopyFrom(record)
         await node.save_record()
     else:
-        # A manager looks for the others where it is told when it starts.
+        # A manager reads the other managers' addresses only at its start, so it may need a restart.
         await take_addresses(node, record, restart_manager=not (await _status(node)).session)
 
 
@@ -124,7 +127,7 @@ async def _status(node: Node) -> AgentStatusResponse:
 
 
 async def _until_in_session(node: Node, limit: float) -> bool:
-    """Raises FailedPrecondition if the node turns out to be a clone, or removed."""
+    """Wait for a session, and return False on timeout. Raises FailedPrecondition for a clone or a removed node."""
     with suppress(TimeoutError):
         async with asyncio.timeout(limit):
             while not (status := await _status(node)).session:

@@ -1,7 +1,7 @@
-"""Restores a backup: the same cluster (root, tokens, services), with this machine as its only manager, a new node.
+"""Restores a backup as the same cluster (root, tokens, services), with this machine as a new node and only manager.
 
-The other managers of the backup are workers in it. Running nodes reconnect by themselves if this manager has the
-address of one that they know; all others must join again.
+The backup's other managers become workers. Running nodes reconnect automatically if this manager has the address of a
+manager that they know. All other nodes must join again.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ _log = structlog.get_logger("node")
 
 
 async def restore(node: Node, parts: AsyncIterator[RestoreRequest]) -> RestoreResponse:
-    """Begin a swarm with what a backup holds. Raises a FlotaError, and then nothing has changed."""
+    """Create a swarm from a backup. Raises a FlotaError, in which case nothing has changed."""
     options, data = await _received(parts)
     key = parse_unlock_key(options.unlock_key) if options.unlock_key else b""
     backup = await asyncio.to_thread(lambda: read_backup(io.BytesIO(data), "the backup"))
@@ -38,7 +38,7 @@ async def restore(node: Node, parts: AsyncIterator[RestoreRequest]) -> RestoreRe
     if options.HasField("recovery"):
         snapshot = await asyncio.to_thread(prepare_state, snapshot, options.recovery, wall_time())
     cluster = await asyncio.to_thread(_cluster, snapshot)
-    # The run directory is memory: nothing that a key protects comes to lie on a disk in clear.
+    # The run directory is in memory, so the decrypted snapshot never reaches a disk.
     file = node.paths.run / "restore"
     async with entering(node, "restore"):
         try:

@@ -38,41 +38,41 @@ from flota.v1.local_pb2 import (
 
 # Timeout for a busy worker: the rest of the answer is useful without it.
 _STATUS_LIMIT = 2.0
-# A manager that is starting is waited for: after a restart of flota the next command works.
+# Seconds to wait for a starting manager, so that the first command after a restart of flota succeeds.
 _START_LIMIT = 5.0
 _GONE = "this node's {} process ended while it was asked: try again in a moment"
 
 
 class Local(local_pb2_grpc.LocalServicer):
-    """The calls about this machine."""
+    """The Local service: this machine's membership and status."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
     async def Init(self, request: InitRequest, context: Any) -> InitResponse:
-        """Begin a cluster."""
+        """Create a cluster."""
         return await init(self._node, request)
 
     async def Join(self, request: JoinRequest, context: Any) -> JoinResponse:
-        """Join one."""
+        """Join a cluster."""
         return await join(self._node, request)
 
     async def Leave(self, request: LeaveRequest, context: Any) -> LeaveResponse:
-        """Leave it."""
+        """Leave the cluster."""
         await leave(self._node, request.force)
         return LeaveResponse()
 
     async def Unlock(self, request: UnlockRequest, context: Any) -> UnlockResponse:
-        """Open what autolock keeps closed."""
+        """Unlock a manager that autolock has locked."""
         await unlock(self._node, request.key)
         return UnlockResponse()
 
     async def Restore(self, request_iterator: AsyncIterator[RestoreRequest], context: Any) -> RestoreResponse:
-        """Begin a swarm with what a backup holds."""
+        """Create a swarm from a backup."""
         return await restore(self._node, request_iterator)
 
     async def Info(self, request: InfoRequest, context: Any) -> InfoResponse:
-        """What this machine is, as far as is known without asking the cluster."""
+        """Describe this machine, without contacting the cluster."""
         node = self._node
         answer = InfoResponse(version=release(), state_directory=str(node.paths.state))
         answer.description.hostname = node.hostname
@@ -105,7 +105,7 @@ class Local(local_pb2_grpc.LocalServicer):
 
 
 def state_of(node: Node, status: AgentStatusResponse) -> tuple["InfoResponse.State.ValueType", str]:
-    """The node's state in one word, and what is wrong with it; `status` is what its worker says."""
+    """Return the node's state and its error message, if any. `status` is the worker's status."""
     if node.locked:
         return InfoResponse.STATE_LOCKED, node.trouble
     if node.trouble or node.expired:
@@ -130,7 +130,7 @@ def state_of(node: Node, status: AgentStatusResponse) -> tuple["InfoResponse.Sta
 
 
 def socket_server(node: Node) -> grpc.aio.Server:
-    """The server on RUN/flota.sock, to be started."""
+    """Create the server for RUN/flota.sock. The caller starts it."""
     server = local_server(node.paths.socket)
     share(node.paths.socket)
     local_pb2_grpc.add_LocalServicer_to_server(Local(node), server)
@@ -139,7 +139,7 @@ def socket_server(node: Node) -> grpc.aio.Server:
             ForwardedServices(
                 service_paths("Agent", "Containers"), lambda: node.require_worker().channel, _GONE.format("worker")
             ),
-            # On a worker, its own tasks only: managers answer for other nodes.
+            # A worker node serves only its own tasks. A manager also serves those of other nodes.
             ForwardedServices(service_paths("Tasks"), lambda: _for_tasks(node), _GONE.format("manager or worker")),
             ForwardedServices(
                 service_paths(

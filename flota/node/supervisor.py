@@ -1,7 +1,7 @@
-"""Supervises a child program: starts, watches, restarts (with backoff) and ends it.
+"""Supervises a child program: starts it, restarts it with backoff, and stops it.
 
-It is independent of what the program does. Every start gets a fresh configuration, so that a restarted process has the
-current one.
+The supervisor is independent of what the program does. The configuration is recomputed for every start, so that a
+restarted process has the current one.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from flota.rpc.errors import Unavailable
 _log = structlog.get_logger("child")
 _FIRST_PAUSE = 0.1
 _MAX_PAUSE = 10.0
-# After a run of so many seconds the backoff starts again at its first value.
+# The backoff is reset after a run of this many seconds.
 _STABLE = 30.0
 # Seconds without an exit after which a restarted process no longer counts as failing.
 _RECOVERED_AFTER = 90.0
@@ -34,13 +34,13 @@ Configuration = Callable[[], Message]
 
 
 class Child:
-    """See the module's docstring; not running until `start` or `ensure_running`. `socket` is what it answers on."""
+    """A supervised program that serves gRPC on `socket`. It is not running until `start` or `ensure_running`."""
 
     def __init__(self, name: str, argv: Sequence[str], socket: Path, pid_file: Path, launch: Launch = execute) -> None:
         self.name = name
-        # Why it is not running; empty when it is, and when it is not meant to.
+        # Why the child is not running; empty if it is running, or was stopped on purpose.
         self.error = ""
-        # The last error that ended it, and until when to report that although it runs again.
+        # The last failure that the child reported, and until when it is shown after a restart.
         self._last_failure, self._failure_until = "", 0.0
         self._argv = argv
         self._launch = launch
@@ -53,16 +53,16 @@ class Child:
         self._channel: grpc.aio.Channel | None = None
         self._changed = asyncio.Condition()
 
-    # A process kept ready.
+    # The spare process.
 
     async def prestart(self) -> None:
-        """Have a process whose imports are done, so that the next start is quick."""
+        """Start a spare process that finishes its imports in advance, so that the next start is quick."""
         if self._spare is None or not self._spare.alive:
             await self.discard_spare()
             self._spare = await ChildProcess.start(self.name, self._argv, launch=self._launch)
 
     async def discard_spare(self) -> None:
-        """No process is kept ready any longer."""
+        """Kill the spare process, if there is one."""
         spare, self._spare = self._spare, None
         if spare is not None:
             await spare.discard()
@@ -79,28 +79,28 @@ class Child:
 
     @property
     def wanted(self) -> bool:
-        """Whether it is meant to be running."""
+        """Whether the child should be running."""
         return self._supervising is not None
 
     @property
     def running(self) -> bool:
-        """Whether it runs and is ready."""
+        """Whether the child is running and ready."""
         return self._channel is not None
 
     @property
     def last_failure(self) -> str:
-        """The error that has ended it a short while ago, although it runs again; empty when it has been sound since."""
+        """The error that recently made the child restart; empty if it has been stable since."""
         return self._last_failure if asyncio.get_running_loop().time() < self._failure_until else ""
 
     @property
     def channel(self) -> grpc.aio.Channel:
-        """To its socket. Raises Unavailable when it is not running at the moment."""
+        """The channel to the child's socket. Raises Unavailable if the child is not running."""
         if self._channel is None:
             raise Unavailable(f"this node's {self.name} is not running: {self.error or 'it is starting'}")
         return self._channel
 
     async def start(self, configuration: Configuration) -> None:
-        """Start it; returns when it is ready. Raises ChildFailed, and then it is not running."""
+        """Start the child, and wait until it is ready. Raises ChildFailed, in which case the child is stopped."""
         first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         await self.ensure_running(configuration, first)
         try:
@@ -110,7 +110,7 @@ class Child:
             raise
 
     async def ensure_running(self, configuration: Configuration, first: asyncio.Future[None] | None = None) -> None:
-        """Start it and keep trying until it runs; does not wait for that. `first` gets the result of the first try."""
+        """Start supervising the child, without waiting for it. `first` gets the result of the first attempt."""
         await self.stop()
         self._configuration = configuration
         self._supervising = asyncio.create_task(self._supervise(first), name=f"keep the {self.name}")
@@ -124,32 +124,29 @@ class Child:
         await process.configure(self._configuration_line())
 
     async def until_ready(self) -> grpc.aio.Channel:
-        """Wait until it runs; gives its channel."""
+        """Wait until the child is ready, and return its channel."""
         async with self._changed:
             await self._changed.wait_for(lambda: self._channel is not None)
         return self.channel
 
     async def channel_within(self, limit: float) -> grpc.aio.Channel:
-        """The channel, once a start that is under way has come to its end; waits `limit` seconds at most.
-
-        Raises Unavailable.
-        """
+        """Return the channel, waiting at most `limit` seconds for a start in progress. Raises Unavailable."""
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 await self.until_tried()
         return self.channel
 
     async def until_tried(self) -> None:
-        """Wait until it runs or a try has failed."""
+        """Wait until the child is ready or a start attempt has failed."""
         async with self._changed:
             await self._changed.wait_for(lambda: self._channel is not None or bool(self.error))
 
     async def stop(self) -> None:
-        """End it; returns when it is gone. No error when it is not running."""
+        """Stop the child if it is running, and wait until it has exited."""
         keeping, self._supervising = self._supervising, None
         if keeping is not None:
             keeping.cancel()
-            # Not gather: if this is cancelled, the task still ends its process.
+            # Use wait, not gather: if this call is cancelled, the task must still stop its process.
             await asyncio.wait({keeping})
         self.error, self._failure_until = "", 0.0
 

@@ -12,7 +12,7 @@ from flota.rpc.errors import FailedPrecondition, PermissionDenied
 
 
 async def unlock(node: Node, text: str) -> None:
-    """Open this node's keys and start its children. Raises InvalidArgument, PermissionDenied, FailedPrecondition."""
+    """Decrypt this node's keys and start its children. Raises InvalidArgument, PermissionDenied, FailedPrecondition."""
     key = parse_unlock_key(text)
     async with node.lock:
         if not node.is_member:
@@ -30,13 +30,13 @@ async def unlock(node: Node, text: str) -> None:
 
 
 async def _lost_its_key(node: Node) -> bool:
-    """Whether the manager process ended after it took a key that it could not tell us."""
+    """Whether the manager process exited after switching to an unlock key that it never reported to the daemon."""
     manager = node.manager
     return manager.wanted and not manager.running and await _needs_key(node.paths.raft, node.keys.unlock_keys)
 
 
 async def _needs_key(raft: Path, unlock_keys: Sequence[bytes]) -> bool:
-    """Whether the Raft directory does not open with these keys."""
+    """Whether the Raft directory cannot be decrypted with these keys."""
     try:
         await asyncio.to_thread(Keys.of_directory, raft, unlock_keys)
     except StorageLocked:

@@ -1,1 +1,1 @@
-"""The front door: HTTP and HTTPS for services, on every node, by HAProxy (docs/reference/reverse-proxy.md)."""
+"""The reverse proxy: HTTP and HTTPS for services on every node, using HAProxy (docs/reference/reverse-proxy.md)."""

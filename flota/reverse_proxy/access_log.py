@@ -1,7 +1,7 @@
-"""The access log of this node's front door: HAProxy writes it, this module rotates it.
+"""The access log of this node's reverse proxy: HAProxy writes it, and this module rotates it.
 
-    access      the current file, a line for each request: MILLISECONDS BACKEND and the visible part (LINE)
-    access.N    the rotated file, named as the log readers expect (worker/logs/chain.py)
+- `access` is the current file, with one line per request: MILLISECONDS BACKEND and the part that users see (LINE).
+- `access.N` is the rotated file, named as the log readers expect (worker/logs/chain.py).
 
 HAProxy keeps the file open, so a full one is copied and truncated; lines written in the microseconds between are lost.
 Query strings are not written: they may hold passwords and tokens.
@@ -23,15 +23,15 @@ HOST = "req.fhdr(host),host_only,lower,url_enc"
 
 
 class AccessLog:
-    """The files in a directory."""
+    """The access log's files in one directory."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "access"
 
     def open(self) -> int:
-        """A descriptor for HAProxy to write to.
+        """Open the log for HAProxy, and return the descriptor.
 
-        If the disk allows no file, only the log is lost, not the front door.
+        If the file cannot be created, /dev/null is used, so that the reverse proxy still works.
         """
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -57,7 +57,7 @@ class AccessLog:
             os.truncate(self.path, 0)
 
     def rotate(self) -> None:
-        """Rotate the log; the old lines are kept if there is room for them. Blocks; raises OSError."""
+        """Rotate the log. The old lines are kept if the disk has space for them. Blocks; raises OSError."""
         former = sorted(
             int(number) for path in self.path.parent.glob("access.*") if (number := path.suffix[1:]).isdigit()
         )

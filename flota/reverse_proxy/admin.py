@@ -1,7 +1,7 @@
 """HAProxy's administration socket (management.txt, 9.3, version 2.6).
 
-`ask` makes a connection for one command. An `AdminConnection` takes many, and stays with its process when another one
-takes the socket over.
+`ask` opens a connection for one command. An `AdminConnection` runs many commands, and stays connected to its process
+when another process takes over the socket.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ class HAProxyError(Exception):
 
 
 async def ask(socket: Path, command: str) -> str:
-    """The answer to one command. Raises HAProxyError when no process listens, or none answers in time."""
+    """Run one command and return its output. Raises HAProxyError if no process listens or answers in time."""
     try:
         async with asyncio.timeout(_LIMIT):
             reader, writer = await asyncio.open_unix_connection(str(socket), limit=_MAX_ANSWER)
@@ -52,7 +52,7 @@ async def run_command(ask: Callable[[str], Awaitable[str]], command: str, expect
 
 
 class AdminConnection:
-    """A connection that stays open. `open` it, `close` it."""
+    """A persistent connection to the administration socket."""
 
     _PROMPT = b"\n> "
 
@@ -61,7 +61,7 @@ class AdminConnection:
 
     @classmethod
     async def open(cls, socket: Path) -> "AdminConnection":
-        """Raises HAProxyError."""
+        """Connect, and switch to interactive mode. Raises HAProxyError."""
         try:
             line = cls(*await asyncio.open_unix_connection(str(socket), limit=_MAX_ANSWER))
         except OSError as error:

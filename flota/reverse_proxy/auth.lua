@@ -1,5 +1,5 @@
--- Single sign-on: asks another service about a request, as Traefik's forwardAuth does. An answer of 2xx admits the
--- request (txn.admitted); any other one goes to the visitor.
+-- Forward authentication, as in Traefik's forwardAuth: an auth service decides on each request. A 2xx response admits
+-- the request (txn.admitted). Any other response is sent to the client.
 
 local SOCKET = ASK_SOCKET .. (os.getenv("FLOTA_PROCESS") or "")
 local SECONDS = 30
@@ -16,7 +16,7 @@ end
 
 local HOP_BY_HOP = set_of({ "connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade", "content-length",
     "expect", "proxy-connection", "host", "x-flota-backend" })
--- Set by the front door, whatever else the service may see.
+-- Headers that the reverse proxy sets. The auth service always gets them.
 local FORWARDED = set_of({ "x-forwarded-for", "x-forwarded-proto", "x-forwarded-port", "x-real-ip" })
 
 -- Whether a list has the name; an entry that ends in * is a prefix.
@@ -29,7 +29,7 @@ local function has(list, name)
     return false
 end
 
--- One spelling of the host: the service's rules go by it.
+-- Returns the normalized host, because the auth service's rules match on it.
 local function host_of(txn)
     return ((txn.f:req_fhdr("x-forwarded-host") or ""):lower():gsub("%.+$", ""):gsub("%.+:", ":"))
 end
@@ -42,7 +42,7 @@ local function escaped_url(txn)
     return (url_of(txn):gsub("[^%w._~-]", function(one) return ("%%%02X"):format(one:byte()) end))
 end
 
--- With `page`, the request for that path of the service, as Traefik's middleware `errors` sends it.
+-- Builds the request to the auth service. With `page`, it requests that path, as Traefik's `errors` middleware does.
 local function question(txn, settings, headers, page)
     local method, uri, host = txn.f:method(), txn.f:pathq() or "/", host_of(txn)
     local own = {
@@ -68,7 +68,7 @@ local function question(txn, settings, headers, page)
     return table.concat(lines, "\r\n") .. "\r\n\r\n"
 end
 
--- The status and the headers, as a list of pairs; nothing if the answer breaks off.
+-- Returns the status and the headers as a list of pairs, or nil if the response is incomplete.
 local function read_head(socket)
     local status = tonumber((socket:receive("*l") or ""):match("^HTTP/1%.%d (%d%d%d)"))
     local headers = {}
@@ -87,7 +87,7 @@ local function read_head(socket)
     end
 end
 
--- Empty if it has more than `room` bytes.
+-- Returns the response body, or "" if it is larger than `room` bytes.
 local function read_body(socket, headers, room)
     local length, chunked = nil, false
     for _, header in ipairs(headers) do
@@ -108,7 +108,7 @@ local function read_body(socket, headers, room)
     end
 end
 
--- The socket, for the body and for the caller to close; and the status and headers if the service has answered.
+-- Sends a request. Returns the socket, which the caller closes, and the status and headers if the service responded.
 local function ask(request)
     local socket = core.tcp()
     socket:settimeout(SECONDS)
@@ -154,7 +154,7 @@ local function refusal(txn, socket, settings, sent, status, headers)
 end
 
 local function admit(txn, settings, sent, headers)
-    -- What the visitor says under these names never reaches the program, to which -, _ and . may be the same.
+    -- Remove the client's own values of the auth headers in all spellings: a backend may treat -, _ and . alike.
     for name in pairs(sent) do
         if has(settings.removed, (name:gsub("%W", "-"))) then
             txn.http:req_del_header(name)

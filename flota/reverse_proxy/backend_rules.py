@@ -1,7 +1,7 @@
-"""A route's steps → the rules of its backend, in the same order. Pure.
+"""Translates a route's steps into the HAProxy rules of its backend, in the same order. Pure.
 
-Values go into files (files.py). Only numbers, and names that managers have restricted to letters, digits, `-`, `_` and
-`.`, appear in the rules.
+Values go into files (files.py). The rules contain only numbers, and names that managers have restricted to letters,
+digits, `-`, `_` and `.`.
 """
 
 import ipaddress
@@ -15,7 +15,7 @@ from flota.v1.reverse_proxy import MAX_FORWARDED, MAX_MATCHES
 from flota.v1.route_patterns import Pattern, literal, replacement_parts, translate
 from flota.v1.routes_pb2 import RouteStep
 
-# As the frontend has set it: by the connection, or by a trusted proxy's word.
+# Whether a request uses HTTPS. The frontend sets this header from the connection or from a trusted proxy's header.
 SECURE = "{ req.fhdr(x-forwarded-proto) -m str https wss }"
 _COMPRESSED = (
     "text/html text/plain text/css text/javascript text/xml text/csv text/markdown application/javascript "
@@ -23,7 +23,7 @@ _COMPRESSED = (
     "application/rss+xml application/atom+xml application/wasm image/svg+xml"
 )
 _GET = "{ method GET }"
-# Room for the headers that an authentication service gives, such as tokens; and for one header beside its text.
+# Buffer space for an authentication service's headers, such as tokens, and the overhead of one header, in bytes.
 _AUTH_BYTES, _HEADER_OVERHEAD = 8192, 16
 
 
@@ -39,7 +39,7 @@ class Steps:
         self.added = [0, 0]
 
     def lines(self, steps: Iterable[RouteStep]) -> list[str]:
-        """A response passes the steps backwards."""
+        """Return the rules for the steps. Response rules are applied in reverse order."""
         lines = [line for index, step in enumerate(steps) for line in self._step(index, step)]
         return lines + [f"http-response {rule}" for rules in reversed(self._responses) for rule in rules]
 
@@ -85,16 +85,16 @@ class Steps:
             case "headers":
                 secure = [f"{rule} if {{ ssl_fc }}" for rule in self._headers(step.headers.secure_response, 1)]
                 self._responses.append(self._headers(step.headers.response, 1) + secure)
-                # Only of middlewares: the search for other spellings costs every request.
+                # Remove alternative spellings only for middlewares, because the search slows every request.
                 spellings = map(without_header, sorted(step.headers.request) if step.name else ())
                 return [*spellings, *self._headers(step.headers.request, 0)]
             case "cors":
                 return self._cors(step.cors)
-        # A step of a later release.
+        # An unknown step from a later release: fail closed.
         return ["deny deny_status 403"]
 
     def _allow_forwarded(self, networks: Sequence[str], strategy: RouteStep.Forwarded) -> Iterator[str]:
-        """The frontend has set `txn.entryN`, unless that entry is missing or no address: then nobody is admitted."""
+        """Check X-Forwarded-For against an allow list. A missing or invalid entry (no `txn.entryN`) is denied."""
         numbers = [strategy.depth] if strategy.depth else range(1, MAX_FORWARDED + 1)
         yield "unset-var(txn.allowed)"
         yield f"set-var(txn.depth) int({numbers[0]})"
@@ -115,7 +115,7 @@ class Steps:
         correct, wrong = "{ var(txn.password) -m int 1 }", "{ var(txn.password) -m int 2 }"
         yield "deny deny_status 400 if { req.fhdr_cnt(authorization) gt 1 }"
         yield "unset-var(txn.password)"
-        # A request has one counter for the table of verdicts. The checker remembers those of further steps.
+        # Only the first password step can use the request's stick counter as a cache. The checker caches the others.
         remembers, self._remembers_logins = not self._remembers_logins, True
         if remembers:
             yield f'set-var-fmt(txn.said) "{key} %[req.fhdr(authorization)]"'
@@ -152,7 +152,7 @@ class Steps:
         }
         self.added = [size + _AUTH_BYTES for size in self.added]
         self._responses.append(["lua.auth_cookies if { var(txn.cookies) -m found }"])
-        # HAProxy goes on after an error in a script, so the script has to say that the request may pass.
+        # HAProxy continues after an error in a script, so the script must admit the request explicitly.
         yield "unset-var(txn.admitted)"
         yield f"lua.auth {self._files.settings('auth', settings)}"
         yield "deny deny_status 503 unless { var(txn.admitted) -m found }"
@@ -176,7 +176,7 @@ class Steps:
             yield from self._each_replaced(sample, pattern, f"\\1{value}", before)
 
     def _each_replaced(self, sample: str, pattern: Pattern, value: str, before: str) -> Iterator[str]:
-        """A map replaces one match. `txn.rest` is the text after it, behind the character that ends it.
+        """Replace every match, one per map lookup. `txn.rest` is a match's last character plus the text after it.
 
         Word boundaries and `^` need that character. As in Go, an empty match right after another one does not count.
         """
@@ -209,12 +209,12 @@ class Steps:
     def _rewrite(self, step: RouteStep.Replace) -> Iterator[str]:
         self.added[0] += len(step.replacement) + (1024 if step.former_header else 0)
         yield "set-var(txn.old) path"
-        # As in Traefik, a path that was stripped whole is empty, not `/`, to the next step.
+        # As in Traefik, the next step sees a completely stripped path as empty, not as `/`.
         yield "set-var(txn.old) path,rtrim(/) if { var(txn.emptied) -m bool }"
         yield from self._replaced("var(txn.old)", step, before="/")
         if step.former_header:
             yield f"set-header {step.former_header} %[path] if {{ var(txn.new) -m found }}"
-        # The slash in front is for a result that has none. Traefik's replacements keep further ones.
+        # The leading slash was added in case the result has none. Traefik's replacements keep any further slashes.
         yield from _set_path("^//,/" if step.former_header else "^/+,/")
 
     def _strip(self, sources: Iterable[str]) -> Iterator[str]:
@@ -255,18 +255,18 @@ def without_header(name: str) -> str:
 
 
 def auth_backend(step: RouteStep.Auth) -> str:
-    """The name of the backend with the tasks that are asked."""
+    """Return the name of the authentication service's backend."""
     return f"auth-{step.service_id}-{step.port}-{step.protocol}"
 
 
 def clients(networks: Iterable[str], files: Files, address: str = "src") -> str:
-    """A condition: the client, or another address, is in one of the networks."""
+    """Return an HAProxy condition that `address`, by default the client's, is in one of the networks."""
     normal = (str(ipaddress.ip_network(network.partition("%")[0], strict=False)) for network in networks)
     return f"{{ {address} -f {files.lines(normal)} }}"
 
 
 def _to_https(step: RouteStep) -> Iterator[str]:
-    """Traefik's middleware also leads from another port to 443; a step that managers have added has no name."""
+    """Redirect to HTTPS. Traefik's middleware, unlike the managers' unnamed step, also redirects other ports to 443."""
     location = "https://%[req.fhdr(host),host_only]%[pathq]"
     for code, method in _codes(step.to_https):
         other_port = f" || {{ req.fhdr(host) -m reg ':(?!443$)[0-9]+$' }} {method}" if step.name else ""
@@ -274,13 +274,13 @@ def _to_https(step: RouteStep) -> Iterator[str]:
 
 
 def _max_body(size: int) -> list[str]:
-    """A body that does not announce its length is refused. In HTTP/2 only its first byte shows that there is one."""
+    """Limit the body size, and refuse a body of unknown length. In HTTP/2, only its first byte reveals a body."""
     unannounced = "{ req.ver 2.0 } !{ req.fhdr(content-length) -m found } !{ req.fhdr(upgrade) -m found }"
     too_large, has_body = f"{{ req.hdr_val(content-length) gt {size} }}", f"{unannounced} {{ req.body_len gt 0 }}"
     return [
         f"wait-for-body time 15s at-least 1 if {unannounced}",
-        # HAProxy 2.6 cancels a stream that is still being sent, and clients then miss the answer. So let the body
-        # end first, as far as it fits into the buffer.
+        # HAProxy 2.6 resets a stream that is still being sent, and clients then miss the response. So wait for the
+        # body, up to the buffer's size.
         f"wait-for-body time 5s if {{ req.ver 2.0 }} {too_large} || {has_body}",
         f"deny deny_status 413 if {too_large} || {has_body}",
         "deny deny_status 413 if { req.fhdr(transfer-encoding) -m found }",
@@ -288,12 +288,15 @@ def _max_body(size: int) -> list[str]:
 
 
 def _codes(permanent: bool) -> tuple[tuple[int, str], ...]:
-    """Status codes of a redirect, each with its condition: other methods than GET must be kept."""
+    """Return a redirect's status codes and their conditions. Methods other than GET need a code that preserves them."""
     return ((301, _GET), (308, f"!{_GET}")) if permanent else ((302, _GET), (307, f"!{_GET}"))
 
 
 def _set_path(slashes: str) -> Iterator[str]:
-    """Of `/api../admin` without `/api` the program would get `/../admin`. `slashes`: the arguments of a `regsub`."""
+    """Set the path to `txn.new`. `slashes` has the arguments of a `regsub` that normalizes its slashes.
+
+    Dot segments are refused: stripping `/api` from `/api../admin` would give the backend `/../admin`.
+    """
     yield f"deny deny_status 400 if {{ var(txn.new) -m reg {DOT_SEGMENT} }}"
     yield "set-var(txn.emptied) var(txn.new),length,sub(1),not"
     yield f"set-path %[var(txn.new),regsub({slashes})] if {{ var(txn.new) -m found }}"

@@ -1,7 +1,7 @@
-"""Which certificates HAProxy gets, and for which hosts. Pure.
+"""Selects the certificates that HAProxy loads, and the hosts for each. Pure.
 
-HAProxy ignores dates, and prefers an ECDSA wildcard to the host's own RSA certificate. So its list (`crt-list`) names
-the hosts of each certificate, and the hosts that a wildcard must leave alone.
+HAProxy ignores validity dates, and prefers an ECDSA wildcard to a host's own RSA certificate. Its `crt-list` therefore
+names the hosts of each certificate, and the hosts that a wildcard must exclude.
 """
 
 from collections import defaultdict
@@ -19,13 +19,13 @@ from flota.rpc.auth.site_certificates import (
     wildcard_of,
 )
 
-# HAProxy reads lines of 64 KiB and 2,048 words.
+# HAProxy limits a line to 64 KiB and 2,048 words.
 _NAMES_PER_LINE, _MAX_LINE, _MAX_WORDS = 200, 60_000, 2000
 _text = lru_cache(maxsize=4096)(normalized)
 
 
 def usable(certificates: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Those that can be read, as HAProxy needs them, by their secrets' ids."""
+    """Return the readable certificates, normalized for HAProxy and keyed by secret id."""
     return {id: _text(pem) for id, pem in certificates.items() if summary(pem)}
 
 
@@ -41,13 +41,13 @@ def is_covered(host: str, names: Collection[str]) -> bool:
 
 
 def last_change(certificates: Mapping[str, bytes], now: float) -> float:
-    """The latest time up to `now` at which the choice may have changed: it is the same then as now."""
+    """Return the last time, up to `now`, at which the certificate selection may have changed."""
     found = filter(None, map(summary, certificates.values()))
     return max((at for one in found for at in (one.begin, one.end - HANDOVER, one.end) if at <= now), default=0.0)
 
 
 def crt_list(certificates: Mapping[str, bytes], now: float | None) -> list[str]:
-    """Lines of a file's name and its hosts, for certificates by their files. Without `now`, all files and no choice."""
+    """Return the crt-list lines, each a file name and its hosts. Without `now`, list all files without hosts."""
     if now is None:
         return sorted(certificates)
     files = {found: file for file, pem in sorted(certificates.items()) if (found := summary(pem))}
@@ -70,7 +70,10 @@ def crt_list(certificates: Mapping[str, bytes], now: float | None) -> list[str]:
 
 
 def _chosen(name: str, index: ByHost[Summary], now: float) -> list[Summary]:
-    """The best one, and valid twins of it with other types of keys for older clients. None if a wildcard is better."""
+    """Return the best certificate for `name`, and valid equivalents with other key types for older clients.
+
+    The list is empty if a wildcard is better.
+    """
     best, *others = sorted(index.covering(name), key=lambda one: preference(one, name, now), reverse=True)
     if name not in best.names:
         return []

@@ -1,13 +1,11 @@
-"""The front door's desired state → HAProxy's configuration. Pure.
+"""Renders the reverse proxy's desired state as an HAProxy configuration. Pure.
 
-A frontend (frontends.py) finds a request's route (route_lookup.py) and hands it to the route's own backend, which has
-the
-route's guards and changes (backend_rules.py). Tasks (servers.py), new certificates and new routes without options
-(runtime_updates.py, spare_backends.py) are given to the running process. For all other changes another process takes
-over the
-sockets (haproxy.py).
+A frontend (frontends.py) finds a request's route (route_lookup.py) and passes the request to that route's backend,
+which has the route's rules (backend_rules.py). Tasks (servers.py), new certificates and new routes without options
+(runtime_updates.py, spare_backends.py) are applied to the running process. For all other changes, a new process takes
+over the sockets (haproxy.py).
 
-The configuration's language: HAProxy's configuration.txt, version 2.6 (Debian 12's); 3.0 (Debian 13's) reads it alike.
+The syntax is that of HAProxy's configuration.txt, version 2.6 (Debian 12). Version 3.0 (Debian 13) reads it alike.
 """
 
 import hashlib
@@ -29,18 +27,18 @@ from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD, USUAL_PORT
 from flota.v1.route_order import resolution_of
 from flota.v1.routes_pb2 import HttpRoute
 
-# Bytes of HAProxy's buffer: for the headers that clients and programs send, and the least for those that rules add.
+# HAProxy's buffer space in bytes: for received headers, and the minimum for headers that rules add.
 _RECEIVED, _ADDED = 15360, 1024
-# What the frontend and a sticky cookie leave of that; and the headers of an error page.
+# The part of _ADDED that the frontend and a sticky cookie leave unused, and the size of an error page's headers.
 _SPARE, _PAGE_HEADERS = 256, 512
 _SERVER_OPTIONS = {HttpRoute.PROTOCOL_H2C: " proto h2", HttpRoute.PROTOCOL_HTTPS: " ssl verify none"}
 # The largest weight of a server.
 _HEAVIEST = 256
-# Traefik removes them from requests, so programs behind it believe them.
+# Headers that Traefik strips from requests, and that backends therefore trust.
 _FORGED = "x-forwarded-(prefix|uri|method|server|scheme|tls-.*)|x-scheme"
-# Other spellings of these and of the frontend's own, such as X_Forwarded_For.
+# Alternative spellings of the _FORGED headers and of the frontend's own, such as X_Forwarded_For.
 _MISSPELLED = "(?=.*[^a-z0-9-])x[^a-z0-9](forwarded[^a-z0-9].*|real[^a-z0-9]ip|scheme)"
-# A connection for each request: an idle one could lead to a manager that has died since.
+# Use a new connection for each request: an idle one could lead to a manager that has died since.
 _DASHBOARD_BACKEND = (
     f"http-request redirect scheme https code 308 unless {SECURE}",
     "http-request disable-l7-retry unless { method GET HEAD }",
@@ -97,7 +95,7 @@ backend nobody
 
 @dataclass(frozen=True)
 class Configuration:
-    """What a process is started with: its configuration, the files beside it, and each backend's servers.
+    """An HAProxy process's configuration, its auxiliary files, and each backend's servers.
 
     `servers`: backend → server → address and options.
     """
@@ -110,7 +108,7 @@ class Configuration:
 
     @cached_property
     def digest(self) -> str:
-        """Of everything but the servers."""
+        """A digest of everything except the servers."""
         found = hashlib.sha256("".join([self.head, *sorted(self.backends.values())]).encode())
         for name, content in sorted(self.files.items()):
             found.update(f"\0{name} {len(content)}\0".encode() + content)
@@ -125,7 +123,10 @@ class Configuration:
 
 
 def configuration(state: State, directory: Path, owner: str, versions: Collection[int] = (4,)) -> Configuration:
-    """With files in `directory`. `owner`: HAProxy's lines for user and group; `versions`: IP versions to listen on."""
+    """Build the configuration for `state`, with its files in `directory`.
+
+    `owner` has HAProxy's lines for user and group. `versions` are the IP versions to listen on.
+    """
     files = Files(directory)
     certificates, names = _certificate_files(tuple(state.certificates.items()), state.time, directory)
     targets = {target.backend: target for target in state.targets if not target.route.auth_only}
@@ -170,7 +171,7 @@ def configuration(state: State, directory: Path, owner: str, versions: Collectio
 
 
 def with_other_tasks(made: Configuration, before: State, state: State) -> Configuration | None:
-    """The configuration of `state`, from that of `before`; None if more than the tasks behind routes has changed."""
+    """Update `made`, the configuration of `before`, to `state`. Return None if more than the tasks have changed."""
     if len(before.targets) != len(state.targets) or replace(before, targets=state.targets) != state:
         return None
     changed = [(old, new) for old, new in zip(before.targets, state.targets, strict=True) if old is not new]
@@ -202,7 +203,7 @@ def _servers(tasks: Mapping[str, str], port: int, protocol: HttpRoute.Protocol.V
 
 
 def _weighted(servers: dict[str, str], target: Target) -> dict[str, str]:
-    """With weights by which the canaries get their share together."""
+    """Add server weights that give the canaries their combined share of requests."""
     canaries = len(target.canaries & servers.keys())
     if canaries in (0, len(servers)):
         return servers
@@ -226,7 +227,7 @@ def _simple_backend(targets: Iterable[Target], names: Collection[str], files: Fi
 
 def _backend(name: str, target: Target, covered: bool, steps: Steps, files: Files) -> list[str]:
     route, resolution = target.route, resolution_of(target.route)
-    # Among idle servers leastconn takes turns whatever their weights are.
+    # Among idle servers, leastconn ignores the weights, so canaries need roundrobin.
     lines = ["balance roundrobin" if target.canaries else "balance leastconn"]
     if route.HasField("timeout"):
         lines.append(f"timeout server {route.timeout.ToMilliseconds()}ms")
@@ -258,7 +259,7 @@ def _backend(name: str, target: Target, covered: bool, steps: Steps, files: File
     lines.append(_NO_RETRY)
     if route.sticky_cookie:
         lines.append(f"cookie {route.sticky_cookie} insert indirect nocache httponly dynamic")
-        # The same for all routes of a service, which may share the cookie.
+        # The key is the same for all routes of a service, because they may share the cookie.
         lines.append(f"dynamic-cookie-key {digest(target.service.encode())}")
     return lines
 
@@ -275,7 +276,7 @@ def _tcp_backend(route: HttpRoute, files: Files) -> list[str]:
 
 
 def _scripts(files: Files) -> bytes:
-    """The Lua scripts that are used, as one file. Strings are written as in JSON, which is the same for paths."""
+    """Concatenate the Lua scripts in use. Strings are quoted as JSON, which is valid Lua for paths."""
     if not files.scripts:
         return b""
     settings, socket = json.dumps(f"{files.directory}/settings"), json.dumps(inner_socket(files, ASKING))

@@ -1,8 +1,7 @@
-"""Door: the node's front door, as the worker drives it.
+"""The node's reverse proxy controller, which runs in the worker.
 
-    apply ──► model (pure) ──► reconcile: configuration (pure) ──► proxy: HAProxy
-
-HAProxy runs while any service has a route. Which tasks are ready is decided by managers.
+`apply` updates the model (pure). The reconcile loop renders the model as a configuration (pure) and applies that to
+HAProxy. HAProxy runs while any service has a route. The managers decide which tasks are ready.
 """
 
 import asyncio
@@ -37,7 +36,7 @@ T = TypeVar("T")
 _log = structlog.get_logger("door")
 # Seconds between checks of the process, and before a retry.
 _CHECK_SECONDS = 1.0
-# The same while there is no route: only whether HAProxy has been installed.
+# Seconds between checks whether HAProxy has been installed, while there is no route.
 _INSTALL_CHECK_SECONDS = 10.0
 
 
@@ -51,10 +50,10 @@ class IngressNamespace(Protocol):
 
 
 class NodeNetwork(Protocol):
-    """The node's networks (overlay), as far as the front door needs them."""
+    """The part of the node's networking (overlay) that the reverse proxy uses."""
 
     def is_free(self, port: int) -> bool:
-        """Whether no program of the node itself listens there."""
+        """Whether no other program on the node listens on the port."""
         ...
 
     def keep_forwarding(self, ports: Iterable[int]) -> None:
@@ -66,12 +65,12 @@ class NodeNetwork(Protocol):
         ...
 
     async def inside(self, function: Callable[[], T]) -> T:
-        """Run `function` on a thread in that namespace."""
+        """Run `function` on a thread in the ingress network's namespace."""
         ...
 
 
 class ReverseProxy:
-    """One instance per membership; `run` it."""
+    """Keeps HAProxy in line with the node's assignments. There is one instance per cluster membership."""
 
     def __init__(
         self,
@@ -96,29 +95,29 @@ class ReverseProxy:
         self.on_logs_change: Callable[[], None] = lambda: None
         self._proxy = Proxy(directory, network.inside, self.access_log)
         self._wake = asyncio.Event()
-        # Those of the services that sleep.
+        # Tracks the requests of services that scale to zero.
         self.sleepers = Sleepers(directory / "admin", network.inside, lambda: self._proxy.pid)
         self.traffic = Traffic(directory / "admin", lambda: self._proxy.pid)
         self._relay = Relay(network.inside, identity, managers)
         self._probes = Probes(network.inside, self._wake.set)
         self._faults = Faults()
         self._spares = Spares(directory / "spares")
-        # What is left out because HAProxy refuses it (NodeDescription.door_faults).
+        # The items that are omitted because HAProxy rejects them (NodeDescription.door_faults).
         self.faults: dict[str, str] = {}
-        # The model's state until it changes, and the last configuration with what it was made of: most rounds only
-        # check that the process runs.
+        # Caches of the model's state, and of the last configuration with its inputs. Most iterations only check that
+        # the process is running.
         self._state: State | None = None
         self._made: tuple[tuple[State, tuple[int, ...]], Configuration] | None = None
         self._has_complete_set = False
         self._is_open = False
-        # Forwarded ports. One that a program of the node listens on is left to it.
+        # The forwarded ports. A port on which another program of the node listens is not forwarded.
         self._ports: set[int] = set()
         # HAProxy's backend → its route's host and path.
         self._routes: dict[str, str] = {}
         self._rounds = 0
         self._reconciling = False
         self._round_ended = asyncio.Condition()
-        # Why requests are not answered here, for users; without a route, why they would not be.
+        # A user-facing reason why this node cannot serve requests, set even while there is no route.
         self.trouble = "" if installed() else MISSING
         self._logged = ""
         self._has_routes = False
@@ -135,14 +134,14 @@ class ReverseProxy:
         return self._proxy.directory / "ports"
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
-        """Take over routes, peers and certificates (other kinds are skipped). `complete` replaces all known ones."""
+        """Apply changes of routes, peers and certificates, and skip other kinds. `complete` replaces all of them."""
         self._has_complete_set |= complete
         if self._model.apply(changes, complete):
             self._state = None
             self._wake.set()
 
     async def applied(self) -> None:
-        """Wait until no new request reaches what `apply` has withdrawn, or until that has failed."""
+        """Wait until HAProxy has applied the changes from `apply`, or the attempt has failed."""
         if not self._wake.is_set() and not self._reconciling:
             return
         wanted = self._rounds + self._reconciling + self._wake.is_set()
@@ -188,7 +187,7 @@ class ReverseProxy:
 
     @property
     def metrics(self) -> ProxyMetrics:
-        """For Prometheus."""
+        """The Prometheus collector of the routes' metrics."""
         return ProxyMetrics(lambda: statistics(self._proxy.directory / "admin"), lambda: self._routes)
 
     async def _reconcile(self) -> None:
@@ -242,7 +241,7 @@ class ReverseProxy:
                 )
 
     async def _serve(self, state: State, place: IngressNamespace) -> None:
-        """Run HAProxy for the state, without the known faults. Raises HAProxyError, OSError."""
+        """Run HAProxy with the state, omitting the items that it is known to reject. Raises HAProxyError, OSError."""
         source = self._faults.without(state), place.versions
         self._set_faults(self._faults.found | ({DASHBOARD: "no manager serves it"} if self._relay.is_cut_off else {}))
         if self._made is None or self._made[0] != source:
@@ -255,7 +254,7 @@ class ReverseProxy:
         await self._proxy.apply(wanted)
 
     def _configure(self, state: State, versions: tuple[int, ...]) -> Configuration:
-        """Raises HAProxyError."""
+        """Return the configuration for `state`, reusing the last one if only tasks changed. Raises HAProxyError."""
         if self._made is not None:
             (before, former_versions), made = self._made
             if former_versions == versions and (updated := with_other_tasks(made, before, state)):
@@ -278,7 +277,7 @@ class ReverseProxy:
             self._on_change()
 
     def _only_listening(self, target: Target) -> Target:
-        """A sleeping service's target with only the tasks that listen: requests may wait for the others."""
+        """Keep only the listening tasks of a scale-to-zero service, so that requests wait until a task listens."""
         if not target.sleep_after:
             return target
         there = {place.task_id for place in target.endpoints & self._probes.listening}
@@ -304,7 +303,7 @@ class ReverseProxy:
         if problem != self.trouble:
             self.trouble = problem
             self._on_change()
-        # Without a route it is no problem yet: managers report it when a route is created.
+        # Log the problem only if there is a route. Managers report it when a route is created.
         logged = problem if self._has_routes else ""
         if logged != self._logged:
             self._logged = logged
@@ -312,7 +311,7 @@ class ReverseProxy:
 
 
 def _configuration(state: State, directory: Path, versions: tuple[int, ...]) -> Configuration:
-    """Raises HAProxyError, also for a value that managers of another release let pass."""
+    """Build a configuration. Raises HAProxyError, also for an invalid value from managers of another release."""
     try:
         return configuration(state, directory, owner(), versions)
     except ValueError as error:

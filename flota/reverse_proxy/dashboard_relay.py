@@ -1,7 +1,7 @@
-"""Passes the dashboard's requests from HAProxy on to a manager that answers, over mutual TLS.
+"""Relays the dashboard's requests from HAProxy to a reachable manager, over mutual TLS.
 
-HAProxy's namespace has no way to the managers, and its user must not read the node's key. So it connects to a socket
-of the worker. The node's certificate makes the dashboard believe the client's address in the request.
+HAProxy's namespace has no route to the managers, and its user must not read the node's key. HAProxy therefore connects
+to a socket of the worker. The dashboard trusts the request's client address because of the node's certificate.
 """
 
 import asyncio
@@ -36,10 +36,10 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Relay:
-    """`take` the dashboard's port as it changes; `close` at the end."""
+    """The dashboard relay. Call `take` whenever the dashboard's port may have changed, and `close` at the end."""
 
     def __init__(self, inside: MakeSocket, identity: Path, managers: Callable[[], Sequence[str]]) -> None:
-        """`identity` has the node's PEM files; `managers` gives HOST:PORT of each, in the same order on all nodes."""
+        """`identity` has the node's PEM files. `managers` returns their HOST:PORT, in the same order on all nodes."""
         self._inside, self._identity, self._managers = inside, identity, managers
         self._port = 0
         self._listening: tuple[int, asyncio.Server] | None = None
@@ -53,7 +53,7 @@ class Relay:
         self._retry: asyncio.Task[None] | None = None
 
     async def take(self, port: int, namespace: int) -> None:
-        """`port` is the managers', 0 for none; `namespace` is HAProxy's."""
+        """Listen in HAProxy's `namespace`, and relay to the managers' `port`. Port 0 stops the relay."""
         self._port = port
         if self._listening is not None and (not port or self._listening[0] != namespace):
             self.close()
@@ -61,7 +61,7 @@ class Relay:
             try:
                 server = await asyncio.start_unix_server(self._accept, sock=await self._inside(_listener))
             except OSError as error:
-                # The other routes do not need it; the next round retries.
+                # The other routes do not need the relay. The next iteration retries.
                 _log.warning("requests do not reach the dashboard yet", reason=str(error))
                 conditions.report(Code.COMPONENT_FAILING, "the dashboard's route", str(error), ttl=RETRY_TTL)
                 return
@@ -70,7 +70,7 @@ class Relay:
             self._retry = self._start(self._try_again())
 
     def close(self) -> None:
-        """End the socket and its connections."""
+        """Close the socket and its connections."""
         if self._listening is not None:
             self._listening[1].close()
             self._listening = None
@@ -116,12 +116,12 @@ class Relay:
         return None
 
     async def _try_again(self) -> None:
-        """So that the report ends without another visitor."""
+        """Probe the managers, so that `is_cut_off` is cleared without waiting for another request."""
         if (far := await self._connect()) is not None:
             far[1].transport.abort()
 
     async def _search(self, outdated: str) -> None:
-        """Prefer a manager that has the quorum. Beside the requests: if none has it, they must not wait for that."""
+        """Switch to a manager that has a quorum. This runs in the background, so that requests never wait for it."""
         for host in self._hosts():
             if host != outdated and (far := await self._open(host)) is not None:
                 is_current = _is_current(far)
@@ -147,7 +147,7 @@ class Relay:
         return far
 
     def _tls(self) -> ssl.SSLContext:
-        """For the node's current certificate. Raises OSError."""
+        """Return a TLS context with the node's current certificate. Raises OSError."""
         stamp = (self._identity / "cert.pem").stat().st_mtime_ns
         if self._context is None or self._context[0] != stamp:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

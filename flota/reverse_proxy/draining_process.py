@@ -1,8 +1,9 @@
-"""A process of HAProxy that another one has replaced, while visitors still have connections to it.
+"""A replaced HAProxy process that is draining its remaining client connections.
 
-It takes no new ones, and closes each after one more answer. That answer must come from a running task, so the process
-still gets changes of tasks. In a soft stop HAProxy would refuse that ("Proxy is disabled"), so only its frontend
-is shut down (management.txt, 9.3, version 2.6), and the process ends when the last visitor has gone.
+The process accepts no new connections, and closes each existing one after one more response. That response must come
+from a running task, so the process still gets task changes. In a soft stop HAProxy would refuse those ("Proxy is
+disabled"). Therefore only its frontend is shut down (management.txt, 9.3, version 2.6), and the process is stopped when
+the last client has disconnected.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ _ALREADY = "Frontend was already shut down."
 
 
 class ReplacedProcess:
-    """The process behind `socket`, which no other process has. It runs until it is signalled."""
+    """A draining process with its own admin `socket`. It runs until it is signalled."""
 
     def __init__(
         self, pid: int, socket: Path, line: AdminConnection, servers: Servers, backends: Iterable[str]
@@ -34,7 +35,7 @@ class ReplacedProcess:
 
     @classmethod
     async def open(cls, socket: Path) -> "ReplacedProcess":
-        """Reads its servers from the process: an earlier worker may have changed them. Raises HAProxyError."""
+        """Connect, and read the process's servers, which an earlier worker may have changed. Raises HAProxyError."""
         line = await AdminConnection.open(socket)
         try:
             pid = parse_process_id(await line.ask("show info"))
@@ -45,17 +46,17 @@ class ReplacedProcess:
             raise
 
     async def shut_frontend(self) -> None:
-        """Have it take no new connections. Raises HAProxyError."""
+        """Stop the process from accepting new connections. Raises HAProxyError."""
         _, *rows = (await self._line.ask("show stat -1 1 -1")).splitlines()
-        # One that is shut down already is not listed.
+        # A frontend that is already shut down is not listed.
         for name in (name for row in rows if (name := row.partition(",")[0]) != ASKING):
             if (said := await self._line.ask(f"shutdown frontend {name}")) not in ("", _ALREADY):
                 raise HAProxyError(f"haproxy did not shut its frontend down: {said}")
 
     async def change(self, wanted: Mapping[Server, str]) -> None:
-        """Set the servers of the backends that it was started with. Raises HAProxyError.
+        """Update the servers of the backends that the process was started with. Raises HAProxyError.
 
-        A backend that has another name now, as after a change of its rule, keeps those of its tasks that still serve.
+        A backend that has since been renamed, as after a change of its rule, keeps the tasks that are still in service.
         """
         backends, tasks = {backend for backend, _ in wanted}, {task for _, task in wanted}
         renamed = {
@@ -64,15 +65,15 @@ class ReplacedProcess:
         await self._servers.change(renamed | {one: words for one, words in wanted.items() if one[0] in self._backends})
 
     async def has_connections(self) -> bool:
-        """Whether clients are connected to it, and it is not overdue. Raises HAProxyError."""
+        """Whether the process has client connections and is not overdue. Raises HAProxyError."""
         found = re.search(r"^CurrConns: (\d+)$", await self._line.ask("show info"), re.MULTILINE)
         return found is not None and int(found[1]) > 0 and not self.is_overdue
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the remaining connections are to be closed."""
+        """Whether the drain timeout has expired."""
         return asyncio.get_running_loop().time() >= self._until
 
     def close(self) -> None:
-        """Close the connection to it."""
+        """Close the admin connection."""
         self._line.close()

@@ -1,4 +1,4 @@
-"""The files beside HAProxy's configuration. They hold users' text, so that none of it becomes HAProxy's syntax. Pure.
+"""HAProxy's auxiliary files. User-supplied text goes into these, so that it is never parsed as configuration. Pure.
 
 Formats: configuration.txt, 7.1 (patterns) and 7.3.1 (`map`), version 2.6.
 """
@@ -10,11 +10,11 @@ from urllib.parse import quote
 
 from flota.v1.route_patterns import translate
 
-# Files with these endings are named by their content, or by an object's id; those of former configurations are deleted.
+# Files with these suffixes are named after their content or an object's id, and are deleted once they are unused.
 TRANSIENT = (".list", ".html", ".pem")
-# The ending of maps to which entries can be added at run time (runtime_updates.py).
+# The suffix of maps to which entries can be added at run time (runtime_updates.py).
 GROWING = ".map"
-# A regular expression gets this many steps for a request, so that it cannot stall others.
+# The match limit of a regular expression per request, so that it cannot stall other requests.
 _STEPS = 200_000
 _UNESCAPED = "!\"$&'()*,/:;<=>@[]^`{|}"
 
@@ -50,7 +50,7 @@ class Files:
         return f"{self.directory}/{name}{GROWING}"
 
     def text(self, text: str) -> str:
-        """A log format that gives this text."""
+        """Return an HAProxy log-format expression that evaluates to this text."""
         key = digest(text.encode())
         self._texts[key] = quote(text, safe=_UNESCAPED)
         return f"%[str({key}),map_str({self.directory}/texts),url_dec]"
@@ -64,13 +64,13 @@ class Files:
         return key
 
     def finish(self) -> dict[str, bytes]:
-        """Name → content."""
+        """Return the content of all files, by name."""
         texts = "".join(f"{key} {text}\n" for key, text in self._texts.items())
         return self.contents | {"texts": texts.encode(), "settings": "".join(self._settings.values()).encode()}
 
 
 def digest(content: bytes) -> str:
-    """A name for the content."""
+    """Return a short hash of the content, for use as a name."""
     return hashlib.sha256(content).hexdigest()[:24]
 
 
@@ -85,7 +85,8 @@ def limited(pattern: str) -> str:
 
 
 def decidable(source: str) -> str:
-    """Matches every text for which a user's expression does not take too long. Other requests are refused: HAProxy
-    would take them for no match, and skip a guard.
+    """Return a pattern that matches any text on which the user's expression stays within the match limit.
+
+    Other requests must be refused: HAProxy would treat them as not matching, and skip an access check.
     """
     return f"(*LIMIT_MATCH={_STEPS})^(?:(?=(?s:.*?){translate(source).text})|)"

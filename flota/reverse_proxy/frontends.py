@@ -1,10 +1,10 @@
-"""HAProxy's frontends: the way from ports 80 and 443 to a route's backend. Pure.
+"""HAProxy's frontends, which lead from ports 80 and 443 to a route's backend. Pure.
 
-Usually `door` listens on both ports. Two features put a TCP stage before it, which passes connections on through an
-abstract socket, with the client's address in the PROXY protocol:
+Usually the frontend `door` listens on both ports. Two features put a TCP stage before it, which forwards connections
+through an abstract socket, with the client's address in the PROXY protocol:
 
-    edge-80, edge-443   with trusted proxies: their connections may begin with the PROXY protocol, or not
-    names               with routes by server name: those go to their tasks, or to `clear`, which ends TLS first
+- `edge-80` and `edge-443` exist if there are trusted proxies, whose connections may begin with a PROXY header.
+- `names` exists if there are routes by server name. It forwards to their tasks, or to `clear`, which terminates TLS.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -22,10 +22,10 @@ from flota.v1.routes_pb2 import HttpRoute, RouteStep
 ASKING = "ask"
 # The host and the client of the requests that check HAProxy itself (self_check.py).
 PROBE_HOST, PROBE_SOURCE = "probe.flota.invalid", "127.0.0.1"
-# How many trusted proxies may follow one another.
+# The maximum length of a chain of trusted proxies.
 _HOPS = 4
 _UNKNOWN = "0.0.0.0"
-# How both versions of the PROXY protocol begin.
+# The first bytes of PROXY protocol versions 1 and 2, in hex.
 _PROXY_SIGNATURES = "50524f585920 0d0a0d0a000d"
 
 
@@ -40,7 +40,7 @@ def inner_socket(files: Files, name: str) -> str:
 
 
 def frontends(state: State, targets: Mapping[str, Target], files: Files, versions: Collection[int]) -> str:
-    """`targets` by their backends' names; `versions`: IP versions to listen on."""
+    """Render all frontends. `targets` is keyed by backend name, and `versions` are the IP versions to listen on."""
     addresses = [("0.0.0.0", ""), *([("::", " v6only")] if 6 in versions else [])]
     binds = {port: [f"bind {at}:{port}{only}" for at, only in addresses] for port in (80, 443)}
     web = {name: one for name, one in targets.items() if one.route.protocol not in BY_SERVER_NAME}
@@ -56,7 +56,7 @@ def frontends(state: State, targets: Mapping[str, Target], files: Files, version
     lines = [*binds[80], *(f"{bind} {tls} alpn h2,http/1.1" for bind in binds[443])]
     if any(target.route.access_log for target in web.values()):
         lines += ["log stdout len 4096 format raw local0 info", f"log-format {access_log.LINE}"]
-        # Unless its route says otherwise.
+        # A request is logged only if its route's backend raises the log level.
         lines += ["option dontlognull", "http-request set-log-level silent"]
     lines.append(f"http-request return status 204 if {{ src {PROBE_SOURCE} }} {{ req.hdr(host) -m str {PROBE_HOST} }}")
     if state.challenges:
@@ -71,7 +71,7 @@ def frontends(state: State, targets: Mapping[str, Target], files: Files, version
 
 
 def asking(files: Files) -> str:
-    """See ASKING."""
+    """Render the frontend through which auth.lua reaches authentication services."""
     return section(
         f"frontend {ASKING}",
         [
@@ -88,9 +88,7 @@ def _steps(targets: Iterable[Target]) -> Iterator[RouteStep]:
 
 
 def _entries(trusted: str) -> list[str]:
-    """Keep what a trusted proxy says in X-Forwarded-For for allow lists with a strategy of their own
-    (backend_rules.py).
-    """
+    """Save a trusted proxy's X-Forwarded-For entries, for allow lists with an IP strategy (backend_rules.py)."""
     return [
         f"http-request set-var(txn.entry{n}) req.hdr_ip(x-forwarded-for,-{n}) if {trusted}"
         for n in range(1, MAX_FORWARDED + 1)
@@ -98,7 +96,7 @@ def _entries(trusted: str) -> list[str]:
 
 
 def _forwarded(trusted_proxies: Collection[str], files: Files) -> list[str]:
-    """Find the client, and tell the program. Behind proxies it is the last address that no trusted one has."""
+    """Determine the client, and set the X-Forwarded headers. Behind proxies, it is the last untrusted address."""
     lines = ['tcp-request session set-var-fmt(sess.client) "%[src]"']
     client, scheme, port = "%[var(sess.client)]", "%[ssl_fc,iif(https,http)]", "%[dst_port]"
     if trusted_proxies:
@@ -113,7 +111,7 @@ def _forwarded(trusted_proxies: Collection[str], files: Files) -> list[str]:
             lines.append(f"http-request {action} if {chain} {{ req.hdr(x-forwarded-proto,-1) -i https }}")
         for hop in range(1, _HOPS + 1):
             entry = f"req.hdr_ip(x-forwarded-for,-{hop})"
-            # A client whose address cannot be read must not pass for the proxy, which allow lists may have.
+            # A client with an unparsable address must not get the proxy's address, which allow lists may contain.
             lines.append(
                 f"http-request set-src ipv4({_UNKNOWN}) if {chain} {{ req.hdr_cnt(x-forwarded-for) ge {hop} }}"
             )
@@ -147,7 +145,7 @@ def _edge(port: int, binds: list[str], trusted: str, inner: str) -> str:
 
 
 def _names(binds: list[str], targets: Mapping[str, Target], files: Files, tls: str) -> str:
-    """As in Traefik, a host that has an HTTPS route keeps it."""
+    """Render the frontends that route by TLS server name. As in Traefik, a host's HTTPS route takes precedence."""
     secure = {name: one.route for name, one in targets.items() if resolution_of(one.route).https}
     by_name = {name: route for name, route in secure.items() if route.protocol in BY_SERVER_NAME}
     best = {route.host: name for name, route in sorted(by_name.items(), key=lambda one: router_order(one[1]))[::-1]}
@@ -160,7 +158,7 @@ def _names(binds: list[str], targets: Mapping[str, Target], files: Files, tls: s
         rules = [f"tcp-request content set-var(sess.route,ifnotexists) {one}" for one in found]
         return [*rules, "use_backend %[var(sess.route)] if { var(sess.route) -m found }"]
 
-    # The first rule waits for the client's whole greeting.
+    # The first rule waits for the complete TLS ClientHello.
     wait = [
         "tcp-request inspect-delay 15s",
         "tcp-request content set-var(sess.tls) bool(1) if { req.ssl_hello_type 1 }",

@@ -1,9 +1,9 @@
-"""HAProxy as a process of this node: started in the ingress network's namespace, replaced without a lost connection.
+"""Runs HAProxy in the ingress network's namespace, and replaces its process without dropping connections.
 
-A new process takes the listening sockets over from the one before it (`-x`), which ends when its connections have. It
-gets changes of tasks until then (draining_process.py). Processes outlive the worker, as containers do: the next worker
-adopts
-the newest if its configuration (in the file `running`) is the desired one, and replaces it otherwise.
+A new process takes over the listening sockets from its predecessor (`-x`). The old process exits when its connections
+have closed, and gets task changes until then (draining_process.py). Processes outlive the worker, as containers do. The
+next worker adopts the newest process if its configuration (in the file `running`) is the desired one, and replaces it
+otherwise.
 """
 
 import asyncio
@@ -42,18 +42,18 @@ _CHECK_SECONDS = 0.01
 # The password checker has this path in its command line, by which later workers find it.
 _CHECKER = "password-checker"
 
-# Runs a function on a thread that is in the namespace where the front door belongs.
+# Runs a function on a thread in the ingress network's namespace.
 Inside = Callable[[Callable[[], "subprocess.Popen[bytes]"]], Awaitable["subprocess.Popen[bytes]"]]
 
 
 def installed() -> str | None:
-    """The program, if there is one."""
-    # Where Debian's package has it is not on everybody's PATH.
+    """Return the path of the HAProxy binary, or None if it is not installed."""
+    # Debian installs it in /usr/sbin, which is not always on PATH.
     return shutil.which(PROGRAM, path=os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/sbin")))
 
 
 def owner() -> str:
-    """The user and group of HAProxy, as its configuration names them: Debian's for it, or nobody."""
+    """Return the configuration lines for HAProxy's user and group: Debian's `haproxy`, or else `nobody`."""
     for user, group in (("haproxy", "haproxy"), ("nobody", "nogroup")):
         with suppress(KeyError):
             pwd.getpwnam(user), grp.getgrnam(group)
@@ -69,7 +69,7 @@ class AdoptedProcess:
         self._configuration = configuration
 
     def poll(self) -> int | None:
-        """None while it runs."""
+        """Return None while the process is running, and 0 afterwards."""
         return None if _runs_with(Path("/proc", str(self.pid)), self._configuration) else 0
 
 
@@ -81,7 +81,7 @@ class Proxy:
         self._inside = inside
         self._access_log = access_log or AccessLog(directory)
         self._current: Configuration | None = None
-        # The newest is the last; the others end when their connections have.
+        # The newest process is last. The others exit when their connections have closed.
         self._processes: list[subprocess.Popen[bytes] | AdoptedProcess] = []
         # The newest process's servers; and the replaced processes that still get changes.
         self._servers = Servers(self._ask, {})
@@ -97,18 +97,18 @@ class Proxy:
 
     @property
     def pid(self) -> int:
-        """Of the newest process; 0 = there was none."""
+        """The newest process's id; 0 if none was started."""
         return self._processes[-1].pid if self._processes else 0
 
     def is_in(self, namespace: int) -> bool:
-        """Whether it runs in the network namespace with this inode."""
+        """Whether the newest process runs in the network namespace with this inode."""
         try:
             return os.stat(f"/proc/{self._processes[-1].pid}/ns/net").st_ino == namespace
         except (OSError, IndexError):
             return False
 
     async def restore(self, wanted: Configuration) -> None:
-        """Adopt the process of an earlier worker if `wanted` needs no other one. Raises OSError."""
+        """Adopt an earlier worker's process if it is running the `wanted` configuration. Raises OSError."""
         if self._processes:
             return
         await self._restore_replaced()
@@ -139,13 +139,14 @@ class Proxy:
             try:
                 await self._drain(await ReplacedProcess.open(path))
             except HAProxyError:
-                # It has ended.
+                # The socket's process has exited.
                 path.unlink()
 
     async def apply(self, wanted: Configuration) -> None:
-        """Run HAProxy as `wanted`. Raises HAProxyError, OSError; the next call starts a new process then.
+        """Run HAProxy with the `wanted` configuration. After HAProxyError or OSError, the next call starts a new
+        process.
 
-        If a new process does not start, those that run still get the changes of tasks.
+        If a new process fails to start, the running ones still get the task changes.
         """
         await self._reconcile_checker(wanted.checks_passwords)
         if self.alive and wanted is self._current and not self._replaced:
@@ -167,8 +168,8 @@ class Proxy:
         self._save_state(wanted)
 
     async def _add(self, commands: list[Command]) -> bool:
-        """Whether the newest process has taken them all. It refuses, for example, a certificate beyond its buffer."""
-        # The next worker must not adopt a process that has only some of them.
+        """Run the commands on the newest process. Return False if it refuses one, such as an oversized certificate."""
+        # The next worker must not adopt a process that has applied only some of the commands.
         self._state_file.unlink(missing_ok=True)
         self._remembered = ""
         try:
@@ -189,7 +190,7 @@ class Proxy:
                 found = [AdoptedProcess(pid, marker) for pid in _processes_with(marker)]
                 self._checker = found[0] if found else await self._inside(lambda: start_checker(self.directory))
             except OSError as error:
-                # The other routes do not need it; the next round retries.
+                # The other routes do not need the checker. The next iteration retries.
                 conditions.report(Code.COMPONENT_FAILING, "the password checker", str(error), ttl=RETRY_TTL)
 
     async def _stop_checker(self) -> None:
@@ -209,7 +210,7 @@ class Proxy:
         self._servers = Servers(self._ask, servers)
 
     async def _update_replaced(self, replaced: ReplacedProcess, servers: dict[tuple[str, str], str]) -> None:
-        """Update its servers; end it when no client is connected, or it does not answer."""
+        """Update a replaced process's servers. Stop the process if it has no clients or does not answer."""
         with suppress(HAProxyError):
             if await replaced.has_connections():
                 await replaced.change(servers)
@@ -223,7 +224,7 @@ class Proxy:
         self._signal(replaced.pid, signal.SIGTERM if replaced.is_overdue else signal.SIGUSR1)
 
     def _signal(self, pid: int, number: int) -> None:
-        """Send a signal to a process, if it still is one of these."""
+        """Send a signal to `pid` if it is still one of this proxy's HAProxy processes."""
         if _runs_with(Path("/proc", str(pid)), self.directory / "haproxy.cfg"):
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -236,7 +237,7 @@ class Proxy:
                 self._save_state(self._current)
 
     async def end(self) -> None:
-        """Stop all processes: they take no new connections, and end with their last one."""
+        """Stop all processes gracefully: they accept no new connections, and exit after their last one."""
         self._current = None
         for replaced in self._replaced:
             replaced.close()
@@ -245,7 +246,7 @@ class Proxy:
         await close(self.directory)
 
     def _save_state(self, wanted: Configuration) -> None:
-        """Write down what the next worker needs to adopt the process."""
+        """Save the state that the next worker needs to adopt the process."""
         servers = [[*server, words] for server, words in sorted(self._servers.known.items())]
         text = json.dumps({"pid": self.pid, "program": self._program, "digest": wanted.digest, "servers": servers})
         if text != self._remembered:
@@ -264,7 +265,7 @@ class Proxy:
         return await ask(self._admin, command)
 
     async def _start(self, wanted: Configuration) -> None:
-        """Start another process; the one before it takes no new connections once this one listens."""
+        """Start a new process. The previous one stops accepting connections once the new one listens."""
         program = installed()
         if program is None:
             raise HAProxyError(MISSING)
@@ -289,7 +290,7 @@ class Proxy:
             await self._drain(replaced)
 
     async def _drain(self, replaced: ReplacedProcess) -> None:
-        """Have a replaced process take no new connections; it still gets changes of its servers."""
+        """Stop a replaced process from accepting connections. It still gets server changes."""
         self._replaced.append(replaced)
         try:
             await replaced.shut_frontend()
@@ -299,7 +300,7 @@ class Proxy:
     async def _run(self, program: str, command: list[str]) -> None:
         """Start HAProxy, and make it the newest process once it answers. Raises HAProxyError."""
         said = self.directory / "said"
-        # Each has a socket of its own: of the same name it would be one that both listen to.
+        # Each process gets its own admin socket. With the same name, both processes would listen on one socket.
         admin = self.directory / f"admin{self._next}"
         process = await self._inside(lambda: _run(command, said, self._access_log, self._next))
         self._processes.append(process)
@@ -321,14 +322,14 @@ class Proxy:
 
     @property
     def _next(self) -> str:
-        """What the name of the next process's socket ends with."""
+        """The suffix of the next process's socket name."""
         with suppress(OSError, ValueError):
             return f".{int(os.readlink(self._admin).rpartition('.')[2]) + 1}"
         return ".1"
 
 
 async def refusal(wanted: Configuration, directory: Path) -> str:
-    """Why HAProxy does not take a configuration whose files belong into `directory`; empty if it does."""
+    """Validate a configuration with HAProxy, using `directory` for its files. Return the error, or ""."""
     program = installed()
     if program is None:
         return MISSING
@@ -358,14 +359,14 @@ def _write(wanted: Configuration, directory: Path) -> None:
 
 
 async def _answering(admin: Path) -> int:
-    """The process id behind this socket; 0 = none."""
+    """Return the id of the process that listens on this socket, or 0 if none does."""
     with suppress(HAProxyError):
         return await process_id(admin)
     return 0
 
 
 async def close(directory: Path) -> None:
-    """End the newest process that was started for `directory`, whoever started it, once its connections have ended."""
+    """Gracefully stop all HAProxy processes of `directory`, including an earlier worker's, and remove the directory."""
     for process in _processes_with(directory / "haproxy.cfg"):
         with suppress(ProcessLookupError):
             os.kill(process, signal.SIGUSR1)
@@ -393,9 +394,9 @@ def _kill_checkers(directory: Path) -> None:
 
 
 def _processes_with(configuration: Path) -> list[int]:
-    """All processes that were started with this file: only the newest may take connections.
+    """Return the ids of all processes in this PID namespace that were started with this file.
 
-    (Containers and labs have processes of their own, for which the same path is another file.)
+    In containers and labs, the same path is another file.
     """
     return [int(process.name) for process in Path("/proc").glob("[0-9]*") if _runs_with(process, configuration)]
 
@@ -409,7 +410,7 @@ def _runs_with(process: Path, configuration: Path) -> bool:
 
 
 def _version(program: str | None) -> int:
-    """Changes when the program is replaced."""
+    """Return a value that changes when the binary is replaced."""
     return os.stat(program).st_mtime_ns if program is not None else 0
 
 

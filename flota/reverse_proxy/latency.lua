@@ -21,7 +21,7 @@ core.register_action("stop_timer", { "http-res" }, function(txn)
     end
 end)
 
--- Answers with lines of BACKEND SERVER BUCKET COUNT, and starts again from zero.
+-- Prints lines of BACKEND SERVER BUCKET COUNT, and resets the counts.
 core.register_cli({ "take", "latencies" }, "take latencies : response times since the last call", function(applet)
     local taken, lines = counts, {}
     counts = {}

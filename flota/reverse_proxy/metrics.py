@@ -1,4 +1,4 @@
-"""The front door's metrics: HAProxy's statistics of each route (management.txt, 9.1, version 2.6).
+"""The reverse proxy's metrics: HAProxy's statistics of each route (management.txt, 9.1, version 2.6).
 
 Counters restart at zero when another process takes over, as after any restart.
 """
@@ -12,15 +12,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-# Seconds for an answer that takes milliseconds.
+# The timeout in seconds. An answer normally takes milliseconds.
 _LIMIT = 2.0
 _CODES = ("1xx", "2xx", "3xx", "4xx", "5xx")
 
 
 class ProxyMetrics(Collector):
-    """`ask` gives HAProxy's answer to `show stat`, "" if there is none; `routes` its backends' hosts and paths.
+    """`ask` returns the output of HAProxy's `show stat`, or "". `routes` maps backends to their hosts and paths.
 
-    Both are called in the thread that answers /metrics.
+    Both are called in the thread that serves /metrics.
     """
 
     def __init__(self, ask: Callable[[], str], routes: Callable[[], Mapping[str, str]]) -> None:
@@ -28,11 +28,11 @@ class ProxyMetrics(Collector):
         self._routes = routes
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing: names cannot clash here."""
+        """Return no descriptions: the registry need not check these names for clashes."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """The metrics of now."""
+        """Yield the current metrics."""
         requests = CounterMetricFamily(
             "flota_route_requests", "Requests answered through a route, by class of status.", labels=["route", "code"]
         )
@@ -46,7 +46,7 @@ class ProxyMetrics(Collector):
         )
         tasks = GaugeMetricFamily("flota_route_tasks", "Tasks that a route leads to.", labels=["route"])
         routes = self._routes()
-        # Routers of labels may share a host and path.
+        # Several routers from Traefik's labels may share a host and path.
         by_route: dict[str, list[dict[str, str]]] = {}
         for row in csv.DictReader(self._ask().removeprefix("# ").splitlines()):
             if row["svname"] == "BACKEND" and row["pxname"] in routes:

@@ -1,6 +1,6 @@
-"""The front door's part of the node's assignments: routes, the tasks behind them, certificates. Pure.
+"""The reverse proxy's part of the node's assignments: routes, the tasks behind them, certificates. Pure.
 
-`apply` takes assignment changes and skips those of other kinds; a complete set replaces everything. `state` is the
+`apply` takes assignment changes and skips those of other kinds; a complete set replaces everything. `state` returns the
 desired state.
 """
 
@@ -43,16 +43,16 @@ class Target:
     service: str
     route: HttpRoute
     tasks: Mapping[str, str]
-    # Of a sleeping service: requests wait while it has no task.
+    # With `sleep_after`, the service scales to zero, and requests wait while it has no task.
     service_id: str = ""
     sleep_after: float = 0.0
-    # What visitors see when there is no answer: HTML.
+    # The HTML error page that clients see when the service does not answer.
     page: bytes = b""
-    # Whether its requests are reported (traffic.py); those of `tasks` that are canaries, and their share together.
+    # Whether the route's requests are reported (traffic.py), which of `tasks` are canaries, and their combined share.
     measured: bool = False
     canaries: frozenset[str] = frozenset()
     canary_percent: int = 0
-    # The spare backend that it was given, if any (spare_backends.py).
+    # The spare backend that is assigned to the route, if any (spare_backends.py).
     spare: str = ""
 
     @cached_property
@@ -67,7 +67,7 @@ class Target:
 
     @cached_property
     def is_simple(self) -> bool:
-        """Whether it is an HTTP route without options: the backends of those have the same rules."""
+        """Whether this is an HTTP route without options. The backends of all such routes have the same rules."""
         route, resolution = self.route, resolution_of(self.route)
         if resolution.steps or resolution.closed or self.sleep_after or self.page or self.canaries:
             return False
@@ -76,20 +76,20 @@ class Target:
 
     @property
     def endpoints(self) -> set[Endpoint]:
-        """Where its tasks should listen."""
+        """The addresses and ports on which the route's tasks should listen."""
         port = backend_port(self.route)
         return {Endpoint(task_id, address, port) for task_id, address in self.tasks.items() if port}
 
 
 @dataclass(frozen=True)
 class State:
-    """The desired state of the front door. `certificates` are PEM, key and all, by their secrets' ids."""
+    """The desired state of the reverse proxy. `certificates` maps secret ids to PEM certificates with their keys."""
 
     targets: tuple[Target, ...] = ()
     certificates: Mapping[str, bytes] = field(default_factory=dict)
     # ACME challenges: path → answer.
     challenges: Mapping[str, str] = field(default_factory=dict)
-    # Services that routes ask about requests → the addresses of their ready tasks.
+    # Maps each authentication service to the addresses of its ready tasks.
     asked: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     trusted_proxies: tuple[str, ...] = ()
     # The wall time by which each host's certificate is chosen; None = all are loaded, to check them.
@@ -99,25 +99,25 @@ class State:
 
 
 class Model:
-    """See the module's docstring."""
+    """Builds the reverse proxy's desired state from the node's assignment changes."""
 
     def __init__(self) -> None:
         self._services: dict[str, NetworkService] = {}
-        # The targets of those of them that have not changed since the last state.
+        # Cached targets of the services that have not changed since the last `state` call.
         self._targets: dict[str, list[Target]] = {}
-        # The services that routes ask, with their networks.
+        # The (network, service) ids of the authentication services that routes use.
         self._asked: set[tuple[str, str]] = set()
-        # (network, service) → task → where it is; and (network, task) → service.
+        # Peers by (network, service) and task id, and the service of each (network, task).
         self._peers: dict[tuple[str, str], dict[str, NetworkPeer]] = {}
         self._service_of: dict[tuple[str, str], str] = {}
-        # Secrets: what they are for, and their content.
+        # The purpose and content of each secret, by id.
         self._secrets: dict[str, tuple[str, bytes]] = {}
-        # What routes name: lists of users and pages, by purpose and name; and those by the id of the secret or config.
+        # User lists and pages by (purpose, name), and that key by the id of each secret or config.
         self._named: dict[tuple[str, str], bytes] = {}
         self._names: dict[str, tuple[str, str]] = {}
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> bool:
-        """Apply changes; whether any of them may change the state."""
+        """Apply the changes, and return whether any of them may affect the state."""
         if complete:
             self.__init__()  # type: ignore[misc]
         concerned = complete
@@ -154,7 +154,7 @@ class Model:
             certificates,
             dict(challenges),
             {service_id: self._tasks(network_id, service_id) for network_id, service_id in self._asked},
-            # While a change is on its way, services have different lists: the shortest trusts least.
+            # While a change propagates, services have different lists. Use the shortest, which trusts least.
             min(proxies, key=lambda one: (len(one), one), default=()),
         )
 
@@ -175,12 +175,12 @@ class Model:
         ]
 
     def _page(self, route: HttpRoute) -> bytes:
-        """Earlier releases stored pages of any size."""
+        """Return the route's error page. An oversized page, which earlier releases could store, is ignored."""
         page = self._named.get((PAGE, route.error_page), b"")
         return page if len(page) <= LARGEST_PAGE else b""
 
     def _with_users(self, route: HttpRoute) -> HttpRoute:
-        """The route with the users of its secret; until that has arrived nobody can log in."""
+        """Return the route with the users from its secret added. Until the secret arrives, nobody can log in."""
         if not route.users_secret and not any(step.password.users_secret for step in route.resolution.steps):
             return route
         whole = copy.deepcopy(route)
@@ -210,7 +210,7 @@ class Model:
         return {task_id: address for task_id, address in found.items() if address}
 
     def _canaries(self, service: NetworkService, route: HttpRoute) -> dict[str, str]:
-        """Only where requests can be counted."""
+        """Return the canary tasks' addresses. TCP routes get no canaries, because their requests cannot be counted."""
         if not service.canary_percent or route.protocol in BY_SERVER_NAME:
             return {}
         there = self._peers.get((service.network_id, service.service_id), {})
@@ -228,7 +228,7 @@ class Model:
         return known != service
 
     def _set_peer(self, peer: NetworkPeer, removed: bool) -> bool:
-        """Peers of all services are kept: which of those have routes may be said later."""
+        """Store or remove a peer. Peers of all services are kept, because a service's routes may arrive later."""
         key = peer.network_id, peer.task_id
         if removed:
             # A removal has only the keys.
@@ -242,7 +242,7 @@ class Model:
         return self._note_tasks((peer.network_id, peer.service_id))
 
     def _note_tasks(self, of: tuple[str, str]) -> bool:
-        """The tasks of a service on a network have changed; whether routes lead to them."""
+        """Invalidate a service's cached targets after a task change. Return whether any route uses the service."""
         service = self._services.get(of[1])
         if service is None or service.network_id != of[0]:
             return of in self._asked
@@ -260,12 +260,12 @@ class Model:
 
 
 def _backend_name(route: HttpRoute, service: str) -> str:
-    """Host and path with the characters that HAProxy allows, and their digest: `shop.example.com_api-1f3a9c`."""
+    """Build a backend name from the sanitized host and path and their digest: `shop.example.com_api-1f3a9c`."""
     place = place_of(route)
     name = f"{re.sub('[^A-Za-z0-9.-]+', '_', place)[:60]}-{digest(place.encode())[:6]}"
     if not route.HasField("router"):
         return f"{name}-tcp" if route.protocol in BY_SERVER_NAME else name
-    # Routers may share a place, also those of several services.
+    # Several routers, even of different services, may share a host and path.
     rule = b"".join(condition.SerializeToString() for condition in route.router.conditions)
     return name + digest(f"{service} {route.router.name} {route.protocol in BY_SERVER_NAME}".encode() + rule)[:10]
 

@@ -21,9 +21,9 @@ from weakref import WeakValueDictionary
 from flota.base.fairness import FairLimiter
 from flota.reverse_proxy.password_hashes import matches
 
-# Checks that may wait for one route, and those of one client address among them.
+# The maximum number of queued checks per route, and per client address of a route.
 MAX_ROUTE_CHECKS, MAX_CLIENT_CHECKS = 128, 16
-# Seconds for which a verdict is remembered, and how many verdicts are.
+# The verdict cache's lifetime in seconds, and its maximum size.
 _VERDICT_TTL, _MAX_VERDICTS = 600.0, 10_000
 # Seconds that a check may wait for its turn.
 _QUEUE_TIMEOUT = 25.0

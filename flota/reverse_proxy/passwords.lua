@@ -1,5 +1,5 @@
 -- Basic authentication. Sets txn.password to 1 for a correct password and to 2 for a wrong one, and leaves it unchanged
--- if there is no verdict. A hash would block this thread, so another process checks it (password_checker.py).
+-- if there is no verdict. Hashing would block this thread, so another process does it (password_checker.py).
 
 -- Seconds; longer than the checker's own timeout.
 local TIMEOUT = 30

@@ -18,7 +18,7 @@ core.register_fetches("within_rate", function(request, key)
     local clock = core.now()
     local now = clock.sec + clock.usec / 1e6
     local full_at = math.max(limit.new[client] or limit.old[client] or now, now)
-    -- Traefik delays a request that is this little early; here it passes at once.
+    -- Traefik delays a request that is at most this many seconds early. Here it is admitted at once.
     local early = math.min(limit.interval, 1) / 2
     if full_at - now > (limit.burst - 1) * limit.interval + early then
         return 0

@@ -1,7 +1,8 @@
-"""Finds the routes and certificates that HAProxy refuses, so that all others are served without them.
+"""Finds the routes and certificates that HAProxy rejects, so that all others can be served without them.
 
-Managers refuse what is known not to work; this is for the rest, such as a key that OpenSSL finds too short.
-A faulty route keeps its requests and answers them with 503: they must not reach a route with fewer guards.
+Managers reject settings that are known to be invalid. This module catches the rest, such as a key that OpenSSL finds
+too short. A faulty route still matches its requests and answers them with 503, so that they never fall through to a
+route with fewer access checks.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,7 +14,7 @@ from flota.v1.reverse_proxy import title_of
 from flota.v1.routes_pb2 import HttpRoute, Resolution
 
 T = TypeVar("T")
-# Why HAProxy refuses the state's configuration; empty if it takes it.
+# Returns why HAProxy rejects a state's configuration, or "" if it accepts it.
 Check = Callable[[State], Awaitable[str]]
 
 
@@ -21,7 +22,7 @@ class Faults:
     """Remembers each fault until its route or certificate changes."""
 
     def __init__(self) -> None:
-        # Route → why, and what stands in for it.
+        # Maps each rejected route to the reason and to its placeholder route.
         self._routes: dict[bytes, tuple[str, HttpRoute | None]] = {}
         self._certificates: dict[str, str] = {}
         # As in NodeDescription.door_faults.
@@ -47,7 +48,7 @@ class Faults:
         return replace(state, targets=tuple(kept), certificates=certificates)
 
     async def search(self, state: State, check: Check) -> bool:
-        """Whether there are new faults in a state that `without` has returned."""
+        """Search a state that `without` returned for further faults. Return whether any were found."""
         if not await check(state) or await check(State()):
             return False
         certificates = await _refused(
@@ -65,7 +66,7 @@ class Faults:
 
 
 async def _refused(items: Sequence[T], check: Callable[[Sequence[T]], Awaitable[str]]) -> list[tuple[T, str]]:
-    """Those that are refused alone, and why; by bisection."""
+    """Find by bisection the items that are rejected on their own, each with its reason."""
     why = await check(items) if items else ""
     if not why or len(items) == 1:
         return [(items[0], why)] if why else []
@@ -78,7 +79,7 @@ def _key(target: Target) -> bytes:
 
 
 def _placeholders(route: HttpRoute) -> list[HttpRoute]:
-    """Routes without options: one for the same requests, and one for the whole host if its rule is at fault."""
+    """Return placeholders without options: one for the same requests, and one for the whole host if the rule is bad."""
     same = HttpRoute(host=route.host, path=route.path, protocol=route.protocol, maintenance=True)
     if not route.HasField("router"):
         return [same]

@@ -1,12 +1,13 @@
-"""The rules by which HAProxy finds a request's route, and leaves its backend's name in `txn.route`. Pure.
+"""The rules by which HAProxy finds a request's route and stores its backend's name in `txn.route`. Pure.
 
-Routes are looked up in a map by host and path (`/api` leads to /api and /api/…, never to /apiary). Routers of labels
-are tried by priority: those of a plain host through a map, the others one by one. Each rule costs every request a
-little, so only those are written that may find something. flota.specs.routing.matching makes the same choice.
+Routes are looked up in a map by host and path (`/api` matches /api and /api/…, never /apiary). Routers from Traefik's
+labels are tried by priority: those for a plain host through a map, the others one by one. Each rule slows every request
+a little, so only rules that can match are written. flota.specs.routing.matching implements the same choice.
 
-Where paths decide, the path is normalized first (RFC 3986, 6.2.2), and the program gets that spelling. Programs take
-more spellings for the same: other case, `%2F`, `\\`, `;parameters`. So where a service guards only some paths, a
-request is looked up again in that loose reading, and refused if it would then meet a guard that it has avoided.
+If routes depend on the path, the path is normalized first (RFC 3986, 6.2.2), and the backend gets the normalized form.
+Backends may treat more spellings as equal: other case, `%2F`, `\\`, `;parameters`. If a service protects only some
+paths, a request is therefore looked up again with this loose normalization. It is refused if the second lookup finds an
+access check that the first one bypassed.
 """
 
 import re
@@ -35,7 +36,7 @@ _REGEXES = (
     RouteCondition.KIND_HOST_REGEX, RouteCondition.KIND_PATH_REGEX, RouteCondition.KIND_HEADER_REGEX,
     RouteCondition.KIND_QUERY_REGEX,
 )  # fmt: skip
-# What would let a host pass for another host, or for a path, in a map's key or in the program.
+# Matches Host values that could pass for another host, or for a path, in a map's key or in the backend.
 _BAD_HOST = r"'[/\\@,*%?#;]|^[^[]*:.*[^0-9]'"
 DOT_SEGMENT = r"'/\.\.?(/|$)'"
 _LOOSE = r"'path,url_dec,lower,regsub(\x5c,/,g),regsub(;[^/]*,,g),regsub(//+,/,g),regsub([^!-~],_,g)'"
@@ -46,7 +47,7 @@ PLACES = "places"
 
 
 class Lookup:
-    """`lines` are the frontend's ACLs and rules for these targets, which are keyed by their backends' names."""
+    """Writes the frontend's route lookup for `targets`, which are keyed by backend name."""
 
     def __init__(self, targets: Mapping[str, Target], files: Files) -> None:
         self._targets, self._files = targets, files
@@ -57,7 +58,7 @@ class Lookup:
         self._acls: dict[tuple[str, ...], str] = {}
 
     def lines(self) -> list[str]:
-        """See the class's docstring."""
+        """Return the frontend's ACLs and rules."""
         rules = [
             f"deny deny_status 400 if {{ req.fhdr(host) -m reg {_BAD_HOST} }}",
             "set-var(txn.name) req.fhdr(host),host_only,lower,rtrim(.)",
@@ -75,7 +76,7 @@ class Lookup:
         return acls + [f"http-request {rule}" for rule in rules]
 
     def _find_dashboard(self) -> Iterator[str]:
-        """`allow` skips all later rules: no router for many hosts may take or refuse the dashboard's requests."""
+        """Match the dashboard's host first. `allow` skips all later rules, so no wildcard router can intercept it."""
         for name, target in self._targets.items():
             if target.service_id == DASHBOARD:
                 is_its_host = f"{{ var(txn.name) -m str {target.route.host} }}"
@@ -83,11 +84,11 @@ class Lookup:
                 yield _rule("allow", is_its_host)
 
     def _acl(self, *tests: str) -> str:
-        """The name of an ACL that holds if one of the tests does."""
+        """Return the name of an ACL that matches if any of the tests does."""
         return self._acls.setdefault(tests, f"c{len(self._acls)}")
 
     def _hosts(self, hosts: Iterable[str]) -> str:
-        """An ACL for the requests to these hosts of routes."""
+        """Return an ACL that matches requests to these route hosts."""
         hosts = sorted(set(hosts))
         if "" in hosts:
             return "TRUE"
@@ -117,7 +118,7 @@ class Lookup:
         ]
 
     def _find(self, result: str, only: str) -> Iterator[str]:
-        """Set `result` for `txn.path`. With the condition `only`, that is the loose reading."""
+        """Yield rules that look up `txn.path` and set `result`. The condition `only` selects the loose lookup."""
         spell: Callable[[str], str] = _loose if only else str
         places = {
             f"{one.host or '*'}{one.path and spell(normal_path(one.path))}/": name for name, one in self._own.items()
@@ -146,8 +147,9 @@ class Lookup:
             yield _rule(f"set-var({result}) {found}", only, f"{{ {found},{ranks},sub(txn.rank) -m int gt 0 }}")
 
     def _find_router(self, only: str) -> Iterator[str]:
-        """Set `txn.best` to the position of the first router that matches. Over HTTP, routers that are only for HTTPS
-        follow all others: they redirect.
+        """Yield rules that set `txn.best` to the position of the first matching router.
+
+        Over HTTP, HTTPS-only routers rank after all others, because they only redirect.
         """
         plain: dict[str, int] = {}
         rules = []
@@ -203,7 +205,7 @@ class Lookup:
         return negation + self._acl(f"{sample} -m {method} -f {self._files.lines([value])}")
 
     def _host_tls(self) -> Iterator[str]:
-        """See tls_of_hosts. A route that is closed says so itself."""
+        """Enforce each host's TLS options (tls_of_hosts). Closed routes are skipped, as they send their own 403."""
         hosts = tls_of_hosts(route for _, route in self._routers)
         if max(hosts.values(), default=0) <= Resolution.TLS_USUAL:
             return
@@ -242,7 +244,7 @@ def _rule(action: str, *conditions: str) -> str:
 
 
 def _sample(condition: RouteCondition) -> str:
-    """What the condition tests; names of headers and parameters are single words."""
+    """Return the HAProxy sample that a condition tests. Header and parameter names are single words."""
     if condition.kind in _PATHS:
         return "var(txn.path)"
     if condition.kind in _QUERIES:
@@ -255,7 +257,7 @@ def _sample(condition: RouteCondition) -> str:
 
 
 def _loose(path: str) -> str:
-    """What _LOOSE makes of a path."""
+    """Normalize a path in the same way as the _LOOSE expression."""
     text = re.sub(rb";[^/]*", b"", unquote_to_bytes(path).lower().replace(b"\\", b"/"))
     return re.sub(rb"[^!-~]", b"_", re.sub(rb"//+", b"/", text)).decode()
 
@@ -265,7 +267,7 @@ def _has_path(route: HttpRoute) -> bool:
 
 
 def _guards(route: HttpRoute) -> str:
-    """Equal for routes with the same guards and limits."""
+    """Return a digest of the route's access checks and limits."""
     resolution = resolution_of(route)
     steps = [step for step in resolution.steps if step.WhichOneof("kind") in GUARDS | LIMITS]
     return digest(b"".join([resolution.closed.encode(), *(step.SerializeToString() for step in steps)]))

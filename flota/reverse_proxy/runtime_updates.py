@@ -1,4 +1,4 @@
-"""Certificates and map entries that a running HAProxy can be given (management.txt, 9.3, version 2.6).
+"""Adds certificates and map entries to a running HAProxy (management.txt, 9.3, version 2.6).
 
 Only additions are made at run time. A change or a removal needs a new process.
 """
@@ -14,7 +14,7 @@ from flota.reverse_proxy.route_lookup import PLACES
 
 
 class Command(NamedTuple):
-    """`success` is part of the answer to a command that has worked; if it is empty, so is that answer."""
+    """An admin command. Its output must contain `success`, or must be empty if `success` is empty."""
 
     line: str
     payload: bytes = b""
@@ -22,7 +22,7 @@ class Command(NamedTuple):
 
 
 def additions(old: Configuration, new: Configuration, directory: Path) -> list[Command] | None:
-    """The commands that make `new` of a process that has `old`, but for its servers; None if there are none such."""
+    """Return the commands that update a process from `old` to `new`, servers aside; None if that is impossible."""
     if (old.head, old.backends) != (new.head, new.backends) or not old.files.keys() <= new.files.keys():
         return None
     added: dict[str, list[bytes]] = {}
@@ -37,14 +37,14 @@ def additions(old: Configuration, new: Configuration, directory: Path) -> list[C
             return None
         added[name] = [line for line in lines if line not in had]
     commands = list(_certificates(added.pop(CERTIFICATES, []), old.files[CERTIFICATES], new.files, directory))
-    # Requests find a route once it is in the map of places, so everything else about it comes first.
+    # Update the PLACES map last, because a route gets requests as soon as it is in that map.
     for name in sorted(added, key=lambda name: name == PLACES + GROWING):
         commands += [Command(f"add map {directory / name}", line + b"\n") for line in added[name]]
     return commands
 
 
 def _certificates(lines: list[bytes], listed: bytes, files: Mapping[str, bytes], directory: Path) -> Iterator[Command]:
-    """Add `lines` to a list of certificates that has `listed`."""
+    """Yield the commands that add `lines` to the crt-list, whose current content is `listed`."""
     loaded = {line.partition(b" ")[0] for line in listed.splitlines()} if lines else set()
     for line in lines:
         if (file := line.partition(b" ")[0]) not in loaded:
@@ -57,7 +57,7 @@ def _certificates(lines: list[bytes], listed: bytes, files: Mapping[str, bytes],
 
 
 async def run_all(ask: Callable[[str], Awaitable[str]], commands: list[Command]) -> None:
-    """Raises HAProxyError, which names no payload: that may be a private key."""
+    """Run the commands in order. Raises HAProxyError, which omits the payload because it may be a private key."""
     for line, payload, success in commands:
         answer = await ask(f"{line} <<\n{payload.decode()}" if payload else line)
         if success not in answer or (answer and not success):

@@ -1,7 +1,8 @@
 """Checks that HAProxy answers requests, and reports a process that hangs as a node condition.
 
 HAProxy answers the request itself (frontends.py), so no route counts it and no service wakes. The request starts in
-HAProxy's namespace, where no published port can divert it. overlay/data_path probes the paths to and from there.
+HAProxy's namespace, where no published port can divert it. overlay/data_path probes the paths to and from that
+namespace.
 """
 
 import asyncio
@@ -13,13 +14,13 @@ from flota.base.conditions import Code
 from flota.reverse_proxy.frontends import PROBE_HOST, PROBE_SOURCE
 from flota.reverse_proxy.wake_probe import MakeSocket
 
-# Seconds between requests, and for an answer.
+# The interval between requests, and their timeout, in seconds.
 INTERVAL, _TIMEOUT = 10.0, 5.0
 _REQUEST = f"GET / HTTP/1.1\r\nHost: {PROBE_HOST}\r\nConnection: close\r\n\r\n".encode()
 
 
 async def check_proxy(inside: MakeSocket, process_id: Callable[[], int]) -> None:
-    """Run until cancelled. `process_id` returns that of the HAProxy that should answer, or 0 if none should."""
+    """Run until cancelled. `process_id` returns the id of the HAProxy that should answer, or 0 if none should."""
     try:
         while True:
             await asyncio.sleep(INTERVAL)
@@ -27,7 +28,7 @@ async def check_proxy(inside: MakeSocket, process_id: Callable[[], int]) -> None
             failure = await _failure(inside) if pid else ""
             conditions.retain(Code.PROXY_DOWN, [str(pid)] if failure else [])
             if failure:
-                # A failure that is not seen a second time is never listed.
+                # The condition is listed only after a second failure.
                 conditions.report(Code.PROXY_DOWN, str(pid), failure, after=INTERVAL, ttl=3 * INTERVAL)
     finally:
         conditions.retain(Code.PROXY_DOWN)

@@ -4,9 +4,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from flota.reverse_proxy.admin import run_command
 
-# Its backend, and its name there.
+# A server's backend name and server name.
 Server = tuple[str, str]
-# The server of a backend that leads to another frontend (frontends.py): it is no task.
+# The name of a server that leads to another frontend (frontends.py) instead of a task.
 INNER = "inner"
 # The bit of `srv_admin_state` for `state maint` (management.txt, 9.3, version 2.6).
 _MAINTENANCE = 1
@@ -16,7 +16,7 @@ _IDLE_POOL = "pool-max-conn -1 pool-purge-delay 5s"
 
 
 class Servers:
-    """`ask` gives the process a command, and returns its answer."""
+    """The servers of one HAProxy process. `ask` runs an admin command and returns its output."""
 
     def __init__(
         self, ask: Callable[[str], Awaitable[str]], known: Mapping[Server, str], idle: Iterable[Server] = ()
@@ -38,14 +38,15 @@ class Servers:
         return cls(ask, known, idle)
 
     async def change(self, wanted: Mapping[Server, str]) -> None:
-        """Set the servers, new ones first, so that there is always one. Raises HAProxyError."""
+        """Set the servers. New ones are added first, so that a backend is never empty. Raises HAProxyError."""
         for server in wanted.keys() - (self.known.keys() - self.idle):
             if server not in self.known:
                 command = f"add server {'/'.join(server)} {wanted[server]} {_IDLE_POOL}"
                 await run_command(self._ask, command, "New server registered.")
                 self.known[server] = wanted[server]
                 self.idle.add(server)
-                # HAProxy 2.6 gives a server that is added at run time no cookie until this makes all anew.
+                # In HAProxy 2.6, a server that is added at run time has no cookie until this command regenerates them
+                # all.
                 await run_command(self._ask, f"enable dynamic-cookie backend {server[0]}")
             await run_command(self._ask, f"set server {'/'.join(server)} state ready")
             self.idle.discard(server)

@@ -1,5 +1,5 @@
--- Reads what the other scripts need to know of routes (files.py): SETTINGS[key][name] is a list of texts.
--- SETTINGS_FILE and ASK_SOCKET are written before this text.
+-- Loads the route settings for the other scripts (files.py): SETTINGS[key][name] is a list of strings.
+-- SETTINGS_FILE and ASK_SOCKET are defined by a line that configuration.py prepends.
 
 SETTINGS = {}
 

@@ -1,7 +1,8 @@
-"""Sleeping services at the front door: tracks their last requests, and the services whose requests wait for a task.
+"""Scale to zero at the reverse proxy: tracks each service's last request, and which services have waiting requests.
 
-HAProxy counts requests, and queues those without a task (waiting.lua), which it reports through a socket in its own
-namespace, the bell. `run` reports both to the managers, which decide (manager/controllers/sleeping.py).
+HAProxy counts requests, and queues those for a service without a task (waiting.lua). It reports queued requests through
+a wake-up socket in its own namespace. `run` passes both on to the managers, which decide when to scale
+(manager/controllers/sleeping.py).
 """
 
 import asyncio
@@ -37,7 +38,7 @@ _LIMIT, _RETRY = 5.0, 0.2
 
 @dataclass(frozen=True)
 class Sample:
-    """An HAProxy process's statistics of a service: open requests, and seconds since the last one began, if ever."""
+    """A service's statistics in one HAProxy process: open requests, and seconds since the last one began, if any."""
 
     open: int
     ago: float | None
@@ -72,17 +73,17 @@ class LastRequests:
         self._last = {service: at for service, at in self._last.items() if service in samples}
 
     def since(self, then: Mapping[str, float]) -> dict[str, float]:
-        """The services' last requests that are later than in `then`."""
+        """Return the last request times that are later than those in `then`, by service."""
         return {service: at for service, at in self._last.items() if at > then.get(service, 0.0)}
 
 
 class Sleepers:
-    """See the module's docstring. `run` it with each session's channel."""
+    """Reports the requests of scale-to-zero services. Call `run` with each session's channel."""
 
     def __init__(self, admin: Path, inside: MakeSocket, process: Callable[[], int]) -> None:
-        """`admin` is HAProxy's socket, `process` its newest process."""
+        """`admin` is HAProxy's socket. `process` returns the id of its newest process."""
         self._admin, self._inside, self._process = admin, inside, process
-        # Backend → its service; service → seconds without a request after which it sleeps.
+        # The service of each backend, and the idle timeout of each service in seconds.
         self._service_of: dict[str, str] = {}
         self._sleep_after: dict[str, float] = {}
         self._requests = LastRequests()
@@ -104,12 +105,12 @@ class Sleepers:
         try:
             await self._open_bell(namespace)
         except OSError as error:
-            # Continue without it, as the other routes do not need it; the next update retries.
+            # Continue without the wake-up socket, which other routes do not need. The next update retries.
             _log.warning("requests do not wake services yet", reason=str(error))
             conditions.report(Code.COMPONENT_FAILING, "waking sleeping services", str(error), ttl=RETRY_TTL)
 
     def close(self) -> None:
-        """Close the bell."""
+        """Close the wake-up socket."""
         if self._bell is not None:
             self._bell[1].close()
             self._bell = None
@@ -142,7 +143,7 @@ class Sleepers:
                 await stub.ReportRequests(report, timeout=_LIMIT)
                 told |= last
             except grpc.aio.AioRpcError as error:
-                # Waiting requests ring again; the rest is in the next report.
+                # Waiting requests will notify the worker again. The other data is included in the next report.
                 _log.debug("cannot report requests to the managers", reason=error.details())
                 await asyncio.sleep(_RETRY)
 
@@ -164,7 +165,7 @@ class Sleepers:
         self._bell = namespace, server
 
     async def _on_ring(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Receive the services whose requests wait."""
+        """Handle a notification from waiting.lua that a backend has a waiting request."""
         with suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(1):
                 service = self._service_of.get((await reader.readline()).decode().strip())
@@ -175,7 +176,7 @@ class Sleepers:
 
 
 def samples(statistics: str, service_of: Mapping[str, str]) -> dict[str, Sample]:
-    """HAProxy's `show stat` for its backends, grouped by service, as each may have several routes."""
+    """Parse the backend rows of HAProxy's `show stat`, and combine them by service."""
     found: dict[str, Sample] = {}
     for row in csv.DictReader(statistics.removeprefix("# ").splitlines()):
         service = service_of.get(row["pxname"])

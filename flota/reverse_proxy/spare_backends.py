@@ -1,10 +1,10 @@
-"""Spare backends, which let HAProxy take a new route without a new process.
+"""Spare backends, which let HAProxy add a route without a new process.
 
-HAProxy cannot add a backend at run time, and a new process reads all routes and certificates again. So each process is
-started with some backends that have no route yet. A new route without options gets the next one, and keeps that name
-for as long as it exists.
+HAProxy cannot add a backend at run time, and a new process reads all routes and certificates again. Each process is
+therefore started with some unused backends. A new route without options gets the next one, and keeps that name for as
+long as it exists.
 
-A name is never given twice: a replaced process would send the former route's requests to the tasks of the new one.
+A name is never reused: a replaced process would send the former route's requests to the tasks of the new one.
 """
 
 import json
@@ -21,22 +21,22 @@ BATCH = 64
 
 
 class Spares:
-    """Gives spare backends to routes. `file` keeps their names for the next worker."""
+    """Assigns spare backends to routes. `file` stores the assignments for the next worker."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
         # Spares are numbered within a series. A new series begins if the file is lost.
         self._series, self._given = secrets.token_hex(4), 0
-        # A route's own backend name → its spare.
+        # Maps a route's regular backend name to its spare's name.
         self._names: dict[str, str] = {}
         with suppress(OSError, ValueError, KeyError):
             stored = json.loads(file.read_bytes())
             self._series, self._given, self._names = stored["series"], stored["given"], stored["names"]
-        # The last state's targets by their own backend names, as they came and as they were returned.
+        # The last state's targets by regular backend name, each before and after its spare was assigned.
         self._targets: dict[str, tuple[Target, Target]] = {}
 
     def assign(self, state: State) -> State:
-        """The state with its spares. The routes of a first state need none, since a process starts with them."""
+        """Return the state with spares assigned. The first state's routes need none: a process starts with them."""
         before, self._targets = self._targets, {}
         names, targets = {}, []
         for target in state.targets:
@@ -58,7 +58,8 @@ class Spares:
     def save(self) -> None:
         """Write the file. Call it before HAProxy learns of the names."""
         text = json.dumps({"series": self._series, "given": self._given, "names": self._names})
-        # Without the file the next worker starts a new process; with an outdated one it would give a name twice.
+        # Remove the file first. Without it, the next worker starts a new process; an outdated one would make it reuse a
+        # name.
         with suppress(OSError):
             self._file.unlink(missing_ok=True)
             self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

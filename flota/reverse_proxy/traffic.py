@@ -1,6 +1,6 @@
-"""Requests that the front door sent to the tasks of measured services, from HAProxy's statistics of its servers.
+"""Counts the reverse proxy's requests to the tasks of measured services, from HAProxy's server statistics.
 
-The columns: management.txt, 9.1, version 2.6.
+The columns are described in management.txt, 9.1, version 2.6.
 """
 
 import csv
@@ -20,7 +20,7 @@ _LATENCY = re.compile(r"^(\S+) (\S+) ([0-9]+) ([0-9]+)$", re.MULTILINE)
 
 
 class Counters(NamedTuple):
-    """Of one server since it was added, and the mean seconds of its latest answers."""
+    """One server's counters since it was added, and the mean latency of its latest responses in seconds."""
 
     arrived: int = 0
     requests: int = 0
@@ -29,7 +29,7 @@ class Counters(NamedTuple):
 
 
 def counters(statistics: str, backends: Iterable[str]) -> Iterator[tuple[tuple[str, str], Counters]]:
-    """By backend and task, from `show stat`."""
+    """Parse the output of `show stat` into counters by (backend, task)."""
     wanted = set(backends)
     header, *lines = statistics.removeprefix("# ").splitlines() or [""]
     for row in csv.DictReader([header, *(line for line in lines if line.partition(",")[0] in wanted)]):
@@ -46,7 +46,7 @@ def counters(statistics: str, backends: Iterable[str]) -> Iterator[tuple[tuple[s
 
 
 def route_counters(statistics: str, targets: Iterable[Target]) -> list[RouteStats]:
-    """By service and route, from `show stat` of backends. Routers of labels may share a host and path."""
+    """Sum the backend rows of `show stat` by service and route. Several routers may share a host and path."""
     by_backend = {one.backend: one for one in targets}
     found: dict[tuple[str, str], RouteStats] = {}
     for row in csv.DictReader(statistics.removeprefix("# ").splitlines()):
@@ -64,14 +64,14 @@ def _sum(row: Mapping[str, str], *columns: str) -> int:
 
 
 class Traffic:
-    """`take` the routes as they change, and `read` from time to time."""
+    """Request counters of routes. Call `take` whenever the routes change, and `read` periodically."""
 
     def __init__(self, admin: Path, process: Callable[[], int]) -> None:
-        """`admin` is HAProxy's socket, `process` its newest process."""
+        """`admin` is HAProxy's socket. `process` returns the id of its newest process."""
         self._admin, self._process = admin, process
         self._targets: dict[str, Target] = {}
         self._routed: list[Target] = []
-        # Canaries stay known as such for the reading after their removal.
+        # A removed canary stays in this set for one more reading.
         self._canaries: set[str] = set()
         # The last reading: its process, the backends that it covered, and their counters.
         self._last: tuple[int, set[str], dict[tuple[str, str], Counters]] = 0, set(), {}
@@ -94,7 +94,7 @@ class Traffic:
             self._last = 0, set(), {}
 
     async def read(self) -> list[ReportLoadRequest.Requests]:
-        """The requests since the last reading, of the services that had any."""
+        """Return the request counts since the last reading. Services without requests are omitted."""
         try:
             process = self._process()
             # Servers only.
@@ -103,14 +103,14 @@ class Traffic:
             latencies = await ask(self._admin, "take latencies") if has_canaries else ""
         except HAProxyError:
             return []
-        # While one process takes over from another, the answer could be of either.
+        # During a handover between processes, the statistics could come from either one.
         return self.count(process, answer, latencies) if process == self._process() else []
 
     async def of_routes(self) -> StatsResponse:
         """The counters of all routes that have had requests, measured or not; empty if HAProxy does not answer."""
         process = self._process()
         try:
-            # Backends only: they also count what no task has answered.
+            # Read only the backend rows, which also count requests that no task answered.
             answer = await ask(self._admin, "show stat -1 2 -1") if self._routed else ""
         except HAProxyError:
             return StatsResponse()

@@ -1,17 +1,17 @@
--- A request for a service that sleeps waits here until a task is ready. The worker is notified through a socket (sleeping.py),
--- and has the managers start one.
+-- Holds a request for a service that has scaled to zero until a task is ready. The script notifies the worker through
+-- a socket (sleeping.py), and the worker asks the managers to start a task.
 
 local BELL = "abns@flota-front-door"
--- Seconds; what is not there by then is answered as if there were no task.
+-- The maximum wait in seconds. After that, the request fails as for any backend without a task.
 local LONGEST = 60
 -- When the worker was last notified for a backend: once a second is enough.
 local rung = {}
--- Another process has taken over, and only that one gets new tasks.
+-- Whether a newer process has taken over. Only that process gets new tasks.
 local replaced = false
 
 core.register_action("wait", { "http-req" }, function(txn, backend)
     local ends = core.now().sec + LONGEST
-    -- Milliseconds. Who has waited for long looks less often: many may wait for what never comes.
+    -- Milliseconds. Polling slows down over time, because many requests may wait for a task that never starts.
     local waited = 0
     while txn.f:nbsrv(backend) < 1 and core.now().sec < ends do
         local now = core.now().sec

@@ -1,4 +1,4 @@
-"""Connects to the new tasks of sleeping services until they listen. Requests wait for that (sleeping.py)."""
+"""Probes the new tasks of scale-to-zero services until they listen. Requests wait until then (sleeping.py)."""
 
 import asyncio
 import socket
@@ -9,7 +9,7 @@ from typing import NamedTuple
 _FIRST_PAUSE, _LATER_PAUSE, _SLOW_PAUSE, _SLOW_AFTER = 0.01, 0.5, 2.0, 10.0
 _LIMIT = 1.0
 
-# Runs a function in HAProxy's namespace, from where tasks of all nodes are reached.
+# Creates a socket in HAProxy's namespace, from which the tasks of all nodes are reachable.
 MakeSocket = Callable[[Callable[[], socket.socket]], Awaitable[socket.socket]]
 
 
@@ -22,7 +22,7 @@ class Endpoint(NamedTuple):
 
 
 class Probes:
-    """`watch` endpoints; each call replaces the former ones."""
+    """Probes endpoints until they accept connections."""
 
     def __init__(self, inside: MakeSocket, on_change: Callable[[], None]) -> None:
         """`on_change` is called when an endpoint has begun to listen."""

@@ -1,10 +1,12 @@
-"""The file that `flota backup create` makes: written by a manager, checked by the command line, read by a daemon.
+"""The file format of `flota backup create`: written by a manager, checked by the CLI, and read by a daemon.
 
-    FLOTA-BACKUP 1\\n, then frames: kind (1 byte), length (4), payload, crc32 of kind, length and payload (4)
+The file is the line `FLOTA-BACKUP 1`, followed by frames. A frame has a kind (1 byte), a length (4), a payload, and a
+crc32 of these three (4).
 
-First a header (BackupHeader, in clear), then parts of one StoreSnapshot, then an end that holds the sha256 of
-everything before it: a file without it is cut short. With autolock the parts are sealed with AES-256-GCM under a random
-key, which the unlock key wraps; each is bound to the header, to its number, and to whether it is the last.
+The first frame is an unencrypted BackupHeader. The parts of one StoreSnapshot follow. The end frame has the sha256 of
+everything before it; a file without that frame is truncated. With autolock, the parts are encrypted with AES-256-GCM
+under a random key, which the unlock key wraps. Each part is bound to the header, to its number, and to whether it is
+the last.
 """
 
 import hashlib
@@ -30,15 +32,15 @@ _HEAD = struct.Struct(">BI")
 _CRC = struct.Struct(">I")
 _HEADER, _PART, _END = 1, 2, 3
 _PART_BYTES = 1 << 20
-# Of a payload; more than that is damage, not a frame.
+# The maximum payload size. A larger length means that the file is corrupt.
 _LONGEST = _PART_BYTES + 4096
 _NONCE = 12
 
 
 def write_backup(header: BackupHeader, snapshot: Iterable[bytes], unlock_key: bytes = b"") -> Iterator[bytes]:
-    """The file's bytes, a few at a time; encrypted when there is an unlock key. Fills in the header's own fields.
+    """Yield the file in chunks, encrypted if there is an unlock key. Sets the header's version and wrapped key.
 
-    `snapshot` is the StoreSnapshot in pieces, cut anywhere.
+    `snapshot` is the serialized StoreSnapshot, in chunks of any size.
     """
     header.version = VERSION
     cipher: AESGCM | None = None
@@ -66,11 +68,11 @@ def _pieces(head: bytes, snapshot: Iterable[bytes], cipher: AESGCM | None) -> It
 
 
 def _parts(pieces: Iterable[bytes]) -> Iterator[tuple[bytes, bool]]:
-    """The same bytes in parts of one size, and whether each is the last."""
+    """Regroup the bytes into parts of equal size, and yield each with whether it is the last."""
     gathered = bytearray()
     for piece in pieces:
         gathered += piece
-        # What is behind the last part is known only in the end.
+        # Always hold some bytes back: a part is known to be the last only when the input ends.
         while len(gathered) > _PART_BYTES:
             yield bytes(gathered[:_PART_BYTES]), False
             del gathered[:_PART_BYTES]
@@ -89,12 +91,12 @@ def _place(head: bytes, number: int, last: bool) -> bytes:
 
 @dataclass
 class Backup:
-    """A whole file whose checksums are right."""
+    """A complete backup file whose checksums have been verified."""
 
     header: BackupHeader
     _head: bytes
     _parts: list[bytes]
-    # Of the file.
+    # The file's size in bytes.
     size: int
 
     @property

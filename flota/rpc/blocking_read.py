@@ -1,8 +1,8 @@
-"""One read from a daemon's socket without loading gRPC or asyncio, which take longer to import than most commands run.
+"""A read-only call to a daemon's socket without gRPC or asyncio, which take longer to import than most commands run.
 
-It knows only success: one request, one answer, status OK. For anything else (an error, a stale answer, a frame or an
-encoding that it does not know) it gives up, and the caller repeats the call with gRPC. So it is only for calls that
-change nothing. The framing is that of RFC 9113 (HTTP/2), RFC 7541 (HPACK) and gRPC's doc/PROTOCOL-HTTP2.md.
+Only the success case is implemented: one request, one response, status OK. On anything else (an error, a stale
+response, an unknown frame or encoding) it gives up, and the caller repeats the call with gRPC. It is therefore only for
+calls that change nothing. The framing follows RFC 9113 (HTTP/2), RFC 7541 (HPACK) and gRPC's doc/PROTOCOL-HTTP2.md.
 """
 
 import socket
@@ -13,22 +13,25 @@ _END_STREAM = ACK = 1
 _END_HEADERS, _PADDED, _PRIORITY = 4, 8, 32
 _HEADER_TABLE_SIZE, _INITIAL_WINDOW_SIZE = 1, 4
 _STREAM = 1
-# What every server takes in one frame.
+# The frame size that every HTTP/2 server must accept.
 _LARGEST_FRAME = 1 << 14
-# The answer's flow-control window, and so its limit: as large as channels.py allows a message to be.
+# The flow-control window, which also limits the response's size. It equals the message limit in channels.py.
 _WINDOW = 64 << 20
-# Entries of HPACK's static table. None of them has a name that is looked for here.
+# The size of HPACK's static table. This module needs none of the header names in it.
 _STATIC_ENTRIES = 61
 # The same as staleness.STALE_KEY.
 _STALE = b"flota-stale"
 
 
 class _GiveUp(Exception):
-    """gRPC has to make this call."""
+    """This module cannot handle the call, so gRPC must make it."""
 
 
 def read(path: str, method: str, request: bytes, timeout: float | None = None) -> bytes | None:
-    """The serialized answer of `method` (/flota.v1.Control/GetNode) at the socket `path`; None: call it with gRPC."""
+    """Call `method` (/flota.v1.Control/GetNode) at the socket `path`. Return the serialized response, or None.
+
+    None means that the caller must use gRPC.
+    """
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(timeout)
@@ -96,7 +99,7 @@ def _fields(block: bytes) -> dict[bytes, bytes]:
     while at < len(block):
         first = block[at]
         if first & 0xE0 == 0x20:
-            # The size of the dynamic table, which was asked to be 0.
+            # A size update of the dynamic table, which this client has set to 0.
             _, at = _integer(block, at, 5)
             continue
         index, at = _integer(block, at, 7 if first & 0x80 else 6 if first & 0x40 else 4)
@@ -109,7 +112,7 @@ def _fields(block: bytes) -> dict[bytes, bytes]:
 
 
 def _integer(block: bytes, at: int, bits: int) -> tuple[int, int]:
-    """The number in the low bits of one byte, and the next place. Larger numbers take more bytes."""
+    """Decode a one-byte HPACK integer, and return it with the next offset. Gives up on longer integers."""
     mask = (1 << bits) - 1
     if block[at] & mask == mask:
         raise _GiveUp

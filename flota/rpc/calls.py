@@ -1,4 +1,4 @@
-"""Calls of a gRPC server whose errors are FlotaErrors, also when gRPC drops a call because its channel was closed."""
+"""Wrappers that turn a gRPC call's errors into FlotaErrors, including a call dropped by a closed channel."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 async def messages(call: Any, ended: str = "the server ended the stream") -> AsyncIterator[Any]:
-    """The messages of a stream that does not end by itself. Raises FlotaError: Unavailable when it has `ended`."""
+    """Yield the messages of an endless stream. Raises FlotaError, or Unavailable(`ended`) if the stream ends."""
     try:
         async for message in call:
             yield message
@@ -36,7 +36,7 @@ async def reply(call: Awaitable[T]) -> T:
 
 
 def _raise_if_dropped() -> None:
-    """A call that gRPC drops looks like our own task's cancellation. Raises Unavailable if it is not."""
+    """Raise Unavailable if a CancelledError came from gRPC dropping the call, not from this task's cancellation."""
     task = asyncio.current_task()
     if task is not None and not task.cancelling():
         raise Unavailable("the connection was closed") from None

@@ -30,8 +30,8 @@ _OPTIONS: list[tuple[str, int | str]] = [
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.use_local_subchannel_pool", 1),
 ]
-# Despite its name, what one attempt to connect is given, in milliseconds: to another machine, which may be gone, enough
-# for a TLS handshake with a busy one; within this one nearly any time, because a process that listens here is alive.
+# Despite its name, this option is the timeout of one connection attempt, in milliseconds. A remote machine may be gone,
+# so it gets just enough for a TLS handshake under load. A local process that listens is alive, so it gets far longer.
 _ATTEMPT = "grpc.min_reconnect_backoff_ms"
 _FAR, _HERE = (_ATTEMPT, 3_000), (_ATTEMPT, 30_000)
 # A machine that lost power is noticed within about five seconds, and a busy one is not taken for dead. (Connections
@@ -42,8 +42,8 @@ KEEPALIVE: list[tuple[str, int]] = [
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
 ]
-# Those five seconds rest on Linux's TCP_USER_TIMEOUT. This is for users on other systems, and for a manager whose
-# process hangs while its kernel acknowledges packets; gRPC's default is a minute.
+# The five seconds above depend on Linux's TCP_USER_TIMEOUT. This timeout covers clients on other systems, and a manager
+# whose process hangs while its kernel acknowledges packets. gRPC's default is a minute.
 _UNANSWERED_PING = ("grpc.http2.ping_timeout_ms", 15_000)
 
 
@@ -56,9 +56,9 @@ def local_channel(
 
 
 def node_channel(identity: "Identity", address: str, idle_seconds: int = 0) -> grpc.aio.Channel:
-    """A channel to a manager (host:port) as this node. Only a manager's certificate is accepted there.
+    """Return a channel to a manager (host:port), authenticated as this node. The peer must be a manager.
 
-    It disconnects after `idle_seconds` without a call; 0 = gRPC's default of 30 minutes.
+    The channel disconnects after `idle_seconds` without a call; 0 = gRPC's default of 30 minutes.
     """
     identity.reload()
     credentials = grpc.ssl_channel_credentials(identity.root_pem, identity.key_pem, identity.certificate_pem)
@@ -67,7 +67,7 @@ def node_channel(identity: "Identity", address: str, idle_seconds: int = 0) -> g
 
 
 def peer_channel(identity: "Identity", address: str, node_id: str) -> grpc.aio.Channel:
-    """A channel to any node (host:port) as this one. Only the certificate of `node_id` is accepted there."""
+    """Return a channel to a node (host:port), authenticated as this node. The peer must be `node_id`."""
     identity.reload()
     credentials = grpc.ssl_channel_credentials(identity.root_pem, identity.key_pem, identity.certificate_pem)
     return _secure(address, credentials, name=node_id)
@@ -80,7 +80,7 @@ def managers_channel(
     addresses: Sequence[str],
     interceptors: Sequence[grpc.aio.ClientInterceptor] = (),
 ) -> grpc.aio.Channel:
-    """A user's channel to the first of these managers (host:port) that answers, then to another when it is lost."""
+    """Return a user's channel to the first reachable manager (host:port), with failover to the others."""
     credentials = grpc.ssl_channel_credentials(root_pem, key_pem, certificate_pem)
     if not addresses[1:]:
         return _secure(addresses[0], credentials, interceptors)
@@ -88,7 +88,7 @@ def managers_channel(
 
 
 def _any_of(addresses: Sequence[str]) -> str:
-    """A target with several addresses (gRPC's doc/naming.md). It takes only numbers, and of one family."""
+    """Build a gRPC target with several addresses (gRPC's doc/naming.md). It needs IP addresses of one family."""
     found: dict[tuple[str, int], None] = {}
     for address in addresses:
         host, _, port = address.rpartition(":")

@@ -22,7 +22,7 @@ _MODULES = [import_module(f"flota.v1.{name}_pb2") for name in _FILES]
 
 @dataclass(frozen=True)
 class Method:
-    """One RPC. `path` is what stands on the wire: /flota.v1.Control/GetNode."""
+    """One RPC method. `path` is its name on the wire, such as /flota.v1.Control/GetNode."""
 
     path: str
     callers: frozenset[int]
@@ -32,12 +32,12 @@ class Method:
 
     @property
     def service(self) -> str:
-        """Without the package: Control."""
+        """The service's name without its package, such as Control."""
         return self.path.split("/")[1].rpartition(".")[2]
 
     @property
     def only_reads(self) -> bool:
-        """It changes nothing, so it may be retried when an answer was lost."""
+        """Whether the method changes nothing, and so may be retried after a lost response."""
         return self.path.rpartition("/")[2].startswith(("Get", "List"))
 
 

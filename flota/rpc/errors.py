@@ -1,14 +1,14 @@
 """Errors that cross the wire: a small tree of exceptions, each with its gRPC status.
 
-A server raises one of these; the interceptor in `servers` turns it into a status; `error_from` gives the client the
-same exception back. The message is for users: what happened, which field and value, what is allowed.
+A server raises one of these, the interceptor turns it into a status, and `error_from` recreates the exception in the
+client. The message is for users: what happened, which field and value, and what is allowed.
 """
 
 import grpc
 
 
 class FlotaError(Exception):
-    """Something a person or a program can act on. `code` is the gRPC status it travels as."""
+    """An error that a user or a program can act on. `code` is its gRPC status."""
 
     code = grpc.StatusCode.UNKNOWN
 
@@ -20,12 +20,12 @@ class InvalidArgument(FlotaError):
 
     @classmethod
     def of(cls, field: str, value: object, allowed: str) -> "InvalidArgument":
-        """Names the field, its value, and what is allowed."""
+        """Create an error that names the field, its value, and the allowed values."""
         return cls(f"invalid {field} {value!r}: {allowed}")
 
 
 class NotFound(FlotaError):
-    """There is no such thing."""
+    """The object does not exist."""
 
     code = grpc.StatusCode.NOT_FOUND
 
@@ -37,19 +37,19 @@ class AlreadyExists(FlotaError):
 
 
 class FailedPrecondition(FlotaError):
-    """Not now: something else must happen first."""
+    """The request cannot be carried out in the current state."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
 
 
 class OutOfSequence(FlotaError):
-    """The object was changed since the caller read it (Docker's words: update out of sequence)."""
+    """The object was changed since the caller read it (Docker's "update out of sequence")."""
 
     code = grpc.StatusCode.ABORTED
 
 
 class PermissionDenied(FlotaError):
-    """This caller may not do this."""
+    """The caller lacks the permission for the request."""
 
     code = grpc.StatusCode.PERMISSION_DENIED
 
@@ -71,38 +71,41 @@ class NoLeader(Unavailable):
 
 
 class TurnedAway(Unavailable):
-    """The request was not carried out: this manager does not lead, or is starting or stopping. Try another one."""
+    """The request was not carried out, because this manager is not the leader, or is starting or stopping.
+
+    The caller can safely retry with another manager.
+    """
 
     # Whether this manager will soon know the new leader.
     moves = False
 
 
 class Undecided(Unavailable):
-    """It is unknown whether the request was carried out; it may still be, even much later."""
+    """The request's outcome is unknown. It may still be carried out, even much later."""
 
     perhaps = "The change may have been made, or may still be: look before you ask for it again"
 
 
 class DeadlineExceeded(FlotaError):
-    """It took too long."""
+    """The request timed out."""
 
     code = grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 class ResourceExhausted(FlotaError):
-    """Too much at once."""
+    """A rate, size or capacity limit was exceeded."""
 
     code = grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 class Unsupported(FlotaError):
-    """flota does not do this (yet)."""
+    """flota does not support the request."""
 
     code = grpc.StatusCode.UNIMPLEMENTED
 
 
 class Internal(FlotaError):
-    """A defect of flota."""
+    """A bug in flota."""
 
     code = grpc.StatusCode.INTERNAL
 
@@ -120,12 +123,12 @@ _BY_NUMBER: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.S
 
 
 def error_of(number: int, message: str) -> FlotaError:
-    """The typed error of a status code that came as a number."""
+    """Return the typed error for a numeric status code."""
     return _BY_CODE.get(_BY_NUMBER.get(number, grpc.StatusCode.UNKNOWN), FlotaError)(message)
 
 
 def status_of(error: BaseException) -> tuple[int, str]:
-    """Number and message under which an error crosses; a defect is INTERNAL."""
+    """Return the numeric status code and message of an error. Anything but a FlotaError is INTERNAL."""
     if isinstance(error, FlotaError):
         return error.code.value[0], str(error)
     return grpc.StatusCode.INTERNAL.value[0], f"{type(error).__name__}: {error}"

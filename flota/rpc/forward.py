@@ -1,7 +1,7 @@
-"""Proxies RPCs as bytes: from a manager to the leader, from the daemon's socket to its processes.
+"""Proxies RPCs as bytes: from a manager to the leader, and from the daemon's socket to its processes.
 
-Messages are not decoded. The caller's identity is sent in the metadata; a receiver trusts it only from a manager's
-certificate (gate.py). When the caller cancels, the forwarded call is cancelled too.
+Messages are not decoded. The caller's identity is sent in the metadata, which a receiver trusts only from a manager's
+certificate (interceptor.py). When the caller cancels, the forwarded call is cancelled too.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ RENEWED = "this manager's certificate was replaced while it asked the leader: tr
 
 
 def kind_of(method: Method) -> str:
-    """What gRPC calls a method of this kind: unary_unary, unary_stream, stream_unary, stream_stream."""
+    """Return gRPC's name for the method's kind: unary_unary, unary_stream, stream_unary or stream_stream."""
     return f"{'stream' if method.client_streams else 'unary'}_{'stream' if method.server_streams else 'unary'}"
 
 
@@ -47,7 +47,7 @@ class LeaderLost(Exception):
 
     def __init__(self, reason: str, *, never_sent: bool) -> None:
         super().__init__(f"the leader cannot be reached ({reason}): try again in a moment")
-        # Nothing has happened on the other side.
+        # The request never reached the leader's handler, so it is safe to retry.
         self.never_sent = never_sent
 
 
@@ -91,11 +91,12 @@ def forwarding_handler(
     gone: str = "",
     reconnect: Callable[[], Awaitable[grpc.aio.Channel | None]] | None = None,
 ) -> Handler:
-    """A handler that forwards one call to `channel`. `check` authenticates the caller and may raise a FlotaError.
+    """Return a handler that forwards one call to `channel`. `check` authenticates the caller, or raises a FlotaError.
 
-    `gone` is the error message for a call that broke because the target process ended; empty: gRPC's own message.
-    `reconnect` gives another channel when the target does not accept our certificate, because it was replaced during
-    the call. The call was not carried out then; one with a single request is retried once.
+    `gone` is the error message for a call that broke because the target process exited; empty = gRPC's own message.
+
+    `reconnect` returns a new channel when the target rejects our certificate because it was replaced during the call.
+    Such a call was not carried out, and is retried once if it has a single request.
     """
 
     def begin(request: Any, context: Any, channel: grpc.aio.Channel = channel) -> Any:
@@ -152,7 +153,8 @@ def forwarding_handler(
             await context.abort(error.code, str(error))
         except grpc.aio.AioRpcError as error:
             if error.code() == grpc.StatusCode.CANCELLED and not _was_answered(error):
-                # gRPC says so if the channel is closed between the end of the stream and the arrival of its status.
+                # gRPC reports CANCELLED if the channel closes between the end of the stream and the arrival of its
+                # status.
                 await context.abort(grpc.StatusCode.UNAVAILABLE, gone or DROPPED)
             await context.abort(error.code(), _words(error, gone))
         finally:
@@ -198,10 +200,10 @@ def _words(error: grpc.aio.AioRpcError, gone: str) -> str:
 
 
 class ForwardedServices(grpc.GenericRpcHandler):
-    """Forwards all methods of some services; `channel` is called for every RPC and may raise a FlotaError.
+    """Forwards all methods of some services. `channel` is called for every RPC, and may raise a FlotaError.
 
-    When that is Unavailable, calls wait for `until`, which gives a channel or raises a FlotaError. `gone`: see
-    passing_handler.
+    If `channel` raises Unavailable, the call waits for `until`, which returns a channel or raises a FlotaError. For
+    `gone`, see `forwarding_handler`.
     """
 
     def __init__(
@@ -273,7 +275,7 @@ class _OnBehalf:
         return CALLER_KEY, (self._caller() if callable(self._caller) else self._caller).to_metadata()
 
     def __getattr__(self, kind: str) -> Any:
-        """unary_unary, unary_stream, …: what stubs are made of."""
+        """Wrap the channel's call factories (unary_unary, unary_stream, …), which stubs use."""
         make = getattr(self._channel, kind)
         if kind not in ("unary_unary", "unary_stream", "stream_unary", "stream_stream"):
             return make
@@ -286,5 +288,5 @@ class _OnBehalf:
 
 
 def on_behalf_of(caller: Caller | Callable[[], Caller], channel: grpc.aio.Channel) -> grpc.aio.Channel:
-    """`channel`, which is a manager's to a manager, for what a user asks: that one counts the user's rights."""
+    """Wrap a channel between managers so that its calls are authorized with the permissions of `caller`."""
     return cast(grpc.aio.Channel, _OnBehalf(channel, caller))

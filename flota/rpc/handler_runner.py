@@ -1,7 +1,7 @@
-"""Runs a call's handler: reads the request, and turns typed errors into statuses.
+"""Runs a call's handler: decodes the request, and turns typed errors into statuses.
 
-No request is decoded before its caller is authenticated: a small one can become large in memory. A defect becomes
-INTERNAL with one line for the caller and the trace in the log.
+No request is decoded before its caller is authenticated, because a small request can become large in memory. An
+unexpected exception becomes INTERNAL, with one line for the caller and the traceback in the log.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from flota.v1.ids import new_id
 
 _log = structlog.get_logger("rpc")
 
-# gRPC's limit in bytes for one request from another machine, which it reads before the caller is authenticated: Raft's
-# messages come in batches (8 MiB and one more), answers of nodes are long lists.
+# gRPC's size limit in bytes for a remote request, which it reads before authentication. The limit must fit Raft's
+# batches (8 MiB plus one message) and the long lists in nodes' responses.
 LARGEST_TAKEN = 16 << 20
-# The limit for decoding one, by service.
+# The size limit for decoding a remote request: the default, and the exceptions by service.
 _LARGEST = 4 << 20
 _LARGEST_OF = {"RaftTransport": LARGEST_TAKEN, "NodeCalls": LARGEST_TAKEN}
 # Seconds after which a stream that has neither answered nor failed is recorded as successful.
@@ -43,26 +43,26 @@ _STREAM_RESULT_TIMEOUT = 1.0
 # These carry a whole stack, with its secrets and configs.
 _LARGE_CALLS = ("/flota.v1.Control/PlanStack", "/flota.v1.Control/ApplyStack")
 
-# Called when a call begins; returns a function that is called at its end with the error, or nothing.
+# Called when a call begins. Returns a function that is called at the call's end with the error text, or "".
 Audit = Callable[[Method, Caller, object], Callable[[str], None]]
 Check = Callable[[Method, Any, dict[str, Any]], Caller]
 
 
 @dataclass(frozen=True)
 class Encoded:
-    """A handler's answer that is encoded already: a long list, in parts."""
+    """A response that the handler has already serialized, such as a long list that it encoded in parts."""
 
     data: bytes
 
 
 def encode(handler: Any, answer: Any) -> bytes:
-    """The bytes of what `handler` answered."""
+    """Serialize a handler's response."""
     data: bytes = answer.data if isinstance(answer, Encoded) else handler.response_serializer(answer)
     return data
 
 
 class _Record:
-    """The audit record of one call; its first result counts. Calls that change nothing are recorded when refused."""
+    """The audit record of one call. Only its first result counts. Read-only calls are recorded only if denied."""
 
     def __init__(self, audit: Audit | None, method: Method) -> None:
         self._audit, self._method = audit, method
@@ -93,7 +93,7 @@ async def _chain(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
 
 async def _fail(context: Any, method: Method, error: Exception) -> None:
     if isinstance(error, grpc.aio.InternalError):
-        # gRPC could not send to the caller, which has gone or reached its deadline. That is no defect of the handler.
+        # gRPC could not send because the caller has disconnected or timed out. That is not a bug in the handler.
         raise error
     if isinstance(error, FlotaError):
         await context.abort(error.code, str(error), trailers_of(error))
@@ -111,15 +111,16 @@ def guarded(
     stale: str = "",
     retried: bool = False,
 ) -> Handler:
-    """`handler` wrapped with the caller's identity, request id, log line and error statuses.
+    """Wrap `handler` with authentication, a request id, logging and error statuses.
 
-    `stale`: why its answer may be old. `retried`: the caller retries when it is turned away.
+    `stale` is why the response may be out of date. With `retried`, TurnedAway and Undecided are raised for the caller
+    to retry.
     """
     behaviour = getattr(handler, kind_of(method))
 
     def read(request: bytes) -> Any:
         if handler.request_deserializer is None:
-            # It is forwarded unchanged.
+            # The request is forwarded unchanged.
             return request
         local = current_caller().kind == Kind.CALLER_LOCAL
         remote = LARGEST_TAKEN if method.path in _LARGE_CALLS else _LARGEST_OF.get(method.service, _LARGEST)
@@ -136,7 +137,7 @@ def guarded(
             yield read(request)
 
     async def begin(request: Any, record: _Record) -> Any:
-        """The handler's request. Raises PermissionDenied for a user whose role is too low."""
+        """Decode the request and start its audit record. Raises PermissionDenied if the user's role is too low."""
         caller = current_caller()
         if not method.client_streams:
             given = first = read(request)

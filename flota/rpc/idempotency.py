@@ -1,9 +1,9 @@
-"""Idempotent creates: a retried request makes only one object.
+"""Idempotent creates: a retried request creates only one object.
 
-An answer can be lost after the work was done, and an abandoned call can still be carried out later. So the client puts
-an idempotency key into the call's metadata and retries with the same key and request. The object's id is derived from
-both, so every leader finds the object of an earlier attempt, and returns it. Without a key each call makes a new
-object.
+A response can be lost after the work was done, and an abandoned call can still be carried out later. The client
+therefore puts an idempotency key into the call's metadata, and retries with the same key and request. The object's id
+is derived from both, so any leader finds and returns the object of an earlier attempt. Without a key, each call creates
+a new object.
 """
 
 import asyncio
@@ -21,14 +21,15 @@ from flota.rpc.errors import Undecided
 from flota.rpc.trailers import ANSWERED_KEY, UNDECIDED_KEY, has_trailer
 from flota.v1.ids import ID_LENGTH, base36, new_id
 
-# In a create's metadata.
+# The metadata key that carries a create call's idempotency key.
 IDEMPOTENCY_KEY = "flota-repeat-key"
-# How the details of a change begin whose connection broke.
+# The prefix of the error message for a mutating call whose connection broke.
 LOST = "Lost the connection"
-# Seconds for which a create is retried once its loss is noticed: an election takes about one, a restarted process some.
+# Seconds for which a create is retried after its response was lost. An election takes about one, a process restart a
+# few.
 _TIMEOUT = 5.0
 _PAUSE = 0.1
-# The calls about stacks create a run.
+# The prefixes of the methods that get a key. The stack methods are included because they create a run.
 _WITH_KEY = tuple(f"/flota.v1.Control/{call}" for call in ("Create", "ApplyStack", "RollbackStack", "RemoveStack"))
 _QUESTIONS = ("Get", "List", "Info", "Status", "Inspect", "Explain", "Plan", "Check", "Resolve", "Measure", "Top")
 _current: ContextVar[str] = ContextVar("repeat key", default="")
@@ -40,7 +41,7 @@ def set_idempotency_key(key: str) -> None:
 
 
 def id_for(request: Message, otherwise: Callable[[], str]) -> str:
-    """The id of what this request creates: with a key the same for every repetition; else `otherwise` makes one."""
+    """Return the new object's id: derived from the idempotency key and request, or else from `otherwise`."""
     key = _current.get()
     if not key:
         return otherwise()
@@ -50,7 +51,10 @@ def id_for(request: Message, otherwise: Callable[[], str]) -> str:
 
 
 class IdempotentCreates(grpc.aio.UnaryUnaryClientInterceptor):
-    """Adds a key to every create, and retries when its result is unknown. A change whose connection broke says so."""
+    """Adds an idempotency key to every create, and retries it while its result is unknown.
+
+    For other mutating calls whose connection broke, the error says that the change may have been made.
+    """
 
     async def intercept_unary_unary(
         self, continuation: Callable[[Any, Any], Any], client_call_details: Any, request: Any
@@ -70,17 +74,18 @@ class IdempotentCreates(grpc.aio.UnaryUnaryClientInterceptor):
             if code != grpc.StatusCode.UNAVAILABLE:
                 return call
             if _may_be_done(await call.trailing_metadata(), await call.details()):
-                # Not from the first attempt: an unreachable manager takes longer than that to be noticed.
+                # Count from the first failure, not the first attempt: detecting an unreachable manager takes longer
+                # than _TIMEOUT.
                 limit = limit or time.monotonic() + _TIMEOUT
                 lost = call
-            # A refusal says nothing about the attempt before it.
+            # After a lost attempt, keep retrying: a later refusal does not show whether that attempt was carried out.
             if lost is None or time.monotonic() > limit:
                 return await _explained(path, lost or call)
             await asyncio.sleep(_PAUSE)
 
 
 async def _explained(path: str, call: Any) -> Any:
-    """`call`, unless its change was sent and nobody answered. Raises AioRpcError then."""
+    """Return `call`. Raise AioRpcError instead if it is a mutating call that was sent but not answered."""
     if (code := await call.code()) == grpc.StatusCode.UNAVAILABLE:
         trailers, details = await call.trailing_metadata(), await call.details()
         is_change = not path.rpartition("/")[2].startswith(_QUESTIONS)

@@ -43,20 +43,20 @@ _UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
 
 class Router(Protocol):
-    """Finds the leader for calls that only it answers."""
+    """Finds the leader, for calls that only the leader answers."""
 
     def check_ready(self) -> None:
         """Raises TurnedAway or Unavailable when this process can answer nothing, not even stale reads."""
 
     async def leader_channel(self) -> grpc.aio.Channel | None:
-        """None when this process leads; raises Unavailable when there is no leader."""
+        """Return a channel to the leader, or None if this process leads. Raises Unavailable without a leader."""
 
     def trouble(self) -> FlotaError | None:
-        """Why changes are impossible at the moment; None when they are possible, as far as is known."""
+        """Return the error that currently prevents changes, or None if none is known."""
 
 
 class Interceptor(grpc.aio.ServerInterceptor):
-    """The one interceptor; see the module's docstring."""
+    """Authenticates, authorizes and routes every RPC of a server."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         method = methods().get(details.method)
         handler = await continuation(details)
         if method is None or handler is None:
-            # Nothing of flota's is answered without its rule of who may call it.
+            # Never serve a flota method that has no authorization rule.
             return None if details.method.startswith("/flota.v1.") else handler
         metadata = dict(details.invocation_metadata or ())
         if method.to_leader and self._router is not None:
@@ -111,7 +111,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         return guarded(method, handler, check, metadata, self._audit, stale=stale, retried=retried)
 
     def _revocable(self, method: Method, handler: Handler, metadata: dict[str, Any]) -> Handler:
-        """A stream between machines ends when its caller loses the permission for it."""
+        """Wrap a remote stream's handler so that the stream ends when its caller loses the permission."""
         if self._authenticate is None or not (method.client_streams or method.server_streams):
             return handler
         return self._streams.keep(method, handler, lambda context: self._calling(context, metadata))
@@ -146,7 +146,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
 
             async def refuse(code: grpc.StatusCode, words: str, trailers: tuple[tuple[str, str], ...]) -> Any:
                 if undecided and code == grpc.StatusCode.UNAVAILABLE:
-                    # The error of an earlier attempt, whatever the result of the last one.
+                    # An earlier attempt may have been carried out, whatever the result of the last one.
                     words = words if Undecided.perhaps in words else f"{words}. {Undecided.perhaps}"
                     trailers = PERHAPS
                 return await context.abort(code, words, trailers)
@@ -162,7 +162,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
                     if time.monotonic() > limit or not (error.never_sent or repeatable):
                         return await refuse(grpc.StatusCode.UNAVAILABLE, str(router.trouble() or error), ANSWERED)
                 except TurnedAway as error:
-                    # Leadership is being transferred. A manager that stops reports that at once: the caller tries
+                    # Retry during a leadership transfer. A stopping manager fails at once, so that the caller tries
                     # another one.
                     if time.monotonic() > limit or not error.moves:
                         return await refuse(error.code, str(error), trailers_of(error))
@@ -181,18 +181,17 @@ class Interceptor(grpc.aio.ServerInterceptor):
         return rpc_handler(method, one, None, None, None)
 
     def _admit(self, method: Method, context: Any, metadata: dict[str, Any]) -> Caller:
-        """The same as `_check` for a call that begins. Raises ResourceExhausted, too, when there are too many."""
+        """Like `_check`, but also apply the rate limit to a new call. Raises ResourceExhausted."""
         caller = self._check(method, context, metadata)
         if self._authenticate is not None:
             self._rates.check(method.path, caller)
         return caller
 
     def _check(self, method: Method, context: Any, metadata: dict[str, Any]) -> Caller:
-        """The caller. Raises Unauthenticated, PermissionDenied, TurnedAway.
+        """Authenticate the call, and return its caller. Raises Unauthenticated, PermissionDenied, TurnedAway.
 
-        A user's role is checked where the call is answered (handler_runner.py), so that the leader records a refusal
-        with
-        its object. That goes for a removed user, too, who has no role.
+        A user's role is checked where the call is answered (handler_runner.py), so that the leader can record a denial
+        with its object. The same applies to a removed user, who has no role.
         """
         if self._authenticate is None:
             caller = LOCAL
@@ -205,8 +204,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
                     raise
                 caller = error.caller
             if forwarded and not method.to_leader:
-                # Calls that each machine answers itself are not forwarded: such as a backup, which only root here may
-                # have.
+                # Machine-local calls must not be forwarded. A backup, for example, is only for root on this machine.
                 raise PermissionDenied(f"{method.path} is not passed on for others")
             if not forwarded or (caller.kind == Kind.CALLER_LOCAL and not caller.address):
                 # Root on another manager has that manager's address.
@@ -250,5 +248,5 @@ class Interceptor(grpc.aio.ServerInterceptor):
 
 
 def _for(named: Caller | None, refusal: PermissionDenied) -> FlotaError:
-    """A refusal of the forwarding manager does not concern the caller, which can retry through another one."""
+    """Turn the refusal of a forwarding manager into TurnedAway, so that the caller retries through another one."""
     return refusal if named is None else TurnedAway(f"{refusal}: ask another one")

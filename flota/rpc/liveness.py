@@ -1,7 +1,8 @@
-"""Tells when the process of a gRPC server on this machine ends or hangs, without loading gRPC.
+"""Detects when a local gRPC server's process exits or hangs, without importing gRPC.
 
-Every HTTP/2 server acknowledges a SETTINGS frame (RFC 9113, section 6.5.3), and gRPC does so in threads of its own: a
-busy event loop is not taken for dead. Pings would do, but gRPC's servers close a connection that sends many.
+Every HTTP/2 server acknowledges a SETTINGS frame (RFC 9113, section 6.5.3). gRPC does so in its own threads, so a busy
+event loop is not mistaken for a dead process. Pings are not used, because gRPC's servers close a connection that sends
+many.
 """
 
 import select
@@ -10,7 +11,7 @@ import socket
 from flota.rpc.blocking_read import ACK, PING, PREFACE, SETTINGS, frame
 
 _GOAWAY = 7
-# Seconds between two questions.
+# Seconds between probes.
 _PAUSE = 1.0
 
 

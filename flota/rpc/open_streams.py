@@ -1,7 +1,8 @@
-"""Ends open streams whose caller lost the permission for them, because it was removed or demoted.
+"""Ends open streams whose caller has lost its permission, because it was removed or demoted.
 
-A call is checked when it begins (gate.py), and a stream may last for months. So all open streams are checked again a
-few times a second: once for each caller, because some thousand workers have several each.
+A call is authorized when it begins (interceptor.py), but a stream may last for months. All open streams are therefore
+checked again a few times a second. The check runs once per caller, because thousands of workers have several streams
+each.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ if TYPE_CHECKING:
 
 # Seconds between two checks.
 CHECK_INTERVAL = 0.5
-# What every worker has open once.
+# The stream that every worker opens exactly once.
 _SESSION = "/flota.v1.Dispatcher/Session"
 # Seconds after which a check yields to the event loop.
 _SLICE = 0.005
 # Callers checked between two readings of the clock.
 _AT_ONCE = 32
-# Share of a processor that checks may use: with some thousand callers they are less frequent.
+# The share of one CPU that checks may use. With thousands of callers, checks become less frequent.
 _SHARE = 0.1
 
 
 class Calling(NamedTuple):
-    """The peer of a connection, and the caller on whose behalf it calls, if it is a manager that forwards the call."""
+    """A connection's peer and, if the peer is a forwarding manager, the original caller."""
 
     peer: Caller
     named: Caller | None = None
@@ -48,7 +49,7 @@ class _Stream:
     task: asyncio.Task[Any]
     # gRPC's name for the peer.
     peer: str
-    # The caller at the start of a stream into a task.
+    # For an exec, attach or forward stream: the caller's identity when the stream began.
     began_as: Caller | None = None
     refusal: FlotaError | None = None
     # gRPC is sending a message. Cancelling it now would leave the client without any answer, forever.
@@ -66,14 +67,14 @@ class _Calls:
     """The open streams of one caller."""
 
     streams: set[_Stream] = field(default_factory=set)
-    # The caller's identity at the last check of all of them; None when there are new ones.
+    # The caller's identity when all streams were last checked; None after a new stream was opened.
     known: Caller | None = None
 
 
 class OpenStreams:
     """The open streams of one server. `identify` returns a caller's current identity, or raises a FlotaError.
 
-    While it gives the same object, the caller's rights are the same.
+    As long as `identify` returns the same object, the caller's permissions are assumed to be unchanged.
     """
 
     def __init__(
@@ -82,20 +83,21 @@ class OpenStreams:
         interval: float = CHECK_INTERVAL,
         watch: Callable[[str, str], None] | None = None,
     ) -> None:
-        """`watch` is called at each check for each node with a session over a connection to here: with its id, and
-        gRPC's name for the peer.
-        """
+        """At each check, `watch` is called with the node id and gRPC peer of each directly connected session."""
         self._identify = identify
         self._watch = watch
         self._interval = interval
         self._open: dict[Calling, _Calls] = {}
-        # Callers that this check has not reached yet, and the processor time that it has used.
+        # The callers that the current check has not reached yet, and the CPU time that it has used.
         self._pending: list[tuple[Calling, _Calls]] = []
         self._used = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def keep(self, method: Method, handler: Handler, authenticate: Callable[[Any], Calling]) -> Handler:
-        """`handler`, whose calls end when their caller is refused. `authenticate` gives it, or raises a FlotaError."""
+        """Wrap `handler` so that its calls end when their caller loses the permission.
+
+        `authenticate` returns the caller, or raises a FlotaError.
+        """
         behaviour = getattr(handler, kind_of(method))
 
         async def one(request: Any, context: Any) -> Any:
@@ -133,7 +135,7 @@ class OpenStreams:
             if method.path in INTO_TASKS:
                 stream.began_as = self._identify(calling)
         except FlotaError:
-            # The handler refuses it.
+            # The handler will refuse the call itself.
             yield stream
             return
         calls = self._open.setdefault(calling, _Calls())

@@ -1,7 +1,7 @@
-"""Rate limits for other machines: a broken or hostile one costs managers little, and the others nothing.
+"""Rate limits for remote callers, so that a broken or hostile one cannot overload managers or starve other callers.
 
-Each caller has a token bucket. Managers are not counted, because they forward others' calls: the callers that they name
-are.
+Each caller has a token bucket. Managers are exempt, because they forward others' calls. Such calls count against the
+original caller.
 """
 
 import time
@@ -15,30 +15,30 @@ from flota.v1.auth_pb2 import Caller as Kind
 
 
 class Rate(NamedTuple):
-    """So many calls a second, and so many at once after a quiet time."""
+    """A token bucket's rate in calls per second, and its burst size."""
 
     per_second: float
     at_once: int
 
 
-# A node beats once a second, and reports on its tasks with many in one call.
+# The general limit. A node sends one heartbeat per second, and batches its task reports.
 CALLS = Rate(200, 2000)
-# Of one node: its own, at each change of its role or of the root.
+# Per node. A node needs a new certificate at each change of its role or of the root.
 CERTIFICATES = Rate(0.2, 20)
-# Of one join token: whole clusters are begun at once.
+# Per join token. All nodes of a cluster may join at once.
 JOINS = Rate(50, 5000)
 _ISSUING = ("/flota.v1.NodeCa/IssueNodeCertificate", "/flota.v1.Users/RenewCertificate")
 _COUNTED = (Kind.CALLER_WORKER, Kind.CALLER_JOINER, Kind.CALLER_USER, Kind.CALLER_INVITED)
-# Callers that are remembered.
+# The maximum number of tracked callers.
 _MAX_CALLERS = 50_000
 
 
 class Rates:
-    """Of one server. `clock` gives seconds."""
+    """The rate limiter of one server. `clock` returns seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        # What is left in each bucket, and since when.
+        # Each bucket's remaining tokens, and the time of its last update.
         self._buckets: OrderedDict[tuple[str, str], tuple[float, float]] = OrderedDict()
 
     def check(self, path: str, caller: Caller) -> None:

@@ -1,6 +1,6 @@
-"""gRPC servers of flota: one on a unix socket for this machine, one with mutual TLS for other nodes.
+"""flota's gRPC servers: one on a unix socket for this machine, and one with mutual TLS for other nodes.
 
-Both run every call through the same gate (gate.py).
+Both run every call through the same interceptor (interceptor.py).
 """
 
 from __future__ import annotations
@@ -77,11 +77,10 @@ def node_server(
     watch: Callable[[str, str], None] | None = None,
     audit: Audit | None = None,
 ) -> grpc.aio.Server:
-    """A server for other nodes on `listen` (host:port), mutual TLS; add servicers, then start it.
+    """Create a mutual TLS server for other nodes on `listen` (host:port). The caller adds servicers and starts it.
 
-    `trust` is asked at every handshake and every call, so that rotated tokens and removed nodes count at once. `watch`:
-    see OpenStreams.
-    `audit` is called for calls that change something. Raises OSError when the address cannot be had.
+    `trust` is evaluated at every handshake and every call, so that token rotations and node removals apply at once.
+    `audit` is called for mutating calls. For `watch`, see OpenStreams. Raises OSError if the address cannot be bound.
     """
     served_version = identity.version
     served_trust: Trust | None = None
@@ -105,7 +104,7 @@ def node_server(
         require_client_authentication=True,
     )
     gate = Interceptor(_LateAuthenticator(trust), router, watch, audit)
-    # Types describe the library's public class, which is another one.
+    # The type stubs describe gRPC's public Server class, not the private one that AcceptingServer extends.
     server: grpc.aio.Server = AcceptingServer([gate], _NODE_OPTIONS)  # type: ignore[assignment]
     try:
         bound = server.add_secure_port(listen, credentials)

@@ -1,10 +1,8 @@
-"""Stale reads: without a quorum a manager answers from its own state, and marks the answer as possibly old.
+"""Stale reads: without a quorum, a manager answers from its own state and marks the response as possibly outdated.
 
-A caller may also ask for that (CONSISTENCY_KEY): the manager that gets the call then answers at once from its own
-state.
-
-The gate gives every call an Answer; code that cannot guarantee a fresh answer marks it, and the caller finds the reason
-in the trailing metadata. Other managers and the daemon pass it on.
+A caller may also request a stale read (CONSISTENCY_KEY), which the called manager answers at once from its own state.
+The interceptor gives every call an Answer. Code that cannot guarantee a fresh response marks it, and the caller finds
+the reason in the trailing metadata. Forwarding managers and the daemon pass the marker on.
 """
 
 from collections.abc import Iterable
@@ -13,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 STALE_KEY = "flota-stale"
-# In a call's metadata, with the value STALE: what the manager that is asked knows will do.
+# A call with this metadata key and the value STALE accepts the called manager's local state.
 CONSISTENCY_KEY = "flota-consistency"
 STALE = "stale"
 AS_ASKED = "that was asked for"
@@ -23,7 +21,7 @@ _LONGEST = 2000
 
 @dataclass
 class Answer:
-    """What is known of the answer that is being made."""
+    """The staleness of the response in progress."""
 
     stale: str = ""
 
@@ -32,20 +30,20 @@ _current: ContextVar[Answer | None] = ContextVar("answer", default=None)
 
 
 def begin_answer(stale: str = "") -> Answer:
-    """A new answer of the current call; with `stale` it is old from the start."""
+    """Start the current call's response. A non-empty `stale` marks it as stale from the start."""
     answer = Answer(stale)
     _current.set(answer)
     return answer
 
 
 def why_stale() -> str:
-    """Why the answer being made may be old; empty when it is not."""
+    """Return why the current response may be outdated, or "" if it is fresh."""
     answer = _current.get()
     return answer.stale if answer is not None else ""
 
 
 def mark_stale(reason: str) -> bool:
-    """The answer being made may be old; False when the caller cannot be told."""
+    """Mark the current response as stale. Return False outside of a call, where no caller can be told."""
     answer = _current.get()
     if answer is None:
         return False
@@ -54,13 +52,13 @@ def mark_stale(reason: str) -> bool:
 
 
 def stale_metadata(reason: str) -> tuple[tuple[str, str], ...]:
-    """The reason as it goes over the wire."""
+    """Encode a staleness reason as trailing metadata."""
     text = " ".join(reason.split()).encode("ascii", "replace").decode()[:_LONGEST]
     return ((STALE_KEY, text),) if text else ()
 
 
 def stale_reason(metadata: Iterable[tuple[str, Any]] | None) -> str:
-    """What `stale_metadata` wrote; empty when the answer is fresh."""
+    """Return the staleness reason in trailing metadata, or "" if the response is fresh."""
     for key, value in metadata or ():
         if key == STALE_KEY:
             return value if isinstance(value, str) else bytes(value).decode()

@@ -1,13 +1,13 @@
 """One end of a TCP connection that is forwarded over a gRPC stream (Tasks.Forward). Client and worker have one each.
 
-    socket ──► data, end, reset ──► the other end's socket
-           ◄── acknowledged ◄──────
+Each end sends `data`, `end` and `reset` parts from its socket, and `acknowledged` parts for the data that it has
+written.
 
-Between managers the stream shares a connection with the nodes' heartbeats, and gRPC would queue megabytes before those.
-So each direction has a window of its own, from end to end, as a channel of SSH has (RFC 4254, 5.2).
+Between managers, the stream shares a connection with the nodes' heartbeats, and gRPC would queue megabytes ahead of
+them. Each direction therefore has its own end-to-end window, like an SSH channel (RFC 4254, 5.2).
 
-A half-close is passed on, and there is no idle limit. A connection that did not end in order is reset, so that a
-program never takes a part of the data for the whole.
+A half-close is passed on, and there is no idle timeout. A connection that did not close cleanly is reset, so that a
+program never mistakes truncated data for complete data.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from flota.base.background import cancel
 from flota.base.pipe import Pipe
 from flota.v1.tasks_pb2 import ForwardPart
 
-# Bytes that may be unacknowledged in each direction, and in one message.
+# The maximum number of unacknowledged bytes in each direction, and of bytes in one message.
 WINDOW = 256 << 10
 _PIECE = 64 << 10
 # Seconds for writing the data that came before a reset.
@@ -36,7 +36,7 @@ def reset(connection: socket.socket) -> None:
 
 
 class TcpRelay:
-    """Send what `parts` yields to the other end, and `receive` what that sends."""
+    """Relays one socket. Send the output of `parts` to the other end, and pass its parts to `receive`."""
 
     def __init__(self, connection: socket.socket) -> None:
         """`connection` is connected and non-blocking; `parts` closes it."""
@@ -59,7 +59,7 @@ class TcpRelay:
         self._has_credit.set()
 
     def end_of_stream(self) -> None:
-        """The other end sends nothing more. Unless both directions have ended, that counts as a reset."""
+        """Handle the end of the incoming stream. Unless both directions have ended, it counts as a reset."""
         if not (self._has_sent_end and self._has_received_end):
             self.receive(ForwardPart(reset=True))
 
@@ -83,7 +83,7 @@ class TcpRelay:
             yield ForwardPart(reset=True)
 
     async def _copy(self) -> bool:
-        """Whether both directions ended in order."""
+        """Copy in both directions, and return whether both closed cleanly."""
         reading = asyncio.create_task(self._read())
         both = asyncio.gather(reading, writing := asyncio.create_task(self._write(reading)))
         flushing = asyncio.create_task(self._until_flush_timeout())
@@ -111,7 +111,7 @@ class TcpRelay:
             self._credit -= len(data)
             await self._outgoing.put(ForwardPart(data=data))
         if self._cannot_write:
-            # The kernel reports a reset once, and the write has got it.
+            # The kernel reports a reset only once, and the failed write has consumed that report.
             raise ConnectionResetError
         self._has_sent_end = True
         await self._outgoing.put(ForwardPart(end=True))
@@ -129,7 +129,7 @@ class TcpRelay:
             try:
                 await loop.sock_sendall(self._connection, data)
             except OSError:
-                # What the program sent before its reset, often the reason, is still to be read.
+                # First read the data that the program sent before its reset, which often has the reason.
                 self._cannot_write = True
                 await asyncio.wait([reading])
                 raise
@@ -137,6 +137,6 @@ class TcpRelay:
             if (written := written + len(data)) >= _PIECE:
                 await self._outgoing.put(ForwardPart(acknowledged=written))
                 written = 0
-        # If the program has closed the connection, reading tells how.
+        # If the program has closed the connection, the reading side detects how.
         with suppress(OSError):
             self._connection.shutdown(socket.SHUT_WR)

@@ -7,18 +7,18 @@ import grpc.aio
 
 from flota.rpc.errors import FlotaError, TurnedAway, Undecided
 
-# In the trailers of an error that a handler raised, as opposed to one that the connection made.
+# Marks an error that a handler raised, as opposed to a connection error.
 ANSWERED_KEY = "flota-answered"
 ANSWERED = ((ANSWERED_KEY, "1"),)
-# Beside it when nothing has happened (TurnedAway): the forwarding process may retry with another manager.
+# Added if the request was not carried out (TurnedAway): the forwarding process may retry with another manager.
 TURNED_AWAY_KEY = "flota-turned-away"
-# Beside it when the change may have been made, or may still be (Undecided).
+# Added if the change may have been made, or may still be (Undecided).
 UNDECIDED_KEY = "flota-undecided"
 PERHAPS = (*ANSWERED, (UNDECIDED_KEY, "1"))
 
 
 def trailers_of(error: FlotaError) -> tuple[tuple[str, str], ...]:
-    """What goes with an error that a handler raised."""
+    """Return the trailers for an error that a handler raised."""
     if isinstance(error, Undecided):
         return PERHAPS
     return (*ANSWERED, (TURNED_AWAY_KEY, "1")) if isinstance(error, TurnedAway) else ANSWERED

@@ -2,7 +2,7 @@
 
 
 def values_of(message: bytes, number: int) -> list[bytes]:
-    """The values of a field that is a text or a message."""
+    """Return all values of a string, bytes or message field."""
     values, at = [], 0
     while at < len(message):
         tag, at = _varint(message, at)

@@ -1,1 +1,1 @@
-"""restic repositories: where they are, how they are opened, and the commands that flota runs on them."""
+"""restic repositories: their locations, their credentials, and the commands that flota runs on them."""

@@ -1,6 +1,6 @@
 """Turns a target's URL and credentials into restic's options and environment.
 
-Passwords and keys are in no command line and on no disk: restic and ssh read them from this process's memory files.
+Passwords and keys never appear on a command line or on disk: restic and ssh read them from this process's memory files.
 """
 
 import os
@@ -31,7 +31,7 @@ _SSH_OPTIONS = (
 
 
 class ResticError(Exception):
-    """The text is one line for users."""
+    """A failed backup operation. The message is one line for the user."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Address:
 
 
 def parse_url(url: str) -> Address:
-    """Raises ResticError."""
+    """Parse a backup target's URL. Raises ResticError."""
     if len(url) <= _MAX_URL and url.isprintable() and ".." not in url.split("/"):
         if url.startswith("/"):
             return Address("directory", url.rstrip("/"))
@@ -59,7 +59,7 @@ def parse_url(url: str) -> Address:
 
 
 def check_access(repository: BackupRepository) -> None:
-    """Whether the password, credentials and server keys fit the URL; no server is asked. Raises ResticError."""
+    """Check that the password, credentials and server keys fit the URL, without any request. Raises ResticError."""
     kind = parse_url(repository.url).kind
     if not repository.password.strip():
         raise ResticError("the password is empty")
@@ -83,7 +83,7 @@ def _known_hosts(text: str) -> str:
 
 
 def s3_environment(credentials: bytes) -> dict[str, str]:
-    """Both keys are required: without them restic would ask the machine's metadata service."""
+    """Parse S3 credentials. Both keys are required: without them restic would query the machine's metadata service."""
     found = {}
     for number, line in enumerate(credentials.decode("utf-8-sig", errors="replace").splitlines(), 1):
         key, _, value = (part.strip() for part in line.strip().removeprefix("export ").partition("="))
@@ -101,7 +101,7 @@ def _memory_file(stack: ExitStack, content: bytes) -> str:
     stack.callback(os.close, descriptor)
     os.fchmod(descriptor, 0o600)
     os.write(descriptor, content)
-    # Not inherited, as ssh closes what it inherits.
+    # Use a /proc path, because ssh closes inherited descriptors.
     return f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"
 
 
@@ -114,7 +114,7 @@ def ssh_options(repository: BackupRepository, stack: ExitStack) -> list[str]:
 
 @contextmanager
 def _ssh_log() -> Iterator[str]:
-    """A file for ssh's messages, which explain a failure in the block. restic may exit before it has passed them on."""
+    """Yield a log file for ssh, and use it to explain a failure. restic may exit before it relays ssh's messages."""
     with ExitStack() as stack:
         path = _memory_file(stack, b"")
         try:

@@ -83,7 +83,7 @@ def _at_s3(access: BackupRepository) -> list[str]:
 
 
 def _s3_get(url: str, query: Mapping[str, str], keys: dict[str, str], context: ssl.SSLContext) -> ElementTree.Element:
-    """Sets the region in `keys` if the server names the bucket's."""
+    """Send a signed GET request. If the server names the bucket's region, store it in `keys` and retry."""
     text = "&".join(f"{name}={quote(value, safe='')}" for name, value in sorted(query.items()))
     request = urllib.request.Request(f"{url}?{text}", headers=_signed(url, text, keys))
     try:

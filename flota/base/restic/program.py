@@ -1,4 +1,4 @@
-"""Runs restic once, with a time limit. It never outlives its caller, and gets the chance to remove its lock."""
+"""Runs one restic command with a timeout. restic never outlives its caller, and gets time to remove its lock."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ _INCOMPLETE = 3
 
 
 class Incomplete(ResticError):
-    """restic has made a snapshot without some files; `summary` is its last line of output."""
+    """restic created a snapshot that lacks some files. `summary` is its last line of output."""
 
     def __init__(self, why: str, summary: bytes) -> None:
         super().__init__(why)
@@ -35,7 +35,7 @@ async def run(
     stdin: int = DEVNULL,
     stdout: int = PIPE,
 ) -> bytes:
-    """The last line of output. `timeout` begins anew whenever restic reports progress. Raises ResticError."""
+    """Run restic and return its last line of output. Progress resets the `timeout`. Raises ResticError."""
     if shutil.which(command[0]) is None:
         raise ResticError(f"{command[0]} is not installed: apt-get install {command[0]}")
     try:
@@ -83,7 +83,7 @@ async def _stop(child: Child, reading: "asyncio.Task[None]") -> None:
 
 
 def reason(errors: bytes | bytearray) -> str:
-    """The line of restic's standard error that says why: that of ssh, of a file, the fatal one, or the last."""
+    """Return the most informative line of restic's errors: an ssh, file, fatal or lock error, or else the last line."""
     lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
     # After an error with a file, the fatal line of a restore only counts the errors.
     for prefix in ("subprocess ssh: ", "ignoring error for ", "Fatal: ", "unable to create lock", ""):

@@ -24,7 +24,7 @@ _OPEN_TIMEOUT = 60.0
 _STALL_TIMEOUT = 900.0
 # For commands that report no progress.
 _LONG_TIMEOUT = 24 * 3600.0
-# restic renews its lock every five minutes, but calls that of another host stale only after thirty.
+# restic renews its lock every five minutes, but considers another host's lock stale only after thirty.
 _LOCK_TIMEOUT = timedelta(minutes=6)
 # Seconds. restic writes hundreds of megabytes a second, and the reserve of a small disk is less than that.
 ROOM_POLL_INTERVAL = 0.05
@@ -33,7 +33,7 @@ _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECA
 _SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
 # All tags are one argument of restic, which Linux limits to 128 KiB.
 _MAX_TAG = 48 << 10
-# Part of the error of a backup whose repository failed a check. Workers of 0.2.0 use the same words.
+# Part of the error of a backup whose repository failed a check. Workers of 0.2.0 use the same text.
 CHECK_FAILED = "the check of its repository failed"
 
 
@@ -46,10 +46,10 @@ class Repository:
         self._cache = ["--cache-dir", str(cache), "--cleanup-cache"] if cache is not None else ["--no-cache"]
 
     async def id(self) -> str:
-        """The id that restic gave the repository. Empty if the target answers, and has no such repository."""
+        """Return restic's id of the repository, or "" if the target is reachable but has no such repository."""
         address = parse_url(self._access.url)
         if address.kind == "directory":
-            # Never created: with a share that is not mounted, backups would go to the node's own disk.
+            # Never create the directory: if its share is not mounted, backups would go to the node's own disk.
             try:
                 await program.run(["test", "-d", address.path or "/"], {}, timeout=_OPEN_TIMEOUT)
             except ResticError:
@@ -92,7 +92,7 @@ class Repository:
         await self._run(["unlock", *(["--remove-all"] if is_abandoned else [])], _OPEN_TIMEOUT)
 
     async def _are_abandoned(self, locks: Sequence[Any], lost_hosts: Collection[str]) -> bool:
-        """Whether no lock is renewed, and each is of a lost node or of one that has written a backup here.
+        """Whether no lock is being renewed, and each belongs to a lost node or a node that has written a backup here.
 
         The leader runs one job at a time for a repository, but an unreachable node may still run restic.
         """
@@ -134,14 +134,14 @@ class Repository:
         tags += _volume_tags(snapshot)
         command = ["backup", "--json", "--host", snapshot.cluster_id, "--tag", ",".join(tags)]
         if isinstance(source, Path):
-            # By name: with "." the directory's own owner and mode would be lost.
+            # Pass the directory by name: with ".", its own owner and mode would be lost.
             command += ["--one-file-system", "--", source.name]
             streams: dict[str, Any] = {"cwd": source.parent}
         else:
             command += ["--stdin", "--stdin-filename", self._file]
             streams = {"stdin": source}
         try:
-            # The worker guards the backups of volumes, because it knows their disk.
+            # For volumes, the worker enforces the disk reserve, because it knows their disk.
             async with nullcontext() if isinstance(source, Path) else self._keeping_reserve():
                 summary, warning = await self._run(command, _STALL_TIMEOUT, **streams), ""
         except program.Incomplete as error:
@@ -154,7 +154,7 @@ class Repository:
 
     @asynccontextmanager
     async def _keeping_reserve(self) -> AsyncIterator[None]:
-        """Stop writing to a directory at the reserve of its disk, which tasks may use too, and remove the data."""
+        """Abort the block when a directory target reaches its disk's reserve for tasks, and remove the partial data."""
 
         async def has_room() -> bool:
             return await self._room() != 0
@@ -170,7 +170,7 @@ class Repository:
             raise
 
     async def _room(self) -> int | None:
-        """The bytes beyond the reserve of a directory target; None for other targets."""
+        """Return a directory target's free bytes beyond the disk reserve; None for other targets."""
         address = parse_url(self._access.url)
         # restic reports a directory that cannot be read.
         with suppress(OSError):
@@ -179,7 +179,7 @@ class Repository:
         return None
 
     async def _forget_and_prune(self, *selection: str) -> None:
-        """restic writes repacked data before it deletes the old, so it may repack only what fits."""
+        """Remove snapshots and prune. Repacking is limited: restic writes new data before it deletes the old."""
         room = await self._room()
         limit = [] if room is None else [f"--max-repack-size={room // 2}"]
         await self._run(["forget", "--quiet", "--prune", *limit, *selection], _LONG_TIMEOUT)
@@ -219,7 +219,7 @@ class Repository:
             for amount in ([], ["--read-data"]):
                 await self._run(["--no-lock", "check", "--quiet", *amount], _LONG_TIMEOUT)
         except ResticError as error:
-            # A target that has stopped answering is not damaged.
+            # An unreachable target does not count as damaged.
             return f"{CHECK_FAILED}: {error}" if await self.id() else ""
         return ""
 
@@ -231,7 +231,7 @@ class Repository:
         return sum(own is None or time > own for time in times.values())
 
     async def snapshots(self) -> list[BackupSnapshot]:
-        """The oldest first."""
+        """Return all snapshots, oldest first."""
         if not await self.id():
             return []
         listed = await self._run(["--no-lock", "snapshots", "--json"], _STALL_TIMEOUT)
@@ -281,9 +281,10 @@ class Repository:
 
 
 def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
-    """The one whose id begins with `id`; without an id the newest. Raises ResticError.
+    """Return the snapshot whose id begins with `id`, or the newest if `id` is empty. Raises ResticError.
 
-    An id is needed unless the newest continues all other origins: it may be of an empty replacement of a lost volume.
+    An id is required unless the newest snapshot continues all other origins. Otherwise the newest could be the backup
+    of an empty volume that replaced a lost one.
     """
     if not snapshots:
         raise ResticError("there is no backup")
@@ -299,7 +300,7 @@ def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
 
 
 def in_order(snapshots: Iterable[BackupSnapshot]) -> list[BackupSnapshot]:
-    """By time, except that the backups of one origin are in the order of the volume's states."""
+    """Sort snapshots by time, except that those of one origin are ordered by epoch and generation."""
     by_time = sorted(snapshots, key=lambda one: one.time.ToNanoseconds())
     by_state: defaultdict[str, deque[BackupSnapshot]] = defaultdict(deque)
     for snapshot in sorted(by_time, key=lambda one: (one.epoch, one.generation)):

@@ -42,7 +42,7 @@ async def save_stream(repository: Repository, parts: AsyncIterator[bytes], snaps
 
 
 async def fetch_stream(repository: Repository, id: str) -> AsyncGenerator[bytes, None]:
-    """The file of a snapshot. Raises ResticError after the last part if it is incomplete."""
+    """Stream a snapshot's file. Raises ResticError after the last chunk if the file is incomplete."""
     reading, writing = os.pipe()
     with os.fdopen(reading, "rb") as source:
         fetching = asyncio.create_task(repository.fetch(id, writing), name="restic's output")

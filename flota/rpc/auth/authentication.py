@@ -1,11 +1,13 @@
 """Authenticates a client certificate by its *issuer*, never by what it claims.
 
-A certificate signed by the cluster's root belongs to a node; so does one signed by an intermediate authority in its
-chain that the root has signed: a new root during rotation (manager/ca/rotation.py). Its OU names a role, which counts
-only while the cluster has the same for the node: a demoted manager is a worker at once, whatever certificates it keeps.
-A certificate signed by a key derived from a join token belongs to a joiner with that token's role, whatever its subject
-says; one of an invitation's authority to somebody invited. The root before the last rotation counts only for users, and
-only with a key that the cluster has recorded for that user.
+- A certificate signed by the cluster's root belongs to a node. So does one signed by an intermediate CA in its chain
+  that the root has signed, which is a new root during a rotation (manager/ca/rotation.py).
+- A node certificate's OU names a role, which counts only while the cluster stores the same role. A demoted manager is a
+  worker at once, whatever certificates it keeps.
+- A certificate signed by a key derived from a join token belongs to a joining node with that token's role, whatever its
+  subject says.
+- A certificate signed by an invitation's CA belongs to an invited user.
+- The root from before the last rotation is valid only for users, and only with a key that is recorded for the user.
 """
 
 import datetime
@@ -31,7 +33,7 @@ def _now() -> datetime.datetime:
 
 
 class CertificateAuthenticator:
-    """Authenticator with the value of `trust` at the time of the call."""
+    """An Authenticator that evaluates `trust` again for every call."""
 
     def __init__(self, trust: Callable[[], Trust], now: Callable[[], datetime.datetime] = _now) -> None:
         self._trust = trust
@@ -40,17 +42,16 @@ class CertificateAuthenticator:
         self._cache: dict[bytes, tuple[Caller, datetime.datetime]] = {}
 
     def __call__(self, chain_pem: bytes) -> Caller:
-        """The caller that presents the first of these certificates, with the others as its chain.
+        """Identify the caller by the first certificate. The others are its chain.
 
         Raises Unauthenticated or, for a removed node, PermissionDenied.
 
-        Expiry is checked when a connection is made. On an open connection a node of the cluster may continue: it renews
-        its certificate there, and a manager whose clock is wrong does not disconnect it.
+        Expiry is checked when a connection is made. A member node may keep using an open connection after that, so that
+        it can renew its certificate, and so that a manager with a wrong clock does not disconnect it.
         """
         trust = self._trust()
         if trust is not self._seen_trust:
-            # A thousand signatures take a second to verify: they are verified again only after a change that concerns
-            # them.
+            # Verifying a thousand signatures takes a second, so the cache is cleared only when the signing CAs change.
             if self._seen_trust is None or not trust.signs_like(self._seen_trust):
                 self._cache.clear()
             self._seen_trust = trust
@@ -112,13 +113,13 @@ def _user_of(certificate: x509.Certificate) -> Caller:
 
 
 def key_digest(certificate: x509.Certificate) -> bytes:
-    """As in User.keys."""
+    """Return the digest of the certificate's public key, as stored in User.keys."""
     key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(key).digest()
 
 
 def _with_current_role(caller: Caller, trust: Trust) -> tuple[Caller, bool]:
-    """A node or user with the role that the cluster gives it, and whether its certificate may have ended."""
+    """Return the caller with its current role, and whether an expired certificate is acceptable for it."""
     if caller.kind == Kind.CALLER_USER:
         user = trust.users.get(caller.user)
         if user is None or user.serial != caller.serial:
@@ -135,7 +136,7 @@ def _with_current_role(caller: Caller, trust: Trust) -> tuple[Caller, bool]:
 
 
 def _is_of(chain: list[x509.Certificate], roots: list[x509.Certificate]) -> bool:
-    """Whether one of the roots has signed the first certificate, or an authority of the chain that has."""
+    """Whether one of the roots has signed the first certificate, directly or through an intermediate in the chain."""
     authorities = [one for one in chain[1:] if _is_authority(one) and any(issued_by(one, root) for root in roots)]
     return any(issued_by(chain[0], issuer) for issuer in (*roots, *authorities))
 

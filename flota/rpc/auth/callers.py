@@ -1,7 +1,7 @@
 """The caller of an RPC, as the transport authenticates it.
 
-On a unix socket the kernel's file permissions have decided: CALLER_LOCAL. Between machines the client certificate
-identifies the node, and the cluster gives its current role (authentication.py).
+On a unix socket, file permissions control access, and the caller is CALLER_LOCAL. Between machines the client
+certificate identifies the node, and the cluster's state determines its current role (authentication.py).
 """
 
 import datetime
@@ -21,11 +21,12 @@ ALWAYS = datetime.datetime.min.replace(tzinfo=datetime.UTC)
 
 @dataclass(frozen=True)
 class Caller:
-    """The caller. `node_id` is empty for local callers and joiners; for a joiner `role` is its token's role.
+    """An authenticated caller.
 
-    `address` is where the call came from (no port), as the manager saw it that it reached first; empty for sockets.
-    `since` is when the certificate begins; for ever of a caller that another manager names. `was_manager`: the
-    certificate is a manager's, but the cluster has the node as a worker.
+    `node_id` is empty for local callers and joining nodes. A joining node's `role` is its token's role.
+    `address` is the source address (no port) as the first manager saw it; empty for unix sockets.
+    `since` is the start of the certificate's lifetime, or ALWAYS for a caller that another manager forwards.
+    `was_manager` means that the certificate is a manager's, but the cluster has demoted the node.
     """
 
     kind: "Kind.ValueType"
@@ -34,15 +35,15 @@ class Caller:
     address: str = ""
     since: datetime.datetime = ALWAYS
     was_manager: bool = False
-    # Of a person: the name and the number of the certificate, and the role that the cluster gives them now.
+    # For a user: the name, the serial from the certificate, and the user's current role.
     user: str = ""
     serial: str = ""
     user_role: "UserRole.ValueType" = UserRole.USER_ROLE_UNSPECIFIED
-    # That an operator may change; empty = all.
+    # The stacks that an operator may change; empty = all.
     stacks: frozenset[str] = frozenset()
 
     def to_metadata(self) -> str:
-        """For a manager that passes a call on to the leader."""
+        """Serialize the caller for a call that a manager forwards to the leader."""
         text = f"{int(self.kind)} {int(self.role)} {self.node_id} {self.address}"
         return f"{text} {self.user} {self.serial}" if self.user else text
 
@@ -61,7 +62,7 @@ class Caller:
 
 
 class UserRemoved(PermissionDenied):
-    """The cluster has signed the certificate, but has no such user any longer. `caller` is that user without a role."""
+    """The certificate is valid, but its user no longer exists. `caller` is that user without a role."""
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(f"user {caller.user} was removed, or has another certificate now")
@@ -73,7 +74,7 @@ _current: ContextVar[Caller] = ContextVar("caller")
 
 
 def current_caller() -> Caller:
-    """The caller of the RPC that this handler answers. The gate sets it; a direct call from this process is local."""
+    """Return the caller of the current RPC. The interceptor sets it; a direct call within the process is LOCAL."""
     return _current.get(LOCAL)
 
 
@@ -83,7 +84,7 @@ def set_caller(caller: Caller) -> None:
 
 
 def host_of_peer(peer: str) -> str:
-    """The address in gRPC's name for the other end ("ipv4:10.0.0.1:4711", "ipv6:%5B::1%5D:4711"); empty for sockets."""
+    """Return the host of a gRPC peer ("ipv4:10.0.0.1:4711", "ipv6:%5B::1%5D:4711"), or "" for a unix socket."""
     kind, _, rest = peer.partition(":")
     if kind not in ("ipv4", "ipv6"):
         return ""
@@ -100,8 +101,8 @@ class Authenticator(Protocol):
         ...
 
 
-# A node's id, the role that its certificate gives it, and since when that is good → the role it has now. None: nothing
-# is known of the node that is newer than the certificate.
+# Maps a node's id, its certificate's role and that certificate's start time to the node's current role. Returns None if
+# the cluster knows nothing about the node that is newer than the certificate.
 RoleNow = Callable[[str, "NodeRole.ValueType", datetime.datetime], "NodeRole.ValueType | None"]
 
 
@@ -111,10 +112,10 @@ def _only_certificates(*_: object) -> None:
 
 @dataclass(frozen=True)
 class Trust:
-    """What a manager trusts at the moment. `root_pem` may be several certificates.
+    """A manager's current trust configuration. `root_pem` may contain several certificates.
 
-    `joiners` maps the PEM of a join authority to its token's role. `invited` has the authorities of open invitations.
-    `former_root_pem` counts only for users' recorded keys.
+    `joiners` pairs the PEM of each join CA with its token's role. `invited` has the CAs of pending invitations.
+    `former_root_pem` is valid only for users' recorded keys.
     """
 
     root_pem: bytes
@@ -126,6 +127,6 @@ class Trust:
     former_root_pem: bytes = b""
 
     def signs_like(self, other: "Trust") -> bool:
-        """Whether the same authorities sign certificates, with the same meaning."""
+        """Whether both trust the same roots and join CAs, with the same roles."""
         same_roots = (self.root_pem, self.former_root_pem) == (other.root_pem, other.former_root_pem)
         return same_roots and self.joiners == other.joiners

@@ -59,7 +59,7 @@ class Identity:
 
     @cached_property
     def certificate(self) -> "x509.Certificate":
-        """All that the certificate says; loads the library that knows."""
+        """The parsed certificate. The first access imports `cryptography`."""
         from cryptography import x509
 
         return x509.load_pem_x509_certificate(self.certificate_pem)
@@ -71,7 +71,7 @@ class Identity:
 
     @staticmethod
     def store(directory: Path, certificate_pem: bytes, key_pem: bytes, root_pem: bytes) -> None:
-        """Replace the files. Whatever happens meanwhile, `finish` makes either the old or the new identity of them."""
+        """Replace the files. After a crash, `finish` leaves either the old or the new identity complete."""
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         unfinished = directory / f"{_CERTIFICATE}.part"
         for path, data in (
@@ -84,14 +84,14 @@ class Identity:
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
-        # From here on there is no way back.
+        # This rename is the commit point.
         unfinished.rename(_waiting(directory, _CERTIFICATE))
         sync_directory(directory)
         _replace(directory)
 
     @staticmethod
     def finish(directory: Path) -> None:
-        """Finish or undo a `store` that was cut short; for the owner of the directory, before any process reads it."""
+        """Complete or undo an interrupted `store`. The directory's owner calls this before any process reads it."""
         if _waiting(directory, _CERTIFICATE).exists():
             _replace(directory)
         for path in (*(_waiting(directory, name) for name in _FILES), directory / f"{_CERTIFICATE}.part"):
@@ -116,7 +116,7 @@ class Shown(NamedTuple):
     unit: str = ""
     name: str = ""
     serial: str = ""
-    # Where the peer is, if the connection itself does not tell.
+    # The peer's address, if it differs from the connection's source.
     address: str = ""
 
 
@@ -125,7 +125,7 @@ def shown_in(tls: "SSLObject | SSLSocket") -> Shown:
     certificate = tls.getpeercert()
     if not certificate:
         return Shown()
-    # Tuples of tuples, which the type leaves open.
+    # The subject is nested tuples, which the type stubs do not specify.
     parts: Any = certificate.get("subject", ())
     subject = {key: value for part in parts for key, value in part}
     unit, name = subject.get("organizationalUnitName", ""), subject.get("commonName", "")
@@ -134,7 +134,7 @@ def shown_in(tls: "SSLObject | SSLSocket") -> Shown:
 
 
 def role_of_unit(unit: str) -> "NodeRole.ValueType":
-    """The role that a node's certificate gives it by its OU. Raises ValueError when it names none."""
+    """Return the role that a node certificate's OU stands for. Raises ValueError for any other OU."""
     if unit == MANAGER_OU:
         return NodeRole.NODE_ROLE_MANAGER
     if unit == WORKER_OU:

@@ -8,13 +8,13 @@ from flota.rpc.auth.tokens import key_pem
 
 
 def create_request() -> tuple[bytes, bytes]:
-    """PEM of the request and of the key."""
+    """Generate a key, and return the PEM of its CSR and of the key."""
     key = ec.generate_private_key(ec.SECP256R1())
     return _request(key), key_pem(key)
 
 
 def request_for(pem: bytes) -> bytes:
-    """PEM of a request for a key that exists. Raises ValueError."""
+    """Return the PEM of a CSR for an existing key. Raises ValueError."""
     key = serialization.load_pem_private_key(pem, None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ValueError("an elliptic curve key is needed")

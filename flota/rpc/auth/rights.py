@@ -1,8 +1,8 @@
 """Authorization of remote users: the role that each method needs.
 
-Nodes have their rights from the contract (contract.py). A user's role comes from the cluster, at every call; methods
-that are not listed here are closed to all users. What a request may contain, and whether its object is of the user's
-stack, is checked by its handler (manager/access/, manager/operations/).
+Nodes get their permissions from the contract (contract.py). A user's role is read from the cluster's state at every
+call, and methods that are not listed here are denied to all users. Each handler checks the request's content, and
+whether its object belongs to one of the user's stacks (manager/access/, manager/operations/).
 """
 
 from collections.abc import Mapping
@@ -24,7 +24,7 @@ Backups/ListBackupTargets Backups/ListBackupStatuses
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
 NetworkChecks/ListRefusals Control/ListProblems Users/GetCaller Users/RenewCertificate Control/ConfirmTasks
 """
-# The handler of each must check the stacks of its caller: manager/access/permissions.py.
+# Each of these handlers must check its caller's stacks (manager/access/permissions.py).
 _OPERATOR = """
 Control/ResolveImage
 Control/CreateService Control/UpdateService Control/RemoveService Control/CheckChanges Control/RebalanceServices
@@ -55,9 +55,8 @@ Users/CertifyUser Users/InviteUser Users/UpdateUser
 Users/CreateUser Users/ListUsers Users/RemoveUser Users/TransferOwnership Audit/ListAudit
 """
 
-# The same for what a manager's machine answers by itself to users of Docker's API (docker_api/remote_users.py).
-# Starting
-# or entering a container there gives control of the whole node.
+# The roles for methods that a manager's machine serves locally to Docker API users (docker_api/remote_users.py).
+# Starting or entering a container on that machine gives control of the whole node.
 _VIEWER_HERE = """
 Local/Info Agent/Status Agent/ListTasks Agent/ListImages Agent/InspectImage Agent/GetBuildCache
 Containers/ListContainers Containers/WatchContainers Containers/WaitContainer Containers/ContainerLogs Containers/TopOf
@@ -103,7 +102,7 @@ INTO_TASKS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", 
 
 
 def role_word(role: "UserRole.ValueType") -> str:
-    """As users write it."""
+    """Return the role's name as users type it, such as "admin"."""
     return UserRole.Name(role).removeprefix("USER_ROLE_").lower()
 
 
@@ -125,7 +124,7 @@ def check_rights_kept(before: Caller, now: Caller) -> None:
 
 
 def check_call_here(path: str, caller: Caller) -> None:
-    """The same for a method that the machine answers by itself which a user asks."""
+    """Like `check_call`, for a user's call that this machine serves locally."""
     if caller.kind == Kind.CALLER_USER:
         _check_rights(NEEDED_HERE, path, caller)
 

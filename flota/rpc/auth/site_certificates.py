@@ -1,4 +1,4 @@
-"""The certificates that the front door shows to visitors: their text, and which of several a host gets. Pure.
+"""The reverse proxy's TLS certificates: parsing their PEM, and choosing one for a host. Pure.
 
 `cryptography` is imported on first use, since most commands need none of it.
 """
@@ -14,13 +14,13 @@ from flota.rpc.auth.x509_facts import dns_names
 
 _BLOCK = re.compile(rb"-----BEGIN (CERTIFICATE|(?:RSA |EC )?PRIVATE KEY)-----([^-]*)-----END \1-----")
 _NAME = re.compile(r"(\*\.)?[a-z0-9_][a-z0-9_.-]{0,252}")
-# Seconds before its end at which a certificate gives way to another one: loading that takes a moment.
+# A certificate is replaced this many seconds before it expires, because loading another one takes a moment.
 HANDOVER = 10.0
 _MAX_WARNING = 21 * 86400.0
 
 
 class Dated(Protocol):
-    """A certificate's host names, and its validity in wall seconds."""
+    """A certificate's host names, and its validity period in Unix seconds."""
 
     @property
     def names(self) -> tuple[str, ...]: ...
@@ -35,7 +35,7 @@ C = TypeVar("C", bound=Dated)
 
 @dataclass(frozen=True)
 class Summary:
-    """A certificate without its text. `key_type` tells RSA from ECDSA."""
+    """A certificate's metadata. `key_type` distinguishes RSA from ECDSA."""
 
     names: tuple[str, ...]
     begin: float
@@ -44,7 +44,7 @@ class Summary:
 
 
 class ByHost(Generic[C]):
-    """Finds the certificates for a host without looking at all others."""
+    """An index of certificates by host name."""
 
     def __init__(self, certificates: Iterable[C]) -> None:
         self.named: dict[str, list[C]] = defaultdict(list)
@@ -53,7 +53,7 @@ class ByHost(Generic[C]):
                 self.named[name].append(certificate)
 
     def covering(self, host: str) -> list[C]:
-        """Those for the host itself, and for its wildcard."""
+        """Return the certificates for the host itself and for its wildcard."""
         return [one for name in dict.fromkeys((host, wildcard_of(host))) for one in self.named.get(name, ())]
 
 
@@ -63,23 +63,23 @@ def wildcard_of(host: str) -> str:
 
 
 def is_valid(certificate: Dated, now: float) -> bool:
-    """Whether its dates allow it."""
+    """Whether `now` is within the certificate's validity period."""
     return certificate.begin <= now < certificate.end
 
 
 def preference(certificate: Dated, host: str, now: float) -> tuple[bool, bool, bool, float]:
-    """Visitors get the greatest: a valid one, then one for the host itself, then the one that lasts longest."""
+    """Return the sort key for serving `host`. Highest wins: valid first, then exact host, then latest expiry."""
     valid = is_valid(certificate, now)
     return valid and now < certificate.end - HANDOVER, valid, host in certificate.names, certificate.end
 
 
 def warning_time(certificate: Dated) -> float:
-    """From when on users are told of its end. Automatic renewal is due well before. The alert rule does the same."""
+    """Return when expiry warnings begin, as in the alert rule. Automatic renewal is due well before that."""
     return certificate.end - min((certificate.end - certificate.begin) / 4, _MAX_WARNING)
 
 
 def normalized(pem: bytes) -> bytes:
-    """The certificates and the first key as OpenSSL reads them, whatever the line breaks and the text around them."""
+    """Return the certificates and the first key as canonical PEM, without stray line breaks or surrounding text."""
     chain, keys = list[bytes](), list[bytes]()
     for label, body in _BLOCK.findall(pem):
         data = b"".join(body.split())
@@ -90,13 +90,13 @@ def normalized(pem: bytes) -> bytes:
 
 
 def host_names(pem: bytes) -> tuple[str, ...]:
-    """The first certificate's names in lower case, without those that no host can have. Raises ValueError."""
+    """Return the first certificate's valid host names, in lower case. Raises ValueError."""
     return tuple(dict.fromkeys(filter(_NAME.fullmatch, map(str.lower, dns_names(pem)))))
 
 
 @lru_cache(maxsize=4096)
 def summary(pem: bytes) -> Summary | None:
-    """Of the first certificate; None if it cannot be read or names no host."""
+    """Summarize the first certificate. Return None if it cannot be read or names no host."""
     from cryptography import x509
 
     text = normalized(pem)

@@ -1,8 +1,9 @@
-"""Join tokens: SWMTKN-1-<digest of the root certificate>-<secret>, and what both sides derive from the secret.
+"""Join tokens, SWMTKN-1-<digest of the root certificate>-<secret>, and the keys derived from their secret.
 
-The secret is never sent. Managers and joiner derive the same P-256 key from it (HKDF, RFC 5869); managers trust
-certificates signed by it for joining only (callers.py), the joiner signs itself one. So the TLS handshake proves that
-the joiner knows the token, and the digest proves to the joiner that it speaks with the right cluster.
+The secret is never sent. The managers and the joining node derive the same P-256 key from it (HKDF, RFC 5869). The node
+signs a client certificate with that key, and managers trust such certificates only for joining (callers.py). The TLS
+handshake thus proves that the node knows the token, and the digest proves to the node that it has reached the right
+cluster.
 """
 
 import datetime
@@ -42,7 +43,7 @@ class JoinToken:
 
     @classmethod
     def parse(cls, text: str) -> "JoinToken":
-        """Read a token as a person typed it. Raises InvalidArgument that says which part is wrong."""
+        """Parse a token. Raises InvalidArgument, which says which part is wrong."""
         parts = text.strip().split("-")
         if len(parts) != 4 or parts[0] != PREFIX:
             raise InvalidArgument(f"invalid join token: it must look like {PREFIX}-1-<digest>-<secret>")
@@ -88,7 +89,7 @@ def join_authority(token: JoinToken) -> bytes:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        # It lasts as long as its token, also if the manager's clock is wrong at this moment.
+        # The CA must be valid as long as its token, even if the manager's clock is currently wrong.
         .not_valid_before(datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC))
         .not_valid_after(datetime.datetime(9999, 12, 31, tzinfo=datetime.UTC))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -117,7 +118,7 @@ def joiner_certificate(token: JoinToken, now: datetime.datetime | None = None) -
 
 
 def made_at(certificate_pem: bytes) -> datetime.datetime:
-    """What the clock said when a joiner's certificate was made."""
+    """Return the creator's clock time at which a joining node's certificate was created."""
     return x509.load_pem_x509_certificate(certificate_pem).not_valid_before_utc + SKEW
 
 

@@ -11,17 +11,17 @@ _BYTES = 32
 
 
 def new_unlock_key() -> bytes:
-    """A random one."""
+    """Generate a random unlock key."""
     return os.urandom(_BYTES)
 
 
 def unlock_key_text(key: bytes) -> str:
-    """As it is shown to users."""
+    """Format an unlock key for users."""
     return _PREFIX + base64.b64encode(key).decode().rstrip("=")
 
 
 def parse_unlock_key(text: str) -> bytes:
-    """What a person typed. Raises InvalidArgument, which never repeats the key."""
+    """Parse an unlock key. Raises InvalidArgument, whose message never contains the key."""
     text = text.strip()
     if not text.startswith(_PREFIX):
         raise InvalidArgument(f"invalid unlock key: it begins with {_PREFIX}")

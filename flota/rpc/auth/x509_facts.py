@@ -1,6 +1,6 @@
 """Reads the subject, public key and host names of certificates in PEM.
 
-Nothing is verified here: it is for files that this machine keeps, never for what a peer sends (callers.py).
+Nothing is verified here. Use this module for this machine's own files, never for a peer's certificate (callers.py).
 `cryptography` is imported on first use, since most commands need none of it.
 """
 
@@ -52,15 +52,15 @@ def read_issuer(chain_pem: bytes) -> CertificateFacts:
 
 
 def is_issuer(root_pem: bytes, told: TlsInfo) -> bool:
-    """Whether the root is the one that has signed a node's certificate, as the node itself says."""
+    """Whether the root has signed a node's certificate, according to the node's own report."""
     issuer = read(root_pem)
     return (told.issuer_subject, told.issuer_public_key) == (issuer.subject_der, issuer.public_key_der)
 
 
 def lifetime(certificate: x509.Certificate) -> tuple[datetime.datetime, datetime.datetime]:
-    """When a certificate was meant to begin, and when it expires. Renewals and their order go by this.
+    """Return a certificate's nominal start and its expiry. Renewals are timed and ordered by these.
 
-    Its notBefore may be years earlier (manager/ca/certificates.py).
+    The certificate's notBefore may be years earlier (manager/ca/certificates.py).
     """
     from cryptography import x509
 

@@ -1,9 +1,9 @@
-"""A gRPC server that accepts many calls of a method in one round of its event loop.
+"""A gRPC server that accepts many calls of a method in one iteration of its event loop.
 
-grpc.aio requests one call of each method from gRPC's core, and needs four rounds until it requests the next: with
-rounds of 10 ms that is 20 calls a second, and thousands of workers that come back to a busy manager would wait for
-minutes. For the streams that every worker opens, this server has more requests open. It uses functions of grpc.aio that
-are not public (tests/unit/rpc/test_accepting.py fails with a release that has changed them).
+grpc.aio requests one call of each method from gRPC's core, and needs four iterations until it requests the next. With
+iterations of 10 ms that is 20 calls a second, so thousands of workers that reconnect to a busy manager would wait for
+minutes. This server keeps several requests pending for the streams that every worker opens. It uses private functions
+of grpc.aio (its unit test, test_accepting.py, fails with a release that has changed them).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _STREAMS = frozenset(
 
 
 class AcceptingServer(Server):
-    """Use it like the result of grpc.aio.server()."""
+    """A drop-in replacement for the result of grpc.aio.server()."""
 
     def __init__(self, interceptors: Sequence[grpc.aio.ServerInterceptor], options: Sequence[tuple[str, int]]) -> None:
         super().__init__(None, (), interceptors, options, None, None)
@@ -61,11 +61,11 @@ class AcceptingServer(Server):
     async def stop(self, grace: float | None) -> None:
         """Accept no more calls, and end those that run after `grace` seconds."""
         await super().stop(grace)
-        # Stopping has ended their requests.
+        # Stopping the server has ended the accept loops' pending requests.
         await asyncio.gather(*self._accepting)
 
     async def _accept(self, path: str, resolver: object) -> None:
-        """As AioServer._server_main_loop does it."""
+        """Accept calls of one method, in the same way as AioServer._server_main_loop."""
         loop = asyncio.get_running_loop()
         while self._server.is_running():
             try:
@@ -73,7 +73,8 @@ class AcceptingServer(Server):
             except cygrpc._RequestCallError:
                 return
             handling = cygrpc._handle_rpc(path, resolver, self._interceptors, call, loop, False)
-            # It keeps a reference to itself until the call ends.
+            # The task keeps a reference to itself until the call ends.
             loop.create_task(cygrpc._schedule_rpc_coro(handling, call, loop, path))  # noqa: RUF006
-            # The next call may be months away. A failed one holds its handler's frames, and all that those refer to.
+            # The next call may be months away. Do not keep a failed call, which references its handler's frames, until
+            # then.
             del call, handling

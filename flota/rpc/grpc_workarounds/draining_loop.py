@@ -1,8 +1,8 @@
-"""An event loop that drains gRPC's completion queue in each round.
+"""An event loop that drains gRPC's completion queue in each iteration.
 
 gRPC's own thread writes a byte into a socket for each completed operation (a message received or sent), and its reader
-takes one of them in each round of the event loop. With 200 busy streams and rounds of 10 ms that is 100 messages a
-second; with all of them taken in each round, 4,000.
+handles only one per loop iteration. With 200 busy streams and iterations of 10 ms, that is 100 messages a second.
+Draining the queue raises it to 4,000.
 """
 
 import socket
@@ -12,14 +12,14 @@ from typing import Any
 
 import uvloop
 
-# Taken in one round; what is left has its turn in the next one.
+# The maximum number of completions per iteration. The rest are handled in the next one.
 _AT_ONCE = 1024
 # gRPC's reader (grpc/_cython/_cygrpc/aio/completion_queue.pyx.pxi).
 _READER = "_handle_events"
 
 
 class DrainingLoop(uvloop.Loop):
-    """uvloop, but for gRPC's reader."""
+    """A uvloop loop that wraps gRPC's reader, so that it drains the completion queue."""
 
     def add_reader(  # type: ignore[override]  # as uvloop has it
         self, fd: Any, callback: Callable[..., Any], *args: Any
@@ -38,7 +38,7 @@ def _drain(waiting: socket.socket, take_one: Callable[..., Any], *args: Any) -> 
     try:
         count = len(waiting.recv(_AT_ONCE, socket.MSG_PEEK))
     except BlockingIOError:
-        # Another thread's loop took it.
+        # Another thread's loop has read the byte.
         return
     for _ in range(count):
         take_one(*args)

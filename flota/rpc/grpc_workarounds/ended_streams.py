@@ -1,7 +1,7 @@
-"""Has gRPC's client keep the status with which the other side has ended a stream.
+"""Makes gRPC's client keep the status with which the server ended a stream.
 
-When a message could not be sent because of that, it replaces the status by one of its own, "Internal error from Core",
-and nobody learns why the call was refused (https://github.com/grpc/grpc/issues/36066).
+If a message cannot be sent because the stream has ended, gRPC replaces the status with "Internal error from Core",
+which hides why the call was refused (https://github.com/grpc/grpc/issues/36066).
 """
 
 from typing import Any
@@ -12,7 +12,7 @@ _BEGIN = "_init_stream_request_mixin"
 
 
 class _KeepsStatus:
-    """A call of gRPC's core whose status is not replaced."""
+    """Wraps a gRPC core call so that a send failure does not overwrite its final status."""
 
     __slots__ = ("_call",)
 
@@ -26,17 +26,17 @@ class _KeepsStatus:
         return repr(self._call)
 
     def set_internal_error(self, text: str) -> None:
-        """A message could not be sent."""
+        """Record a send failure, unless the call already has a status."""
         if not self._call.done():
             self._call.set_internal_error(text)
 
 
 def mend() -> None:
-    """For all streams that this process begins from now on."""
+    """Apply the workaround to all streams that this process opens from now on."""
     streams = getattr(_call, "_StreamRequestMixin", None)
     begin = getattr(streams, _BEGIN, None)
     if begin is None:
-        # Another release of gRPC, which works in another way.
+        # This gRPC release has different internals.
         return
 
     def begin_keeping(call: Any, requests: Any) -> None:
