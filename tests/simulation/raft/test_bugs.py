@@ -8,7 +8,7 @@ from tests.simulation.raft.bugs import BUGS
 from tests.simulation.raft.seeds import run_seed
 from tests.unit.manager.raft.transcript import rewritten
 
-TRANSCRIPTS = Path(__file__).parents[2] / "unit" / "raft" / "transcripts"
+TRANSCRIPTS = Path(__file__).parents[2] / "unit/manager/raft/transcripts"
 # Where the search begins, so that it need not be long; the storm that catches a bug is somewhere in here.
 STORMS: dict[str, range] = {
     # Worlds that are hard on leaders.
