@@ -1,7 +1,8 @@
-"""Time from a tenfold step in requests to enough replicas: `python -m bench.autoscaling [--rounds N] [--json]`.
+"""Autoscaler reaction time after a tenfold load increase: `python -m bench.autoscaling [--rounds N] [--json]`.
 
-A lab of a manager and two workers. Busybox's httpd has one replica and the requests for one, through all front doors in
-turn; then ten times as many. A replica counts when it has answered. Needs root and haproxy.
+The lab has one manager and two workers. Busybox's httpd starts with one replica and one replica's load, sent to each
+node's reverse proxy in turn. The load then rises tenfold. A replica counts once it has answered a request. Needs root
+and haproxy.
 """
 
 import argparse
@@ -17,9 +18,9 @@ from pathlib import Path
 from flota.lab import Lab
 
 GOAL = 10.0
-# Requests a second for each replica.
+# The target in requests per second and replica, and the factor by which the load rises.
 _TARGET, _STEP = 10, 10
-# Load within a tenth of the target changes nothing, so nine replicas are enough for the load of ten.
+# The autoscaler tolerates 10 % above the target, so nine replicas are enough for the load of ten.
 _ENOUGH = 9
 _CACHE = Path(__file__).parents[1] / ".cache/haproxy"
 _PROGRAM = ("busybox:latest", "sh", "-c", "echo $TASK >/task && exec busybox httpd -f -p 8080 -h /")
@@ -27,7 +28,7 @@ _CALM, _TIMEOUT = 8.0, 60.0
 
 
 def answers(lab: Lab, host: str, rate: float, seconds: float) -> Iterator[bytes]:
-    """Ask at this rate; gives the task that has answered each request."""
+    """Send `rate` requests per second, and yield the ID of the task that answered each one."""
     began, nodes = time.monotonic(), itertools.cycle(lab.nodes.values())
     for number in range(round(rate * seconds)):
         time.sleep(max(0.0, began + number / rate - time.monotonic()))
@@ -41,7 +42,7 @@ def answers(lab: Lab, host: str, rate: float, seconds: float) -> Iterator[bytes]
 
 
 def one_round(lab: Lab, name: str, calm: float) -> float:
-    """Seconds until enough replicas have answered. Raises RuntimeError."""
+    """Return the seconds from the load increase until enough replicas have answered. Raises RuntimeError."""
     host, flota = f"{name}.example.com", lab.nodes["m1"].flota
     flags = ("--name", name, "--route", host, "--port", "8080", "--init", "--env", "TASK={{.Task.ID}}")
     flota("service", "create", *flags, "--replicas-max", str(2 * _STEP), "--target-requests", str(_TARGET), *_PROGRAM)
@@ -59,14 +60,13 @@ def one_round(lab: Lab, name: str, calm: float) -> float:
 
 
 def main() -> None:
-    """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5, help="steps, each with a new service (5)")
     parser.add_argument("--json", action="store_true", help="the figures for programs")
     asked = parser.parse_args()
     os.environ["PATH"] = os.pathsep.join((os.environ["PATH"], str(_CACHE), "/usr/sbin"))
     with Lab.up(f"b{os.getpid()}", managers=1, workers=2) as lab:
-        # The steps come at different moments of the two seconds between a node's reports.
+        # Spread the load increases over the two-second interval between a node's reports.
         found = [one_round(lab, f"web{number}", _CALM + 2 * number / asked.rounds) for number in range(asked.rounds)]
     median = statistics.median(found)
     if asked.json:

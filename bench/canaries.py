@@ -1,8 +1,8 @@
-"""How often the verdict on a canary is wrong, by simulation: python -m bench.canaries [RUNS]
+"""Simulate how often canary analysis gives a wrong verdict: python -m bench.canaries [RUNS]
 
-Requests arrive at random for a step of five minutes, and the canary gets a tenth of them. Latencies are heavy-tailed
-(log-logistic: median 100 ms, one in a hundred over 1 s), and 1 % of the requests fail. The verdict is flota's own
-function, called every ten seconds and at the end, as the leader does.
+Requests arrive at random during a five-minute step, and the canary gets a tenth of them. Latencies are heavy-tailed
+(log-logistic: median 100 ms, 1 % over 1 s), and 1 % of the requests fail. Like the leader, the simulation calls flota's
+own verdict function every ten seconds and at the end of the step.
 """
 
 import math
@@ -20,7 +20,7 @@ RATES = (1, 10, 100, 1000)
 
 @dataclass(frozen=True)
 class Version:
-    """A version's share of errors and its median latency in seconds."""
+    """A version's error rate and its median latency in seconds."""
 
     errors: float = 0.01
     median: float = 0.1
@@ -40,7 +40,7 @@ CANARIES = {
 
 
 def rejected_share(canary: Version, rate: float, runs: int) -> float:
-    """The share of `runs` seeded steps that reject the canary, at `rate` requests a second for the whole service."""
+    """Return the fraction of `runs` seeded simulations that reject the canary, at `rate` total requests/s."""
     return sum(_is_rejected(canary, rate, Random(seed)) for seed in range(runs)) / runs
 
 

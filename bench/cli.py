@@ -1,7 +1,8 @@
-"""Latency of the command line beside Docker's clients: `python -m bench.cli`, as root.
+"""Compare the latency of flota's CLI with Docker's: `python -m bench.cli`, as root.
 
-Whole processes, from start to exit, against one lab: flota's through the daemon's socket, Docker's through its API of
-Docker. They take turns, so that a busy moment hits all alike. `make setup` fetches Docker's clients.
+Each process is timed from start to exit against the same lab. flota's CLI uses the daemon's socket, and Docker's uses
+the Docker API socket. The runs are interleaved, so that background load affects all clients equally. `make setup`
+downloads the Docker clients.
 """
 
 import argparse
@@ -23,7 +24,7 @@ DOCKERS = (ROOT / ".cache/docker/docker", ROOT / ".cache/buildx/bin/docker")
 SERVICES, TASKS = 10, 2
 COMMANDS = ("service ls", "node ls", "service ps s1", "service inspect s1", "--help")
 COMPLETED = "service ps s"
-# Aims: times Docker's time, and milliseconds for a completion.
+# Goals: a command's maximum time as a multiple of Docker's, and a shell completion's maximum time in milliseconds.
 FACTOR, COMPLETION = 2.0, 50.0
 
 
@@ -36,7 +37,7 @@ class Run(NamedTuple):
 
 
 def milliseconds(run: Run, variables: Mapping[str, str]) -> float:
-    """Raises RuntimeError when the command fails, or prints something else."""
+    """Time one command. Raises RuntimeError if it fails or its output lacks the expected text."""
     start = time.perf_counter()
     done = subprocess.run(run.argv, capture_output=True, text=True, env={**variables, **run.variables}, check=False)
     taken = time.perf_counter() - start
@@ -46,13 +47,13 @@ def milliseconds(run: Run, variables: Mapping[str, str]) -> float:
 
 
 def medians(runs: Sequence[Run], rounds: int, variables: Mapping[str, str]) -> list[float]:
-    """Of each run, in turns; a first round is not counted."""
+    """Return each command's median time in milliseconds, over interleaved rounds after one warm-up round."""
     times = [[milliseconds(run, variables) for run in runs] for _ in range(rounds + 1)]
     return [statistics.median(column) for column in zip(*times[1:], strict=True)]
 
 
 def completions(flota: str, dockers: Sequence[str], variables: Mapping[str, str]) -> list[Run]:
-    """Older clients of Docker have their completion in the shell's script, and are left out."""
+    """Return the completion commands to time. Skips older Docker clients, which complete in a shell script."""
     words = COMPLETED.split()
     shell = {"_FLOTA_COMPLETE": "bash_complete", "COMP_WORDS": f"flota {COMPLETED}", "COMP_CWORD": str(len(words))}
     offers = (
@@ -63,7 +64,7 @@ def completions(flota: str, dockers: Sequence[str], variables: Mapping[str, str]
 
 
 def report(flota: str, dockers: Sequence[str], rounds: int, variables: Mapping[str, str]) -> bool:
-    """Prints the table; whether all aims were met. They are measured against the first client of Docker."""
+    """Print the table and return whether all goals were met. The first Docker client is the baseline."""
     versions = [subprocess.check_output([one, "--version"], text=True).split()[2].strip(",") for one in dockers]
     print(f"medians of {rounds} runs, in milliseconds; {SERVICES} services with {TASKS} tasks each\n")
     print(f"{'':<22}{'flota':>8}{'aim':>8}" + "".join(f"{f'docker {one}':>24}" for one in versions))
@@ -93,7 +94,7 @@ def main() -> int:
     dockers = given.docker or [str(path) for path in DOCKERS if path.exists()]
     if not dockers:
         parser.error("no client of Docker: run make setup, or name one with --docker")
-    # As an installation has it.
+    # Precompile the bytecode, as an installation does.
     for folder in ("flota", "proto", "stacks"):
         compileall.compile_dir(ROOT / folder, quiet=1)
     with Lab.up(f"cli-{os.getpid()}", managers=1, workers=1) as lab:

@@ -23,7 +23,7 @@ _TIMEOUT = 60.0
 
 
 def first_answer(address: str) -> float:
-    """Seconds until a client of the node has the response. Raises RuntimeError for another answer."""
+    """Return the seconds that a request to the node takes. Raises RuntimeError unless the status is 200."""
     began = time.monotonic()
     connection = http.client.HTTPConnection(address, timeout=_TIMEOUT)
     connection.request("GET", "/hostname", headers={"Host": HOST})
@@ -48,7 +48,7 @@ def until_asleep(lab: Lab) -> None:
 
 
 def measure() -> list[float]:
-    """Seconds of each round."""
+    """Return each round's time to the first response, in seconds."""
     lab = Lab.up(f"b{os.getpid()}", managers=1, workers=2)
     try:
         flags = ("--name", "web", "--route", HOST, "--port", "8080", "--sleep-after", "1s", "--init")
@@ -63,7 +63,6 @@ def measure() -> list[float]:
 
 
 def main() -> None:
-    """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="the figures for programs")
     asked = parser.parse_args()

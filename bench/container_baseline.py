@@ -1,10 +1,11 @@
-"""The least time that this machine needs for containers: a loop with only the necessary steps, `python -m
-bench.container_baseline`.
+"""The lower bound for starting and removing containers on this machine: `python -m bench.container_baseline`.
 
-Run it on a lab's node with a running container of flota, which is the template: same config.json, same monitor. Steps:
-mounted root, files, network namespace with a veth pair, conmon with crun; then SIGKILL, control groups, mounts, files.
-Nothing is checked, stored or reported; a few processes work in parallel. Prints JSON: the seconds of the rows of
-bench.swarm that it has a limit for.
+Run it on a lab node that has a running flota container, whose config.json and monitor command serve as the template.
+Starting mounts the root file system, writes the files, creates a network namespace with a veth pair, and runs conmon
+with crun. Removal sends SIGKILL and deletes the cgroups, mounts and files.
+
+Nothing is validated, stored or reported, and a few processes work in parallel. Prints JSON with the lower bound in
+seconds for the matching rows of bench.swarm.
 """
 
 import json
@@ -34,7 +35,7 @@ GATEWAY = "10.9.0.1"
 
 @dataclass(frozen=True)
 class Pattern:
-    """The configuration of one of flota's containers. Copies replace `id` by their own."""
+    """The configuration of a flota container, used as a template. Each copy replaces `id` with its own ID."""
 
     id: str
     config: str
@@ -44,7 +45,7 @@ class Pattern:
 
     @classmethod
     def find(cls) -> "Pattern":
-        """Read that of a container running on this machine. Raises StopIteration without one."""
+        """Read the configuration of a container that runs on this machine. Raises StopIteration if there is none."""
         bundle = next((RUN / "tasks").glob("*/record.json")).parent
         monitor = json.loads((bundle / "record.json").read_text())["monitor"]
         command = Path(f"/proc/{monitor}/cmdline").read_text().split("\0")[:-1]
@@ -59,7 +60,7 @@ class Pattern:
 
 @dataclass(frozen=True)
 class Made:
-    """One container. `id` is 25 characters long, as a task's is."""
+    """A started container. `id` has 25 characters, like a task ID."""
 
     id: str
     process: int
@@ -67,7 +68,7 @@ class Made:
 
 
 def make(pattern: Pattern, home: int, number: int) -> Made:
-    """Make one and start it."""
+    """Create and start one container."""
     id = f"limit{number:020}"
 
     def own(text: str) -> str:
@@ -94,7 +95,7 @@ def make(pattern: Pattern, home: int, number: int) -> Made:
         start_new_session=True,
         env={"PATH": os.defpath, "TMPDIR": ".", "_OCI_SYNCPIPE": str(told), "_OCI_STARTPIPE": str(awaited)},
     )
-    # Wait for its end through a pidfd.
+    # Keep Popen from waiting for the monitor; `remove` waits on a pidfd instead.
     monitor.returncode = 0
     os.close(told)
     os.write(start, b"\n")
@@ -113,7 +114,7 @@ def make(pattern: Pattern, home: int, number: int) -> Made:
 
 
 def connect(id: str, number: int, home: int) -> None:
-    """Create its network namespace, with a veth pair to the bridge."""
+    """Create the container's network namespace, with a veth pair to the bridge."""
     with namespaces.entered(BRIDGE, home):
         segment = netlink.RouteSocket()
     with segment, namespaces.created(RUN / "netns" / id, home), netlink.RouteSocket() as routes:

@@ -1,8 +1,8 @@
 """Speed of creating containers: `python -m bench.containers [--json] [--at-once 50] [--rounds 3]`. Needs root.
 
-Rows: one container from `create` to started (median), many at once, their removal by SIGKILL, a command in a running
-container, and the processor time of one container from start to removal, with conmon and crun. Runs in its own mount
-namespace and leaves nothing behind.
+Measures the median time to create and start one container, to start many concurrently, to kill and remove them, and to
+exec a command in one. Also measures the CPU time of one container from start to removal, including conmon and crun.
+Runs in a private mount namespace and leaves nothing behind.
 """
 
 import argparse
@@ -26,13 +26,13 @@ PAUSE = 0.15
 
 
 def processor_time() -> float:
-    """Seconds used by this process and its ended children."""
+    """Return the CPU seconds used by this process and its exited children."""
     used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     return sum(one.ru_utime + one.ru_stime for one in used)
 
 
 async def measure(directory: Path, at_once: int, rounds: int) -> dict[str, float]:
-    """Seconds per row."""
+    """Return the median seconds of each result row."""
     world = World(directory, f"/bench-{os.getpid()}")
     runtime = world.runtime()
     await runtime.start()

@@ -1,22 +1,27 @@
 """Capacity of the control plane: `python -m bench.control_plane [--agents 1000] [--tasks 30000 | --burst 50000]`.
 
-One process is a manager: single-node Raft on disk, the store, all of the leader's loops and the dispatcher with mutual
-TLS. A second process simulates the agents: each has a session and an assignments stream over real gRPC, sends
-heartbeats at the requested interval, and reports every task RUNNING in batches, as a worker does; there are no
-containers. Services of 1,000 tasks are created until there are so many tasks; after each step the clock stops when
-every task is RUNNING in the store. Rows, one for each step:
+One process is a manager, with single-node Raft on disk, the store, all leader loops and the dispatcher with mutual TLS.
+A second process simulates the agents, without containers. Like a worker, each agent has a session and an assignments
+stream over real gRPC, sends heartbeats at the requested interval, and reports its tasks as RUNNING in batches.
 
-    tasks          so many are there now
-    seconds        this step took
-    ms_each        manager's processor time for each of the step's tasks
-    rss_mib        the manager's memory
-    down           times that a node was taken for lost; none is
-    round_ms       the longest round of the manager's event loop
-    beat_ms        the longest wait for the answer to a heartbeat
+Services of 1,000 tasks are created in steps, up to --tasks. A step ends when every task is RUNNING in the store. Each
+step prints:
 
-    --burst TASKS  all of them at once --new-leader   another leader, with empty loops, takes over when half of the
-    tasks run --calls        agents of an older release: a call for each heartbeat and report --plot FILE    draws
-    ms_each over tasks (SVG) --profile      where the manager's processor time went (makes it slower)
+    tasks          total number of tasks
+    seconds        duration of the step
+    ms_each        the manager's CPU time per new task
+    rss_mib        the manager's peak memory
+    down           how often a node was marked down; should be 0
+    round_ms       the longest iteration of the manager's event loop
+    beat_ms        the longest wait for a heartbeat response
+
+Options:
+
+    --burst TASKS  create all tasks in one step
+    --new-leader   restart the leader loops, as after a failover, when half of the tasks run
+    --calls        simulate agents of an older release, which make one call per heartbeat and report
+    --plot FILE    plot ms_each over tasks as SVG
+    --profile      profile the manager's CPU time (slows the manager down)
 """
 
 import argparse
@@ -69,20 +74,20 @@ Row: TypeAlias = dict[str, float]
 PER_SERVICE = 1000
 STEPS = (1000, 3000, 10_000, 20_000, 30_000)
 LIMIT = 600
-# As worker/agent/reporter.py has it.
+# Seconds between status batches, as in worker/agent/reporter.py.
 GAP = 0.02
 _PAUSE = 0.5
 _EARLY = 0.9
 
 
 class Agent(Worker):
-    """A simulated worker: its tasks are RUNNING at once."""
+    """A simulated worker that reports its tasks as RUNNING immediately."""
 
-    # The longest wait of any agent for the answer to a heartbeat, in seconds.
+    # The longest time that any agent waited for a heartbeat response, in seconds.
     longest = 0.0
 
     def __init__(self, node_id: str, stub: object, name: str = "") -> None:
-        """`name`: w and five digits; without one it is the id."""
+        """`name` is the hostname: "w" and five digits. It defaults to the node ID."""
         super().__init__(node_id, stub, None)  # type: ignore[arg-type]
         self.description = description_of(name or node_id)
         self._due: list[str] = []
@@ -111,16 +116,14 @@ class Agent(Worker):
             try:
                 await self.report(due, TaskState.TASK_STATE_RUNNING)
             except (grpc.aio.AioRpcError, FlotaError):
-                # Sent again until it is acknowledged, also over the next session.
+                # Retry until a manager acknowledges the report, in the next session if necessary.
                 self._due += due
                 self._news.set()
                 await asyncio.sleep(_PAUSE)
             await asyncio.sleep(GAP)
 
     async def stay(self) -> None:
-        """Follow the assignments; as a worker does, open a new session when any of its streams ends. Runs until
-        cancelled.
-        """
+        """Follow the assignments until cancelled. Like a worker, open a new session when any stream closes."""
         while True:
             following = asyncio.create_task(self.follow())
             await asyncio.wait([following, *self.answers], return_when=asyncio.FIRST_COMPLETED)
@@ -139,12 +142,12 @@ class Agent(Worker):
             with suppress(grpc.aio.AioRpcError, FlotaError):
                 period = await self.beat()
             Agent.longest = max(Agent.longest, time.monotonic() - began)
-            # As worker/agent/session.py has it.
+            # Send the heartbeat slightly early, as worker/agent/session.py does.
             await asyncio.sleep(_EARLY * period)
 
 
 async def agents_main(address: str, directory: Path, count: int, period: float, by_calls: bool) -> None:
-    """The agents' process, until its input ends."""
+    """Run the simulated agents until standard input closes."""
     channels = [node_channel(Identity(directory / "m2"), address) for _ in range(CONNECTIONS)]
     stubs = [DispatcherStub(channel) for channel in channels]
     agents = [Agent(f"w{number:05}", stubs[number % CONNECTIONS]) for number in range(count)]
@@ -184,7 +187,7 @@ async def put(store: Store, things: list[StoreObject]) -> None:
 
 
 def description_of(node_id: str) -> NodeDescription:
-    """A machine with an address and a WireGuard key of its own, as every worker has them."""
+    """Return a node description with a unique address and WireGuard key, as a real worker has."""
     number = int(node_id[1:])
     key = TunnelKey(public_key=number.to_bytes(32), port=51820)
     description = NodeDescription(
@@ -196,7 +199,7 @@ def description_of(node_id: str) -> NodeDescription:
 
 
 def nodes_of(agents: int) -> list[StoreObject]:
-    """The nodes for so many agents."""
+    """Return one node object per agent."""
     nodes: list[StoreObject] = []
     for number in range(agents):
         node = Node(id=f"w{number:05}")
@@ -221,7 +224,7 @@ def service_of(name: str, replicas: int, version: int) -> Service:
 
 
 class Rounds:
-    """Measures the latency of this event loop, about once a millisecond. `end` it."""
+    """Measures the duration of event loop iterations, about once per millisecond, until `end` is called."""
 
     def __init__(self) -> None:
         self._longest = 0.0
@@ -229,7 +232,7 @@ class Rounds:
         self._next()
 
     def take(self) -> float:
-        """The longest one since the last call, in seconds."""
+        """Return the longest iteration since the last call, in seconds."""
         longest, self._longest = self._longest, 0.0
         return longest
 
@@ -246,7 +249,7 @@ class Rounds:
 
 
 class Leading:
-    """The leader's loops. `end` them."""
+    """Runs the leader's loops until `end` is called."""
 
     def __init__(self, make: Callable[[], list[LeaderLoop]]) -> None:
         self._make = make
@@ -258,7 +261,7 @@ class Leading:
         self._running = [asyncio.create_task(loop.run()) for loop in self._make()]
 
     async def end(self) -> None:
-        """Lose leadership. Raises the error of a loop that failed before."""
+        """Give up leadership. Re-raises the error of any loop that had already failed."""
         ended = [loop for loop in self._running if loop.done()]
         for loop in self._running:
             loop.cancel()
@@ -318,7 +321,7 @@ async def measure(
 async def main(
     arguments: argparse.Namespace, steps: list[int], directory: Path, profile: cProfile.Profile | None
 ) -> dict[str, object]:
-    """The manager's process."""
+    """Run the manager, start the agents' process, and return the results."""
     agents, period = arguments.agents, arguments.heartbeat
     root_pem, root_key = create_root()
     signer = Signer(root_pem, root_key)
@@ -390,7 +393,7 @@ async def main(
 
 
 def drawn(result: dict[str, object]) -> str:
-    """The curve as SVG: the manager's processor time for each task over the number of tasks."""
+    """Return an SVG plot of the manager's CPU time per task over the number of tasks."""
     steps: list[Row] = result["steps"]  # type: ignore[assignment]
     width, height, left, bottom = 640, 320, 60, 50
     max_x = max(step["tasks"] for step in steps)
@@ -419,7 +422,6 @@ def drawn(result: dict[str, object]) -> str:
 
 
 def command() -> None:
-    """Read the command line, run, print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--agents", type=int, default=1000)
     parser.add_argument("--tasks", type=int, default=30_000)
@@ -441,7 +443,7 @@ def command() -> None:
                 agents_main(arguments.at, arguments.directory, arguments.agents, arguments.heartbeat, arguments.calls)
             )
         return
-    # As the manager process has it.
+    # Use the same interpreter settings as the manager process.
     settle_enums()
     shorten_garbage_collection()
     steps = [step for step in STEPS if step < arguments.tasks] + [arguments.tasks]

@@ -49,7 +49,6 @@ def cluster(nodes: int, tasks: int) -> Tables:
 
 
 def main() -> None:
-    """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, default=1000)
     parser.add_argument("--tasks", type=int, default=20000)

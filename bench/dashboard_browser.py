@@ -1,22 +1,22 @@
-"""The dashboard in a browser: `python -m bench.dashboard_browser [--nodes 1000] [--tasks 20000]`, or `--lab`.
+"""Dashboard speed in a browser: `python -m bench.dashboard_browser [--nodes 1000] [--tasks 20000]`, or `--lab`.
 
-A large cluster: a real manager, simulated agents (those of bench.control_plane), `flota dashboard` and Debian's
-Chromium. Rows:
+By default it measures a large cluster, with a real manager, the simulated agents of bench.control_plane, `flota
+dashboard` and Debian's Chromium. Rows:
 
-    first_ms       from opening the address to the overview on the screen
-    first_kb       what came over the wire for it
-    server_ms      of which until the page's last byte
-    /PAGE_ms       the same for the pages of a service, of all services and of all nodes
-    live_ms        from the start of a command that pauses a node to the open page that shows it (median of 5)
-    heap_mb        the page's memory after the overview was open for a while
+    first_ms       time from opening the URL until the overview is painted
+    first_kb       data transferred for the overview
+    server_ms      time until the last byte of the overview's HTML
+    /PAGE_ms       first_ms for the page of one service, the service list and the node list
+    live_ms        time from starting a command that pauses a node until the open page shows it (median of 5)
+    heap_mb        the page's memory after the overview has been open for a while
 
-`--lab` takes a lab of five nodes that run an application. Each time a new `flota dashboard` prints its one-time link,
-which a new browser profile opens. Medians of:
+`--lab` uses a lab of five nodes that run an application. Each repetition starts a new `flota dashboard` and opens its
+one-time link in a new browser profile. The rows are medians:
 
     first_ms, first_kb, server_ms   as above, from opening the link
-    next_ms                         the list of services after it
-    first_cpu_ms, next_cpu_ms       the browser's processor time for each, which a busy machine changes least
-    blank_…                         the same for two blank pages: what this machine and its browser need for any page
+    next_ms                         time to open the service list afterwards
+    first_cpu_ms, next_cpu_ms       the browser's CPU time for each page, which depends least on background load
+    blank_…                         the same rows for two blank pages, as a baseline for this machine and browser
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ from tests.cluster.labs import lab_up
 _PER_SERVICE = 100
 _LIMIT = 600
 _DRAINS = 5
-# Seconds.
+# Seconds for which the overview stays open before its memory is measured.
 _OPEN = 10
-# Milliseconds.
+# Milliseconds to wait before the browser's CPU time is read.
 _GLANCE = 500
 # The browser's timings of the page: last byte, first contentful paint, transferred bytes.
 _TIMES = """async () => {
@@ -72,12 +72,12 @@ _TIMES = """async () => {
 
 @asynccontextmanager
 async def managing(folder: Path) -> AsyncIterator[tuple[Manager, str]]:
-    """A manager of a new swarm on loopback, and its address."""
+    """Run the manager of a new swarm on loopback, and yield it with its address."""
     root_pem, root_key = create_root()
     csr, key = create_request()
     certificate = Signer(root_pem, root_key).sign(csr, "m1", NodeRole.NODE_ROLE_MANAGER, "c1")
     Identity.store(folder / "m1", certificate, key, root_pem)
-    # bench.control_plane's agents read the address here: they connect through the manager, as behind a follower.
+    # The agents of bench.control_plane load the identity "m2". They call as a manager, like a forwarding follower.
     (folder / "m2").symlink_to("m1")
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -123,14 +123,14 @@ async def fill(manager: Manager, address: str, folder: Path, nodes: int, tasks: 
 
 
 def opened(page: Page, path: str) -> list[float]:
-    """Open a page; see _TIMES."""
+    """Open a page and return its timings (see _TIMES)."""
     page.goto(path)
     times: list[float] = page.evaluate(_TIMES)
     return times
 
 
 def browse(host: str) -> dict[str, float]:
-    """Take all measurements of the browser."""
+    """Take all browser measurements."""
     flota = flota_at(host)
     rows: dict[str, float] = {}
     with dashboard(host) as link, chromium() as browser:
@@ -169,7 +169,7 @@ async def run(nodes: int, tasks: int) -> dict[str, float]:
 
 
 class _Blank(BaseHTTPRequestHandler):
-    """A blank page at every address."""
+    """Serves a blank page at every path."""
 
     def do_GET(self) -> None:
         page = b"<!doctype html><title>Blank</title><p>Blank"
@@ -180,12 +180,12 @@ class _Blank(BaseHTTPRequestHandler):
         self.wfile.write(page)
 
     def log_message(self, *_: object) -> None:
-        """Nothing."""
+        """Disable request logging."""
 
 
 @contextmanager
 def blank() -> Iterator[str]:
-    """A server of blank pages, and its address."""
+    """Run a server of blank pages, and yield its URL."""
     with ThreadingHTTPServer(("127.0.0.1", 0), _Blank) as server:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
@@ -203,7 +203,7 @@ def open_twice(browser: Browser, link: str) -> dict[str, float]:
     system = browser.new_browser_cdp_session()
 
     def used() -> float:
-        # A person needs longer to start a browser, or to read a page.
+        # Let the browser settle. A user takes longer than this to start a browser or read a page.
         page.wait_for_timeout(_GLANCE)
         processes = system.send("SystemInfo.getProcessInfo")["processInfo"]
         return 1000 * sum(float(each["cpuTime"]) for each in processes)
@@ -222,7 +222,7 @@ def open_twice(browser: Browser, link: str) -> dict[str, float]:
 
 
 def run_lab(times: int) -> dict[str, float]:
-    """Measure the first pages of a small cluster, and blank ones in between."""
+    """Measure the first two pages of a small cluster's dashboard, alternating with blank pages as a baseline."""
     ours, blanks = [], []
     with tempfile.TemporaryDirectory() as folder, lab_up(managers=3, workers=2) as lab, chromium() as browser:
         deploy(lab, Path(folder))
@@ -239,7 +239,6 @@ def run_lab(times: int) -> dict[str, float]:
 
 
 def main() -> None:
-    """Read the command line, run, print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=1000)
     parser.add_argument("--tasks", type=int, default=20_000)

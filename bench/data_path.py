@@ -1,7 +1,7 @@
-"""The processor time of the data path probes: `python -m bench.data_path`. Needs root; takes about two minutes.
+"""CPU time of the data path probes: `python -m bench.data_path`. Needs root; takes about two minutes.
 
-Three nodes probe a fourth one at the same time. The first knows a small swarm. The others know 1,000 nodes and 5,000
-tasks, whose addresses all lead to the fourth node, and the last of them loses every probe.
+Three nodes probe a fourth node at the same time. The first prober is configured with a small swarm. The other two are
+configured with 1,000 nodes and 5,000 tasks, whose addresses all point to the fourth node. The third loses every probe.
 """
 
 import tempfile
@@ -24,7 +24,7 @@ def task_with(host: int) -> Task:
 
 
 def join(node: Node, own: Task, target: Node, remote: Task, nodes: int, tasks: int) -> None:
-    """Tell `node` of a swarm with so many nodes and tasks, which all stand for the one task on `target`."""
+    """Configure `node` with a swarm of `nodes` nodes and `tasks` tasks, all of which point to one task on `target`."""
     items: list[NetworkPeer | NetworkService] = []
     for number, place in enumerate(NETWORKS):
         items.append(peer(own, node, place))

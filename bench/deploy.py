@@ -1,10 +1,9 @@
-"""From a changed line to the new version, beside Docker Swarm: `python -m bench.deploy [--only SIDE] [--rounds 3]`.
+"""Deploy time for a one-line change, compared with Docker Swarm: `python -m bench.deploy [--only SIDE] [--rounds 3]`.
 
-Three nodes run three replicas of a web server. Its image has a layer of 30,000 small files, as a package manager leaves
-them, and 2,000 files of the application's own. A round changes one line, deploys, and ends when every node's replica
-serves the new line. Both sides use the same files, and update all replicas at once. Docker builds with BuildKit, and
-pushes to a registry on a fourth machine. Needs root, git, docker-registry, and Debian's docker.io (installed when
-missing).
+Three nodes run three replicas of a web server. The image has a dependency layer of 30,000 small files and 2,000
+application files. Each round changes one line, deploys, and ends when every replica serves the new line. flota and
+Docker use the same files and update all replicas at once. Docker builds with BuildKit and pushes to a registry on a
+fourth machine. Needs root, git, docker-registry, and Debian's docker.io (installed when missing).
 """
 
 import argparse
@@ -89,12 +88,12 @@ class Application:
         (directory / ".dockerignore").write_text(".git\n")
 
     def change(self) -> None:
-        """Change the one line."""
+        """Change the line that the replicas serve."""
         self._line = f"{time.time_ns()}\n"
         (self.directory / "src/line").write_text(self._line)
 
     def deploy(self, nodes: list[LabNode], script: str, then: Callable[[], None] = lambda: None) -> float:
-        """Run a script on the first node; the seconds until all replicas serve the line. Raises RuntimeError."""
+        """Run a script on the first node. Returns the seconds until all replicas are updated. Raises RuntimeError."""
         began = time.monotonic()
         self.run(nodes[0], script)
         then()
@@ -106,7 +105,7 @@ class Application:
         return time.monotonic() - began
 
     def run(self, node: LabNode, script: str) -> float:
-        """Run a script in the project's directory, and return its seconds. Raises LabError."""
+        """Run a script in the project's directory, and return its duration in seconds. Raises LabError."""
         began = time.monotonic()
         node.exec(["sh", "-ec", f"cd {self.directory}\n{script}"], timeout=_LIMIT)
         return time.monotonic() - began
@@ -234,13 +233,13 @@ def main() -> int:
         parser.error("--rounds, --dependencies and --own must be at least 1")
     if os.geteuid() != 0:
         parser.error("root is needed: namespaces and containers are made")
-    # End as by ^C, which removes the lab.
+    # Treat SIGTERM like Ctrl-C, so that the lab is removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     figures = {}
     try:
         for name in [options.only] if options.only else SIDES:
             note(name)
-            # The nodes of a lab see /var/tmp.
+            # Lab nodes share the host's /var/tmp.
             with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
                 (directory := Path(folder, "app")).mkdir()
                 figures[name] = SIDES[name](Application(directory, options.dependencies, options.own), options.rounds)

@@ -1,16 +1,16 @@
 """Speed of the dispatcher: `python -m bench.dispatcher [--workers 500] [--json]`.
 
-One process has the store (single-node Raft, in memory) and the dispatcher, a second one the workers, which share a few
-connections as they would behind a follower. Rows:
+One process runs the store (single-node Raft, in memory) and the dispatcher. A second process simulates the workers,
+which share a few connections as they would behind a follower. Rows:
 
-    register_s           all workers open sessions and assignments, 50 at a time
-    heartbeat_share      part of a core for one heartbeat a second from everybody
-    assign_p50_ms, p99   from the commit of a decision to the worker that has it, nothing else going on
-    spread_p50_ms, max   from the commit of a task's RUNNING to the last worker on its network that knows
-    storm_s              200 tasks come up, every worker hears of each: from the first report to the last worker
-    storm_messages       messages that took (each worker would need 200 if each change were one)
-    storm_round_ms       the longest round of the manager's event loop meanwhile, garbage collection included
-    updates_s            reports of task status a second, each answered after its commit
+    register_s           time for all workers to open sessions and assignment streams, 50 at a time
+    heartbeat_share      fraction of a core used for one heartbeat per second from every worker
+    assign_p50_ms, p99   time from committing an assignment until the worker receives it, on an idle manager
+    spread_p50_ms, max   time from committing a task's RUNNING state until all workers on its network receive it
+    storm_s              time from the first report of 200 started tasks until every worker has received all of them
+    storm_messages       messages sent during the storm (200 per worker without batching)
+    storm_round_ms       the longest iteration of the manager's event loop during the storm, with garbage collection
+    updates_s            task status reports per second, each answered after its commit
 """
 
 import argparse
@@ -72,7 +72,7 @@ ASSIGNED, RUNNING = TaskState.TASK_STATE_ASSIGNED, TaskState.TASK_STATE_RUNNING
 LIMIT = 30
 
 
-# The workers' process: reads orders, writes what it sees, with the machine's monotonic clock.
+# The workers' process. It reads commands from stdin and prints events with the machine's monotonic time.
 
 
 class Worker:
@@ -85,18 +85,18 @@ class Worker:
         self._seen = seen
         caller = Caller(Kind.CALLER_WORKER, node_id, NodeRole.NODE_ROLE_WORKER, "10.0.0.1")
         self._metadata = ((CALLER_KEY, caller.to_metadata()),)
-        # Like workers of older releases: a call for each heartbeat and report.
+        # Whether to make one call per heartbeat and report, like workers of older releases.
         self.by_calls = False
-        # What it tells of its machine when it opens a session.
+        # The node description that the worker sends when it opens a session.
         self.description: NodeDescription | None = None
 
     async def start(self) -> None:
-        """Open a session, and hear what the node shall have. Raises FlotaError."""
+        """Open a session and receive the node's assignments. Raises FlotaError."""
         await self.open()
         await self.listen()
 
     async def open(self, resume: str = "") -> None:
-        """Open a session, or go on with `resume`; heartbeats are due from now on."""
+        """Open a session, or resume the session `resume`. The caller must send heartbeats from now on."""
         request = SessionRequest(description=self.description, session_id=resume)
         self._session = self._stub.Session(request, metadata=self._metadata)
         first = await _message(self._session)
@@ -107,23 +107,23 @@ class Worker:
 
     @property
     def answers(self) -> list[asyncio.Task[None]]:
-        """What ends when the stream of reports does, if there is one."""
+        """The asyncio task that reads the report stream and finishes when it closes. Empty with `by_calls`."""
         return [] if self.by_calls else [self._answers]
 
     def close(self) -> None:
-        """End the session's streams."""
+        """Close the session's streams."""
         for call in (self._session, self._assignments):
             call.cancel()
         for answers in self.answers:
             answers.cancel()
 
     async def listen(self) -> None:
-        """Open the assignments stream, and wait for the complete set."""
+        """Open the assignments stream, and wait for the first full assignment."""
         self._assignments = self._stub.Assignments(AssignmentsRequest(session_id=self.id), metadata=self._metadata)
         self._take(await _message(self._assignments))
 
     async def follow(self) -> None:
-        """Until the stream ends: raises FlotaError."""
+        """Process assignments until the stream closes, then raise FlotaError."""
         while True:
             self._take(await _message(self._assignments))
 
@@ -167,7 +167,7 @@ async def _until_ended(reports: ReportStream) -> None:
 
 
 class Seen:
-    """Reports to the other process when tasks are known."""
+    """Reports to the manager's process when the workers have received a task."""
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
@@ -178,7 +178,7 @@ class Seen:
         print(*words, flush=True)
 
     def count(self, task_id: str, now: float) -> None:
-        """One more worker knows that a task is ready; reports when it was the last one."""
+        """Count one more worker that knows that the task is ready. Report the time once all workers know."""
         self._ready[task_id] += 1
         if self._ready[task_id] == self._workers:
             self.say("ready", task_id, now)
@@ -226,7 +226,7 @@ async def workers_main(address: str, directory: Path, count: int) -> None:
 
 
 class Workers:
-    """The manager's side of the workers' process."""
+    """The manager's handle on the workers' process."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
@@ -258,13 +258,13 @@ class Workers:
                 await self._news.wait()
 
     async def saw(self, what: str, task_id: str) -> float:
-        """The time at which the workers saw this, on the machine's clock."""
+        """Wait for an event from the workers, and return its time on the machine's monotonic clock."""
         await self.until(lambda: (what, task_id) in self.seen)
         return self.seen[what, task_id]
 
 
 class Stalls:
-    """The most processor time of one round of the event loop (other processes do not count)."""
+    """Records the highest CPU time of one event loop iteration. Other processes do not affect the figure."""
 
     def __init__(self) -> None:
         self.longest = 0.0
@@ -290,7 +290,7 @@ def bench_task(id: str, node_id: str, network: str, address: int) -> Task:
 
 
 def sent() -> float:
-    """Assignment messages so far."""
+    """Return the number of assignment messages sent so far."""
     return REGISTRY.get_sample_value("flota_dispatcher_assignment_messages_total") or 0.0
 
 
@@ -321,7 +321,7 @@ async def measure(store: Store, workers: Workers, count: int) -> dict[str, float
     delays.sort()
     rows["assign_p50_ms"], rows["assign_p99_ms"] = delays[50] * 1e3, delays[98] * 1e3
 
-    # One task of the network on every worker: from now on all receive its updates.
+    # Put one task of the network on every worker, so that all workers receive the network's updates.
     await create(store, [bench_task(f"base{n}", f"w{n}", NETWORK, n) for n in range(count)])
     await workers.until(lambda: all(("task", f"base{n}") in workers.seen for n in range(count)))
     await asyncio.sleep(2)
@@ -412,7 +412,7 @@ def command() -> None:
         asyncio.run(workers_main(arguments.at, arguments.directory, arguments.workers))
         return
     with tempfile.TemporaryDirectory(prefix="flota-bench-") as directory:
-        # As the manager process does it.
+        # Use the same interpreter settings as the manager process.
         settle_enums()
         gc.collect()
         gc.freeze()

@@ -1,8 +1,7 @@
-"""The comparison: a real Docker Swarm (Debian's docker.io), with a dockerd on each node of a lab instead of flota's
-daemon.
+"""The baseline for comparisons: a real Docker Swarm (Debian's docker.io), with dockerd on each lab node.
 
-Driven over the Engine API with docker-py, as flota over its own API, so neither side includes the start-up time of a
-command line. Needs root and the Debian packages docker.io and busybox-static.
+The benchmark calls the Engine API through docker-py, just as it calls flota's own API, so neither side includes CLI
+start-up time. Needs root and the Debian packages docker.io and busybox-static.
 """
 
 import io
@@ -23,7 +22,7 @@ _NAME = f"d{os.getpid()}"
 
 
 def daemon_command(lab: str) -> str:
-    """The daemon on a lab's node, instead of flota's."""
+    """Return the command that starts dockerd on a lab node, in place of flota's daemon."""
     return (
         f"exec dockerd --data-root {layout.STATE}/{lab}/$(hostname)/docker --exec-root /run/docker "
         "--pidfile /run/docker.pid -H unix:///run/docker.sock"
@@ -37,7 +36,7 @@ class DockerNode:
         self.node = node
         self.name, self.address = node.name, node.address
         self.api = self._client(20)
-        # Timeout for a manager that itself waits for a dead leader.
+        # A client with a short timeout, because a manager may block while it waits for a dead leader.
         self.impatient = self._client(CALL_TIMEOUT)
 
     def _client(self, timeout: int) -> Any:
@@ -62,13 +61,13 @@ class DockerSwarm:
 
     name = "swarm"
     machines = 0
-    # One takes half a minute.
+    # One round takes half a minute.
     rounds = 1
 
     def __init__(self) -> None:
         self._lab: Lab | None = None
         self.nodes: list[DockerNode] = []
-        # Cache of values that do not change.
+        # Cache of hostnames by node ID.
         self._hosts: dict[str, str] = {}
 
     @property
@@ -173,7 +172,7 @@ class DockerSwarm:
         return used_seconds(self.lab, self.hostname(index))
 
     def limits(self) -> dict[str, float]:
-        """The same as on flota's side."""
+        """Return no lower bounds: flota's side measures them, and they apply to both sides."""
         return {}
 
     def down(self) -> None:
@@ -185,12 +184,12 @@ class DockerSwarm:
 
 
 def seconds(timestamp: str) -> float:
-    """Seconds since the epoch of a time in the API, which has nanoseconds."""
+    """Convert an API timestamp, which has nanoseconds, to seconds since the epoch."""
     return datetime.fromisoformat(timestamp).timestamp()
 
 
 def root_file_system() -> bytes:
-    """A tar of busybox and its sleep."""
+    """Return a tar archive with /bin/busybox and a /bin/sleep link to it."""
     busybox = subprocess.run(["sh", "-c", "command -v busybox"], capture_output=True, text=True, check=True).stdout
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as tree:

@@ -1,8 +1,7 @@
-"""The comparison for bench.worker: one real dockerd (Debian's docker.io) on a machine of a lab, in a swarm with a
-single node.
+"""The baseline for bench.worker: one real dockerd (Debian's docker.io) on a lab machine, in a single-node swarm.
 
-Containers are created over the Engine API on an attachable overlay network, as its agent does for tasks: the manager's
-work is not counted. Needs root and the Debian packages docker.io and busybox-static.
+Containers are created through the Engine API on an attachable overlay network, as Docker's agent does for tasks, so the
+manager's work is not counted. Needs root and the Debian packages docker.io and busybox-static.
 """
 
 import os
@@ -20,7 +19,7 @@ _THREADS = 16
 
 
 class DockerWorker:
-    """`up` first, `down` last."""
+    """A single dockerd under test. Call `up` first and `down` last."""
 
     def __init__(self) -> None:
         self._lab: Lab | None = None
@@ -40,16 +39,16 @@ class DockerWorker:
 
     @property
     def api(self) -> Any:
-        """docker-py's."""
+        """The docker-py client."""
         return self._node.api
 
     def start(self, count: int) -> list[str]:
-        """Create and start containers, many at once."""
+        """Create and start containers concurrently."""
         with ThreadPoolExecutor(_THREADS) as threads:
             return list(threads.map(lambda _: self._start(), range(count)))
 
     def stop(self, containers: list[str]) -> None:
-        """Kill and remove them, many at once."""
+        """Kill and remove containers concurrently."""
         with ThreadPoolExecutor(_THREADS) as threads:
             list(threads.map(lambda one: self.api.remove_container(one, force=True), containers))
 
@@ -63,7 +62,7 @@ class DockerWorker:
         return private_mib(self._node.node.exec(["sh", "-c", script]).stdout)
 
     def down(self) -> None:
-        """Remove it all."""
+        """Close the client and remove the lab."""
         if self._lab is not None:
             self._node.api.close()
             self._lab.down()
@@ -89,5 +88,5 @@ def private_mib(smaps: str) -> float:
 
 
 def private_mib_of(process_ids: list[int]) -> float:
-    """The same of these processes of this machine."""
+    """Mean private memory of the given local processes, in MiB."""
     return private_mib("".join(Path(f"/proc/{one}/smaps_rollup").read_text() for one in process_ids))

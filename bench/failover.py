@@ -1,15 +1,15 @@
-"""The leader loses power while it starts many tasks: `python -m bench.failover [--agents 1000] [--burst 50000]`.
+"""Leader failover during a burst of new tasks: `python -m bench.failover [--agents 1000] [--burst 50000]`.
 
-Three managers of a lab, as users run them, and agents that are simulated by a second process (bench/control_plane.py):
-each has joined with the token, sends heartbeats, and goes to another manager when its own does not answer. All tasks
-are created at once; when half of them run, the leader is killed. Rows:
+A lab runs three ordinary managers, and a second process simulates the agents (see bench/control_plane.py). Each agent
+joins with the token, sends heartbeats, and switches to another manager when its manager does not answer. All tasks are
+created at once. When half of them run, the leader is killed. Rows:
 
-    joined_s     all agents have a certificate and a session
-    killed_s     half of the tasks ran, and the leader was killed
-    answer_s     from then until another manager answers a question about the services
-    total_s      from the first task's creation until all run
-    terms        elections that were won; one would do
-    lost         tasks that were replaced because their node was taken for lost; none is
+    joined_s     time until all agents have a certificate and a session
+    killed_s     time until half of the tasks run and the leader is killed
+    answer_s     time from the kill until another manager answers a request that needs a leader
+    total_s      time from creating the first task until all tasks run
+    terms        number of elections won; ideally 1
+    lost         tasks that were replaced because their node was marked down; should be 0
 """
 
 import argparse
@@ -56,9 +56,9 @@ if TYPE_CHECKING:
     from flota.v1.control_pb2_grpc import ControlAsyncStub
 
 _MANAGERS = 3
-# Nice value.
+# The nice value of the agents' process.
 _PRIORITY = -15
-# Agents that join, or open their sessions, at the same time.
+# The number of agents that join or open a session concurrently.
 _AT_ONCE = 50
 # Seconds: connect timeout, session timeout, pause between session attempts, and interval between task checks.
 _CONNECTING, _OPENING, _PAUSE, _POLL_INTERVAL = 0.5, 5.0, 0.3, 1.0
@@ -67,7 +67,7 @@ _LOST = (grpc.RpcError, FlotaError, TimeoutError, asyncio.InvalidStateError)
 
 
 class Roaming(Agent):
-    """An agent that goes to another manager when its own does not answer."""
+    """An agent that switches to another manager when its manager does not answer."""
 
     def __init__(self, node_id: str, name: str, managers: Sequence[grpc.aio.Channel], rng: Random) -> None:
         super().__init__(node_id, None, name)
@@ -78,7 +78,7 @@ class Roaming(Agent):
         rng.shuffle(self._managers)
 
     async def roam(self, turn: asyncio.Semaphore, opened: Callable[[], None]) -> None:
-        """Have a session until cancelled. Only the first one waits for its `turn`."""
+        """Maintain a session until cancelled. Only the first session is throttled by the semaphore `turn`."""
         for number in count():
             manager = self._managers[number % len(self._managers)]
             self._stub = DispatcherStub(manager)
@@ -103,7 +103,7 @@ class Roaming(Agent):
         raise TimeoutError("the stream of reports has ended")
 
     async def _tell(self) -> None:
-        """Report running tasks; those that no manager has acknowledged again, also in the next session."""
+        """Report running tasks. Unacknowledged reports are sent again, in the next session if necessary."""
         while True:
             if due := list(self._due):
                 await self.report(due, TaskState.TASK_STATE_RUNNING)
@@ -129,7 +129,7 @@ class Roaming(Agent):
 
 
 async def agents_main(identity: Path, managers: list[str], node_ids: list[str]) -> None:
-    """The agents' process, until its input ends."""
+    """Run the simulated agents until standard input closes."""
     channels = [node_channel(Identity(identity), address) for address in managers]
     agents = [Roaming(id, f"w{number:05}", channels, Random(number)) for number, id in enumerate(node_ids)]
     turn, missing = asyncio.Semaphore(_AT_ONCE), set(range(len(agents)))
@@ -153,7 +153,7 @@ async def agents_main(identity: Path, managers: list[str], node_ids: list[str]) 
 
 
 async def join(token: str, address: str, agents: int) -> list[str]:
-    """Join so many nodes; gives their ids."""
+    """Join `agents` nodes to the swarm and return their IDs."""
     turn = asyncio.Semaphore(_AT_ONCE)
 
     async def one() -> str:
@@ -164,19 +164,19 @@ async def join(token: str, address: str, agents: int) -> list[str]:
 
 
 def service(number: int) -> ServiceSpec:
-    """A small one, for the agents alone."""
+    """Return the spec of a small service that runs only on the simulated agents."""
     spec = ServiceSpec()
     spec.annotations.name = f"burst{number}"
     spec.task.container.image = "busybox:latest"
     spec.task.placement.constraints.append("node.role==worker")
     spec.replicated.replicas = PER_SERVICE
-    # Else all tasks were on the default network, and each node would hear of each task.
+    # Otherwise all tasks would be on the default network, and every node would receive every task.
     spec.task.networks.add(target="none")
     return spec
 
 
 def running(node: LabNode) -> int:
-    """How many tasks run, as a manager's metrics say: the leader has no work with that."""
+    """Return the number of running tasks from a manager's metrics, which puts no load on the leader."""
     with urllib.request.urlopen(f"http://{node.address}:9323/metrics", timeout=60) as answer:
         found = re.search(rb'flota_manager_tasks{state="running"} (\S+)', answer.read())
     assert found is not None
@@ -184,7 +184,7 @@ def running(node: LabNode) -> int:
 
 
 async def until_answered(control: "ControlAsyncStub") -> None:
-    """Until a manager answers a question that only the leader can answer."""
+    """Wait until a manager answers a request that needs a leader."""
     while True:
         try:
             await control.GetCluster(GetClusterRequest(), timeout=5)
@@ -194,14 +194,14 @@ async def until_answered(control: "ControlAsyncStub") -> None:
 
 
 async def lost(control: "ControlAsyncStub") -> int:
-    """How many tasks there were that are not to run."""
+    """Return the number of tasks whose desired state is shutdown or remove."""
     states = [TaskState.TASK_STATE_SHUTDOWN, TaskState.TASK_STATE_REMOVE]
     request = ListTasksRequest(filters=ListFilters(desired_states=states))
     return len((await control.ListTasks(request, timeout=60)).tasks)
 
 
 def terms(lab: Lab) -> int:
-    """How often a manager began to lead."""
+    """Return how often a manager has become leader."""
     logs = [(node.disk / "log").read_text(errors="replace") for node in lab.nodes.values()]
     return sum(log.count('"event": "leading"') + log.count('"event":"leading"') for log in logs)
 
@@ -211,7 +211,7 @@ async def measure(lab: Lab, agents: int, burst: int) -> dict[str, float]:
     addresses = [f"{node.address}:2377" for node in lab.nodes.values()]
     began = time.monotonic()
     node_ids = await join(first.flota("swarm", "join-token", "-q", "worker").strip(), addresses[0], agents)
-    # A manager's: it is believed when it says for whom it calls.
+    # Use a manager's identity, because managers may call on behalf of other nodes.
     identity = first.disk / "flota/identity"
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "bench.failover", "--at", *addresses, "--identity", str(identity)),
@@ -255,11 +255,11 @@ def command() -> None:
     if arguments.burst < PER_SERVICE or arguments.burst % PER_SERVICE:
         parser.error(f"--burst {arguments.burst}: thousands are needed")
     if arguments.at:
-        # As managers have it: they would keep a process without it from this machine's processors.
+        # Match the managers' priority, or they would starve this process of CPU.
         os.setpriority(os.PRIO_PROCESS, 0, _PRIORITY)
         os.environ.setdefault("FLOTA_LOG", "error")
         logging.configure("bench")
-        # Without a buffer: the rest is for the event loop.
+        # Read unbuffered, because the event loop reads the rest of stdin.
         with open(0, "rb", buffering=0, closefd=False) as orders:
             node_ids = orders.readline().decode().split()
         with asyncio.Runner(loop_factory=DrainingLoop) as runner:

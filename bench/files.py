@@ -1,8 +1,8 @@
-"""Cost by the number of files, on every path that handles files: `python -m bench.files [--files 10000,100000]`.
+"""How file operations scale with the number of files: `python -m bench.files [--files 10000,100000]`.
 
-Each number gets a new lab of two nodes, and files of 2 KiB, 100 in a directory. Each row is one command, with the
-seconds that it took and the processor time of both nodes meanwhile. The disk is synced between the rows. Needs root,
-restic, docker-registry and Docker's client (`make setup`).
+Each file count is measured in a new two-node lab, with files of 2 KiB, 100 per directory. Each row shows one command's
+wall time and the CPU time of both nodes. The disk is synced between rows. Needs root, restic, docker-registry and the
+Docker client (`make setup`).
 """
 
 import argparse
@@ -31,7 +31,7 @@ _START = """
     flota backup target create --password-secret password disk $PWD/backups
     docker-registry serve registry.yml </dev/null >/dev/null 2>&1 &
 """
-# The name of a row, what prepares it, and what is measured. All run on the manager.
+# Each row's name, setup script and measured command. All of them run on the manager.
 _ROWS = (
     ("build", _START, f"flota image build -q -t {_IMAGE} ."),
     ("build again, unchanged", "", f"flota image build -q -t {_IMAGE} ."),
@@ -59,16 +59,16 @@ def _fill(directory: Path, count: int) -> None:
             folder.mkdir(parents=True)
         (folder / str(number)).write_bytes(os.urandom(_FILE_BYTES // 2).hex().encode())
     storage = {"filesystem": {"rootdirectory": str(directory / "registry")}}
-    # JSON is YAML.
+    # JSON is valid YAML.
     (directory / "registry.yml").write_text(
         json.dumps({"version": 0.1, "storage": storage, "http": {"addr": _REGISTRY}})
     )
 
 
 def measure(count: int) -> dict[str, tuple[float, float]]:
-    """Return the seconds and the processor seconds of each row. Raises LabError, OSError."""
+    """Return the wall time and CPU time of each row, in seconds. Raises LabError, OSError."""
     rows = {}
-    # The nodes of a lab see /var/tmp.
+    # Lab nodes share the host's /var/tmp.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, Lab.up(f"files{os.getpid()}", 1, 1) as lab:
         _fill(Path(folder), count)
 
@@ -93,7 +93,7 @@ def main() -> int:
         parser.error(f"--files is {options.files!r}; positive numbers separated by commas are needed")
     if os.geteuid() != 0:
         parser.error("root is needed: namespaces and containers are made")
-    # End as by ^C, which removes the lab.
+    # Treat SIGTERM like Ctrl-C, so that the lab is removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         figures = {count: measure(int(count)) for count in options.files.split(",")}

@@ -1,4 +1,4 @@
-"""flota's side: nodes of a lab, driven over their gRPC sockets, as Docker over its API sockets."""
+"""flota's side of the comparison with Docker Swarm: lab nodes, controlled through their gRPC sockets."""
 
 import json
 import os
@@ -46,7 +46,7 @@ class FlotaSwarm:
         self._channels: list[grpc.Channel] = []
         self._tokens = JoinTokens()
         self._leader = ""
-        # Cache of values that do not change.
+        # Caches of hostnames by node ID, and of service IDs by name.
         self._hosts: dict[str, str] = {}
         self._services: dict[str, str] = {}
 

@@ -1,6 +1,6 @@
 """Plots a manager's resource usage over the number of nodes: `python -m bench.growth FILE… > docs/images/growth.svg`.
 
-Each file has what `python -m bench.control_plane --agents N --burst 5000 --json` printed, for another N.
+Each file holds the output of `python -m bench.control_plane --agents N --burst 5000 --json` for a different N.
 """
 
 import json
@@ -11,7 +11,7 @@ from typing import Any
 
 WIDTH, HEIGHT = 230, 220
 LEFT, TOP, BOTTOM, RIGHT = 16, 50, 40, 30
-# The plotted values, and their computation from a result.
+# Each panel's title, and the function that computes its value from a result.
 PANELS: dict[str, Callable[[dict[str, Any]], float]] = {
     "ms of processor time to register a node": lambda one: one["register_cpu_s"] / one["agents"] * 1e3,
     "ms of processor time for a task": lambda one: one["steps"][-1]["ms_each"],
@@ -20,7 +20,7 @@ PANELS: dict[str, Callable[[dict[str, Any]], float]] = {
 
 
 def panel(title: str, points: list[tuple[int, float]]) -> list[str]:
-    """One curve, from 0 up."""
+    """Return the SVG elements of one plot, whose axes start at 0."""
     max_x, max_y = max(x for x, _ in points), max(y for _, y in points)
     bottom = HEIGHT - BOTTOM
 

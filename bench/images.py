@@ -1,9 +1,11 @@
 """Speed of loading and pulling images: `python -m bench.images [--json] [--rounds 3] [--directory DIR]`. Needs root.
 
-Rows: loading the lab's busybox for the first time and again, finding it; unpacking a layer of about 100 MB made from
-this machine's own files, plain and gzip, beside `tar -x` of the same; pulling both from a docker-registry on loopback,
-the large one also when its lowest layer is present. Files are below DIR (default: the temporary directory), which
-should be on the disk that is to store images.
+The rows measure:
+- loading the lab's busybox image, loading it again, and looking it up;
+- unpacking a layer of about 100 MB of this machine's files, plain and gzipped, compared with `tar -x`;
+- pulling a small and a large image from a docker-registry on loopback, and an image whose base layer is present.
+
+Files are written below DIR (default: the temporary directory), which should be on the disk that will store images.
 """
 
 import argparse
@@ -32,13 +34,13 @@ _PART = 1 << 20
 
 
 async def parts(data: bytes) -> AsyncIterator[bytes]:
-    """In chunks, as the command line sends it."""
+    """Yield the data in chunks, as the CLI sends it."""
     for at in range(0, len(data), _PART):
         yield data[at : at + _PART]
 
 
 class Bench:
-    """`rows` are seconds, a list per row."""
+    """Collects the measurements. `rows` maps each row's name to its samples in seconds."""
 
     def __init__(self, directory: Path) -> None:
         self.rows: dict[str, list[float]] = defaultdict(list)
@@ -66,7 +68,7 @@ class Bench:
         shutil.rmtree(made)
 
     async def load(self, archive: bytes) -> None:
-        """A small image, for the first time and again."""
+        """Time loading a small image, loading it again, and looking it up."""
         store = ImageStore(self.new())
         await store.start()
         with self.timed("load 2 MB"):
@@ -79,14 +81,14 @@ class Bench:
         await store.stop()
 
     def unpack(self, layer: Path, option: str, name: str) -> None:
-        """A large layer, beside tar."""
+        """Time unpacking a large layer with flota and with tar."""
         with self.emptied() as target, layer.open("rb", buffering=0) as file, self.timed(f"unpack {name}"):
             unpack(plain(file), target)
         with self.emptied() as target, self.timed(f"tar -x {name}"):
             subprocess.run(["tar", f"-xp{option}f", layer, "-C", target], check=True)
 
     async def pull(self, registry: Registry, rounds: int, material: "Material") -> None:
-        """From a registry."""
+        """Time pulling images from a registry."""
         images = {"small": material.small, "big": material.big, "bigger": material.bigger}
         for name, image in images.items():
             registry.push(image, f"{name}:1")
@@ -120,7 +122,7 @@ class Material:
 
 
 async def measure(directory: Path, material: Material, rounds: int) -> dict[str, float]:
-    """Seconds per row, medians."""
+    """Return the median seconds of each row."""
     bench = Bench(directory)
     for _ in range(3 * rounds):
         await bench.load(material.archive)
@@ -138,7 +140,6 @@ async def measure(directory: Path, material: Material, rounds: int) -> dict[str,
 
 
 def main() -> None:
-    """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--directory", type=Path)

@@ -1,8 +1,7 @@
-"""`flota logs --grep` beside `grep -F` over the same files: `python -m bench.log_search [--megabytes 500]`.
+"""Compare `flota logs --grep` with `grep -F` on the same files: `python -m bench.log_search [--megabytes 500]`.
 
-Tasks on a lab of one node write an access log, and are removed, so that their logs are in the archive. Each row is the
-median of five runs with the files in the page cache: the seconds, and the processor time of node and command.
-Needs root.
+Tasks in a single-node lab write an access log and are then removed, which archives their logs. Each row shows the wall
+time and the CPU time of node and command, as medians of five runs with the files in the page cache. Needs root.
 """
 
 import argparse
@@ -31,7 +30,7 @@ def _wait_for(condition: Callable[[], bool]) -> None:
 
 
 def _processor_seconds(lab: Lab) -> float:
-    """Commands are children of this process, and outside the node's control group."""
+    """Return the CPU time of the node plus that of the commands, which run outside the node's cgroup."""
     commands = resource.getrusage(resource.RUSAGE_CHILDREN)
     return lab_seconds(lab, ["m1"]) + commands.ru_utime + commands.ru_stime
 

@@ -26,8 +26,8 @@ def together_mib(processes: Iterable[tuple[str, str]]) -> float:
 
 
 def _files(maps: str) -> Counter[str]:
-    """KiB of each file. What is mapped in several places counts once."""
-    # By the file's name, and by the offset, device and inode.
+    """Return the resident KiB of each mapped file. A range that is mapped several times counts once."""
+    # The key is the file name and the mapping's "offset device inode".
     parts: dict[tuple[str, str], int] = {}
     part, size = ("", ""), 0
     for line in maps.splitlines():

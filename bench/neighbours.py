@@ -1,7 +1,7 @@
 """One stack under steady load while another misbehaves: `python -m bench.neighbours [--only NAME…] [--seconds 15]`.
 
-Needs root, haproxy, git and loop devices. docs/internals/benchmarks.md describes the method. The exit status is 1 if a
-misbehaviour did not take place, because its row then shows nothing.
+Needs root, haproxy, git and loop devices. docs/internals/benchmarks.md describes the method. Exits with status 1 if a
+misbehaviour did not take place, because that row is then meaningless.
 """
 
 import argparse
@@ -26,7 +26,7 @@ from tests.storm import image
 
 HOST = "bank.example"
 _HERE = Path(__file__).resolve().parent
-# Seconds by which a phase is extended until its misbehaviour shows.
+# The maximum seconds by which a phase is extended to wait for evidence of its misbehaviour.
 _EVIDENCE_TIMEOUT = 45.0
 _RESOURCES = ("cpu", "memory", "io")
 _DATABASE = """
@@ -43,7 +43,7 @@ exec postgres -D /data/cluster -c listen_addresses='*' -c shared_buffers=16MB
 
 @dataclass(frozen=True)
 class Row:
-    """One phase. `evidence` is empty if the misbehaviour did not take place."""
+    """The results of one phase. `evidence` is empty if the misbehaviour did not take place."""
 
     phase: str
     requests: int
@@ -59,12 +59,12 @@ class Row:
 
 @contextmanager
 def small_disk(lab: Lab, name: str, disk_mib: int, folder: Path) -> Iterator[None]:
-    """Boot the node again with its state on an ext4 file system of its own."""
+    """Reboot the node with its state on a dedicated ext4 file system."""
     state, disk = lab.nodes[name].disk / "flota", folder / f"{name}.ext4"
     lab.kill(name)
     with disk.open("wb") as file:
         file.truncate(disk_mib << 20)
-    # Not tmpfs, whose files would count as the node's memory.
+    # Do not use tmpfs, whose files would count as the node's memory.
     subprocess.run(["mkfs.ext4", "-q", "-m", "0", disk], check=True)
     old = state.rename(state.with_name("old"))
     state.mkdir()
@@ -92,7 +92,7 @@ def limit_memory(lab: Lab, total: int) -> None:
 
 
 def deploy_bank(lab: Lab, folder: Path) -> None:
-    """Two web servers and their database, each with a reservation."""
+    """Deploy two web servers and their database, each with a memory reservation."""
 
     def deploy(memory: str, **more: object) -> dict[str, object]:
         return {"resources": {"reservations": {"memory": memory}}, "update_config": {"monitor": "1s"}, **more}
@@ -121,14 +121,14 @@ def bank_tasks(operator: Operator) -> set[str]:
 
 
 def processor_ticks() -> tuple[int, int]:
-    """The busy and the total time of this machine's processors."""
+    """Return the busy time and the total time of this machine's CPUs, in ticks."""
     user, nice, system, idle, iowait, *rest = map(int, Path("/proc/stat").read_text().split()[1:9])
     busy = user + nice + system + sum(rest)
     return busy, busy + idle + iowait
 
 
 def stalled_seconds() -> list[float]:
-    """The kernel's pressure stall totals (Documentation/accounting/psi.rst); none if it does not keep them."""
+    """Return the kernel's pressure stall totals (Documentation/accounting/psi.rst), or [] if PSI is unavailable."""
     try:
         return [
             int(Path("/proc/pressure", name).read_text().split()[4].removeprefix("total=")) / 1e6 for name in _RESOURCES
@@ -138,7 +138,7 @@ def stalled_seconds() -> list[float]:
 
 
 def run_phase(name: str, misbehaviour: Misbehaviour, operator: Operator, seconds: float, rate: float) -> Row:
-    """The load runs from the operator's first command until its services are removed."""
+    """Run one phase. The load lasts from the operator's first command until the operator's services are removed."""
     lab = operator.lab
     tasks, (busy, total) = bank_tasks(operator), processor_ticks()
     began, stalled = time.monotonic(), stalled_seconds()
@@ -204,7 +204,6 @@ def line(row: Row, quiet: Row) -> str:
 
 
 def main() -> None:
-    """Measure and print."""
     names = [name for name in MISBEHAVIOURS if name != "quiet"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=names, default=names, help="the phases after the quiet one (all)")

@@ -32,7 +32,7 @@ class Load:
         self._thread.join()
 
     def percentile_ms(self, percent: float) -> float:
-        """Of the requests that succeeded."""
+        """Return a latency percentile of the successful requests, in milliseconds."""
         ordered = sorted(self._latencies)
         return 1000 * ordered[math.ceil(len(ordered) * percent / 100) - 1] if ordered else math.nan
 

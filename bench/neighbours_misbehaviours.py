@@ -1,6 +1,7 @@
-"""What the other stack's operator does in bench.neighbours.
+"""The misbehaviours of the noisy neighbour in bench.neighbours.
 
-Each misbehaviour lasts for a `with` block. It gives a function that returns the evidence for it, or "".
+Each misbehaviour is a context manager. It yields a function that returns evidence that the misbehaviour took place, or
+"" if there is none yet.
 """
 
 import base64
@@ -31,7 +32,7 @@ _HASH = "$2b$12$" + "abcdefghijklmnopqrstuu" + "0123456789abcdefghijklmnopqrstu"
 
 
 def until(check: Callable[[], T], seconds: float) -> T:
-    """The first true result of `check`, or its last one."""
+    """Poll `check` until its result is true or the timeout expires, and return the last result."""
     deadline = time.monotonic() + seconds
     while not (result := check()) and time.monotonic() < deadline:
         time.sleep(1)
@@ -47,7 +48,7 @@ class Operator:
     replicas: int
 
     def flota(self, *arguments: str) -> str:
-        """Run a command. It is repeated for up to a minute, because a misbehaviour may take the manager down."""
+        """Run a command. Retries for up to a minute, because a misbehaviour may take the manager down."""
         command = [sys.executable, "-m", "flota.cli", "--host", f"tcp://{self.lab.nodes['m1'].address}", *arguments]
         environment = os.environ | {"FLOTA_CERT_PATH": str(self.folder / "ann")}
         run = partial(subprocess.run, command, env=environment, capture_output=True, text=True, timeout=120)
@@ -59,7 +60,7 @@ class Operator:
 
     @contextmanager
     def service(self, script: str, *flags: str) -> Iterator[None]:
-        """A service without reservations or limits."""
+        """Run a service without reservations or limits for the duration of the block."""
         flags = ("--detach", "--name", _SERVICE, "--stop-grace-period", "0s", *flags)
         self.flota("service", "create", *flags, "busybox:latest", "sh", "-c", script)
         yield
@@ -77,7 +78,7 @@ def _oom_kills() -> int:
 
 @contextmanager
 def leak_memory(operator: Operator) -> Iterator[Observe]:
-    """150 MiB a second on each node, in processes that are each smaller than the database."""
+    """Allocate 150 MiB per second on each node, in processes that are each smaller than the database."""
     before = _oom_kills()
     script = "while :; do dd if=/dev/zero bs=15M count=1 | sleep 600 & sleep 0.1; done"
     with operator.service(script, "--mode", "global"):
@@ -86,7 +87,7 @@ def leak_memory(operator: Operator) -> Iterator[Observe]:
 
 @contextmanager
 def fill_disk(operator: Operator) -> Iterator[Observe]:
-    """Up to 100 MiB a second on each node, into the container's writable layer."""
+    """Write up to 100 MiB per second into a container's writable layer on each node."""
 
     def observe() -> str:
         errors = operator.flota("service", "ps", "--no-trunc", "--format", "{{.Error}}", _SERVICE).splitlines()
@@ -103,7 +104,7 @@ def fill_disk(operator: Operator) -> Iterator[Observe]:
 
 @contextmanager
 def flood_log(operator: Operator) -> Iterator[Observe]:
-    """Numbered lines, as fast as each node takes them."""
+    """Log numbered lines as fast as possible on each node."""
 
     def observe() -> str:
         last = operator.flota("service", "logs", "--raw", "--tail", "2", _SERVICE).split()
@@ -140,7 +141,7 @@ def hang_builds(operator: Operator) -> Iterator[Observe]:
 
 @contextmanager
 def send_wrong_passwords(operator: Operator) -> Iterator[Observe]:
-    """Six clients, each of which sends a new wrong password as soon as it has an answer."""
+    """Run six clients that each send wrong passwords back to back."""
     statuses, stop = Counter[int](), threading.Event()
 
     def guess() -> None:
@@ -165,7 +166,7 @@ def send_wrong_passwords(operator: Operator) -> Iterator[Observe]:
 
 @contextmanager
 def ask_for_replicas(operator: Operator) -> Iterator[Observe]:
-    """Far more replicas than the nodes can hold."""
+    """Request far more replicas than the nodes can run."""
 
     def observe() -> str:
         shown = operator.flota("service", "ls", "--filter", f"name={_SERVICE}", "--format", "{{.Replicas}}").split()[0]

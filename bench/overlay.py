@@ -1,14 +1,18 @@
-"""Speed of the overlay network: `python -m bench.overlay [--json]`. Needs root; makes and removes its own namespaces.
+"""Speed of the overlay network: `python -m bench.overlay [--json]`. Needs root; creates and removes its own namespaces.
 
-Rows: attach and detach of a task (per task, 50 on one node), 1,000 endpoints of one service applied by a node, also by
-one with 20 tasks that use its virtual IP, and the removal of one endpoint there; from within a container, DNS answers a
-second (eight concurrent queries), the latency at 5,000 queries a second, and that of a plain echo server at the same
-time, as a baseline of the machine; round trips and throughput (with iperf3 when it is installed, else with one plain
-TCP stream) between the same two nodes over the bare underlay, over VXLAN, through a virtual address, over an encrypted
-network, over the tunnel that carries it ("tunnel"), and over wireguard-go as one sets it up by hand with wg-quick's
-values ("wireguard"). iperf3 also compares the virtual address with the task's own in many short rounds, in both
-directions. The goals for the rows are in GOALS, as ratios within one run: on a busy machine absolute figures mean
-little, ratios a little more.
+The rows measure:
+- The time to attach and detach a task (per task, with 50 on one node).
+- The time for a node to apply 1,000 endpoints of one service, with and without 20 local tasks that use its virtual IP,
+  and the time to remove one endpoint with those tasks.
+- DNS from within a container: answers per second (eight concurrent queries) and latency at 5,000 queries per second. A
+  plain echo server's latency is the baseline.
+- Round trip time and throughput between two nodes: over the bare underlay, VXLAN, a virtual IP, an encrypted network,
+  that network's tunnel ("tunnel"), and wireguard-go with wg-quick's settings ("wireguard"). Throughput is measured with
+  iperf3 if it is installed, otherwise with one plain TCP stream.
+- With iperf3, the throughput of the virtual IP relative to the task's address, in many short rounds in both directions.
+
+GOALS lists the goals. Throughput goals are ratios within one run, because absolute figures mean little on a busy
+machine.
 """
 
 import argparse
@@ -37,9 +41,9 @@ ENDPOINTS = 1000
 DNS_SECONDS = 2
 DNS_RATE = 5000
 ROUNDS = 7
-# For what differs less than two rounds do on a busy machine: more of them, each with so many bytes.
+# The number and byte count of short rounds, which reveal differences smaller than the noise between long rounds.
 SHORT_ROUNDS, SHORT = 60, "400M"
-# Row → (at least or at most, figure).
+# Row name → (comparison, goal).
 GOALS = {
     "vxlan_to_bare": ("≥", 0.65),
     "vip_to_vxlan": ("≥", 0.95),
@@ -53,7 +57,7 @@ GOALS = {
 }
 VIRTUAL = "10.90.1.200"
 CROWD_VIRTUAL = "10.90.1.201/24"
-# wg-quick subtracts this from the MTU of the route to the peer, for either IP version.
+# wg-quick subtracts 80 bytes from the MTU of the route to the peer, for either IP version.
 PLAIN_MTU = 1500 - 80
 PLAIN_PORT = 51900
 
@@ -137,7 +141,7 @@ def enter(netns: str) -> list[str]:
 
 @dataclass(frozen=True)
 class Way:
-    """From one namespace to an address in another."""
+    """A network path from one namespace to an address in another."""
 
     name: str
     client: str
@@ -146,9 +150,9 @@ class Way:
 
 
 def compare(rows: dict[str, float], *ways: Way) -> dict[str, list[float]]:
-    """Round trip (µs) and throughput (Gbit/s) of each way, medians of interleaved rounds.
+    """Add each path's round trip time (µs) and throughput (Gbit/s) to `rows`, as medians of interleaved rounds.
 
-    Returns each one's throughput by round: on a busy machine only values from the same time are comparable.
+    Returns each path's throughput per round, because on a busy machine only values of the same round are comparable.
     """
     round_trips: dict[str, list[float]] = {way.name: [] for way in ways}
     throughputs: dict[str, list[float]] = {way.name: [] for way in ways}
@@ -168,13 +172,13 @@ def compare(rows: dict[str, float], *ways: Way) -> dict[str, list[float]]:
 
 
 def ratio(throughputs: dict[str, list[float]], one: str, other: str) -> float:
-    """The median ratio of two ways' throughput, computed by round."""
+    """Return the median of the per-round throughput ratios of two paths."""
     return statistics.median(x / y for x, y in zip(throughputs[one], throughputs[other], strict=True))
 
 
 @contextmanager
 def serving(netns: str, *command: str, ready: str) -> Iterator[None]:
-    """Run a server in a namespace; enters the block when it is ready."""
+    """Run a server in a namespace. The block starts once the server has printed `ready`."""
     daemon = subprocess.Popen([*enter(netns), *command], stdout=subprocess.PIPE, text=True)
     try:
         assert daemon.stdout is not None
@@ -188,19 +192,19 @@ def serving(netns: str, *command: str, ready: str) -> Iterator[None]:
 
 
 def iperf(way: Way) -> float:
-    """Gbit/s of one TCP stream within two seconds."""
+    """Return the Gbit/s of one TCP stream over two seconds."""
     with serving(way.server, "iperf3", "-s", "-1", "--forceflush", ready="listening"):
         return stream(way, "-t", "2")
 
 
 def stream(way: Way, *options: str) -> float:
-    """Gbit/s of one stream to an iperf3 that is there."""
+    """Return the Gbit/s of one stream to a running iperf3 server."""
     done = json.loads(run(*enter(way.client), "iperf3", "-c", way.address, "-J", *options))
     return float(done["end"]["sum_received"]["bits_per_second"]) / 1e9
 
 
 def both_directions(one: Way, other: Way) -> tuple[float, float]:
-    """Throughput of one way relative to another between the same two places: what the client sends, and receives."""
+    """Return the throughput of `one` relative to `other`, for sending and for receiving. Both share their endpoints."""
     sent: list[float] = []
     received: list[float] = []
     for number in range(SHORT_ROUNDS):
@@ -270,7 +274,7 @@ def measure(a: Node, b: Node) -> dict[str, float]:
 
 
 def dns(node: Node, asker: Task) -> dict[str, float]:
-    """Medians of rounds: the highest rate of answers a second; latencies (ms) and losses (per cent) at DNS_RATE."""
+    """Measure the peak DNS answers per second, and the latency (ms) and loss (%) at DNS_RATE, as medians of rounds."""
     most, answers, echoes = [], [], []
     echo = node.background(asker, _DATAGRAM_ECHO)
     try:
@@ -298,7 +302,7 @@ def paced(node: Node, asker: Task, server: tuple[str, int]) -> list[float]:
 
 
 def encrypted(a: Node, b: Node, rows: dict[str, float]) -> None:
-    """The same over an encrypted network, over its WireGuard tunnel without VXLAN, and over a plain wireguard-go."""
+    """Measure an encrypted network, its WireGuard tunnel without VXLAN, and a plain wireguard-go tunnel."""
     place = network(2, "secret", driver=Driver(name="overlay", options={"encrypted": ""}))
     tasks = [task(f"secret{number}", "secret", number, (place, f"10.90.2.{1 + number}/24")) for number in (1, 2)]
     for node in (a, b):
@@ -322,7 +326,7 @@ def encrypted(a: Node, b: Node, rows: dict[str, float]) -> None:
 
 @contextmanager
 def plain_wireguard(a: Node, b: Node) -> Iterator[str]:
-    """Set up wireguard-go between two nodes as wg-quick does, without flota; returns the second's address."""
+    """Set up wireguard-go between two nodes as wg-quick does, without flota. Yields the tunnel address of `b`."""
     private = [run("wg", "genkey").strip() for _ in range(2)]
     public = [subprocess.run(["wg", "pubkey"], input=key, capture_output=True, text=True).stdout for key in private]
     with ExitStack() as stack:

@@ -1,7 +1,7 @@
-"""The cost of the list of problems in a large swarm: `python -m bench.problems --services 5000 --nodes 1000`.
+"""The cost of listing problems in a large swarm: `python -m bench.problems --services 5000 --nodes 1000`.
 
 This process runs the real store, the leader's problem loop and the Control service on a unix socket. Nodes and tasks
-are only stored. The installed `flota` command is timed from its start to its exit, which needs a quiet machine.
+exist only in the store. The installed `flota` command is timed from start to exit, so the machine should be idle.
 """
 
 import argparse
@@ -49,7 +49,7 @@ class ShiftedClock(SteadyClock):
 
 
 def objects(services: int, nodes: int, failing: int) -> Iterator[StoreObject]:
-    """Every tenth service has a route. The first `failing` services lack a replica."""
+    """Yield the swarm's objects. Every tenth service has a route. The first `failing` services lack a replica."""
     yield Cluster(id="swarm", feature_level=LEVEL)
     for number in range(nodes):
         node = Node(id=f"node{number}", role=NodeRole.NODE_ROLE_WORKER if number else NodeRole.NODE_ROLE_MANAGER)
@@ -74,7 +74,7 @@ def objects(services: int, nodes: int, failing: int) -> Iterator[StoreObject]:
 
 
 async def longest_block(longest: list[float]) -> None:
-    """Record the most processor time that the event loop spends between two of its iterations."""
+    """Record the highest CPU time of one event loop iteration in `longest[0]`."""
     while True:
         before = time.thread_time()
         await asyncio.sleep(0)

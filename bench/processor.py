@@ -1,4 +1,4 @@
-"""Processor time of a machine's daemons."""
+"""CPU time of a lab machine's daemons."""
 
 import os
 from collections import Counter
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from flota.lab import Lab, cgroups, layout
 
-# Threads' times in nanoseconds (proc(5), schedstat); /proc/PID/stat counts in hundredths of a second.
+# Sums the threads' times in nanoseconds (proc(5), schedstat), because /proc/PID/stat has only 10 ms resolution.
 _SCRIPT = """
 import os, pathlib
 threads = (t for t in pathlib.Path("/proc").glob("[0-9]*/task/*/schedstat") if t.parts[2] != str(os.getpid()))
@@ -23,17 +23,17 @@ _DAEMONS = {"flota.manager": "manager", "flota.worker": "workers", "flota.node":
 
 
 def children_seconds(lab: Lab, machine: str) -> float:
-    """Seconds that children of those processes have used, which have ended."""
+    """Return the CPU seconds used by the exited children of a lab machine's current processes."""
     return float(lab.nodes[machine].exec(["python3", "-c", _CHILDREN]).stdout)
 
 
 def used_seconds(lab: Lab, machine: str) -> float:
-    """Seconds that the processes which now run on a lab's machine have used so far. It must not run containers."""
+    """Return the CPU seconds used by a lab machine's current processes. The machine must not run containers."""
     return float(lab.nodes[machine].exec(["python3", "-c", _SCRIPT]).stdout)
 
 
 def lab_seconds(lab: Lab, machines: Iterable[str]) -> float:
-    """Seconds that the machines' control groups have used: containers, and processes that have ended, count too."""
+    """Return the CPU seconds used by the machines' cgroups, including containers and exited processes."""
     groups = [layout.cgroup(lab.name, machine) for machine in machines]
     trees = cgroups.hierarchies()
     for tree in trees:
@@ -44,7 +44,7 @@ def lab_seconds(lab: Lab, machines: Iterable[str]) -> float:
 
 
 def seconds_by_program(lab: Lab) -> dict[str, float]:
-    """Seconds that the daemons of all machines have used so far; with "helpers", the programs that they ran."""
+    """Return the CPU seconds used by each kind of daemon on all machines. "helpers" covers their child programs."""
     machines = {os.readlink(f"/proc/{node.pid}/ns/pid") for node in lab.nodes.values()}
     ticks: Counter[str] = Counter()
     for process in Path("/proc").glob("[0-9]*"):

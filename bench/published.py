@@ -1,9 +1,9 @@
-"""Overhead of published ports: `python -m bench.published`. Needs root; makes and removes its own namespaces.
+"""Overhead of published ports: `python -m bench.published`. Needs root; creates and removes its own namespaces.
 
-A client outside of the cluster reaches a task on the second node through the first one's published port ("published"),
-through the port of the node it is on ("published_there"), and, without flota, a program on another machine through one
-that forwards the port with two nftables rules ("forwarded"). Rows as in bench.overlay, with iperf3 when it is
-installed.
+A client outside the cluster reaches a task on the second node through the published port of the first node
+("published") and of the second node ("published_there"). The baseline ("forwarded") is a machine without flota that
+forwards the port to another machine with two nftables rules. The rows are those of bench.overlay, and use iperf3 if it
+is installed.
 """
 
 import os
@@ -17,13 +17,13 @@ from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.types_pb2 import PortConfig
 from tests.cluster.overlay.machines import Machines, network, peer, run, task, update
 
-# iperf3's, and that of bench.overlay's own server.
+# The ports of iperf3 and of bench.overlay's own server.
 PORTS = (5201, 9000)
 FORWARDER, SERVER = "192.0.2.98", "192.0.2.99"
 
 
 def published(machines: Machines) -> dict[str, float]:
-    """The rows, on two nodes without an ingress network."""
+    """Measure all rows, on two nodes that have no ingress network yet."""
     a, b = machines.nodes
     place = network(0, "ingress", ingress=True)
     server = task("published", "published", 1, (place, "10.90.0.5/24"))
@@ -56,7 +56,7 @@ def published(machines: Machines) -> dict[str, float]:
 
 @contextmanager
 def forwarder(machines: Machines) -> Iterator[str]:
-    """Two machines without flota: one forwards `PORTS` to the other, whose namespace is returned."""
+    """Create two machines without flota. The first forwards `PORTS` to the second, whose namespace is yielded."""
     names = [f"{machines.prefix}-{letter}" for letter in "fs"]
     rules = (
         "table ip bench {\n"

@@ -1,23 +1,23 @@
 """Speed of consensus: `python -m bench.raft [--json] [--only ROW …] [--rounds 30] [--directory DIR]`.
 
-Real manager processes with default settings, over mutual TLS on loopback, each with its own directory below DIR
-(default: the temporary directory), which should be on the disk that managers are to use. Rows, with their goals:
+Runs real manager processes with default settings, over mutual TLS on loopback. Each manager has a directory below DIR
+(default: the temporary directory), which should be on the disk that managers will use. Rows, with their goals:
 
-    failover_p50_s, p99        leader killed with -9 → a write through another manager is answered     1.2, 2.5
-    disk_sync_p50_ms, p99      what one fdatasync takes there at the moment
-    commit_p50_ms, p99         a small transaction on three managers, one after the other, in the leader   2, 5
-    api_commit_p50_ms, p99     the same as `config create` over the leader's unix socket (Docker: 3.6, 5.7)
-    load_tx_s                  small transactions a second, 64 clients in the leader                      3,000
-    restart_s                  a manager that was stopped with a log of 100 MiB: start → ready               3
-    join_s                     a new manager joins a store of 50,000 tasks: start → a voter that has them    5
-    join_pause_ms              the longest that the leader's event loop is away meanwhile
-    join_mib                   the joiner's memory, at its highest
-    join_leader_mib            what the leader's grew by, at its highest
-    join_snapshot_…            the same four, for one that is sent a snapshot instead of the log
-    store_mib                  memory of 100,000 tasks, 5,000 services, 2,000 nodes                       1,024
-    store_list_ms              list of a service's tasks in that store                                        1
-    store_tx_ms                a transaction of 200 task changes there, made and applied, without the disk   10
-    snapshot_pause_ms          a snapshot of 50,000 tasks: the longest that the event loop is away           50
+    failover_p50_s, p99     time from killing the leader until a write through another manager succeeds   1.2, 2.5
+    disk_sync_p50_ms, p99   current latency of one fdatasync on that disk
+    commit_p50_ms, p99      latency of sequential small transactions in the leader of three managers          2, 5
+    api_commit_p50_ms, p99  latency of `config create` over the leader's unix socket (Docker: 3.6, 5.7)
+    load_tx_s               small transactions per second from 64 clients in the leader                      3,000
+    restart_s               start-up time of a manager with a log of 100 MiB                                     3
+    join_s                  time until a new manager is a voter and has a store of 50,000 tasks                  5
+    join_pause_ms           longest stall of the leader's event loop during the join
+    join_mib                peak memory of the joining manager
+    join_leader_mib         growth of the leader's peak memory during the join
+    join_snapshot_…         the four join rows for a manager that receives a snapshot instead of the log
+    store_mib               memory of a store with 100,000 tasks, 5,000 services and 2,000 nodes             1,024
+    store_list_ms           time to list a service's tasks in that store                                         1
+    store_tx_ms             time to build and apply a transaction of 200 task changes, without disk I/O         10
+    snapshot_pause_ms       longest stall of the event loop during a snapshot of 50,000 tasks                   50
 """
 
 import argparse
@@ -67,7 +67,7 @@ class BenchProcess(ManagerProcess):
         return answer
 
     async def _connected(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Retry: this socket opens shortly after the manager is ready."""
+        """Connect to the benchmark socket. Retries, because the socket opens shortly after the manager is ready."""
         path = self.socket.with_suffix(".bench")
         async with asyncio.timeout(30):
             while True:
@@ -77,13 +77,13 @@ class BenchProcess(ManagerProcess):
 
 
 class QuietProcess(BenchProcess):
-    """One without the leader's loops."""
+    """A manager that does not run the leader's loops."""
 
     environment: ClassVar[dict[str, str]] = {"BENCH_WITHOUT_LOOPS": "1"}
 
 
 class Three:
-    """Three managers, stopped at the end."""
+    """A context manager that runs a cluster of three managers."""
 
     def __init__(self, directory: Path) -> None:
         self.all = [BenchProcess(directory, name) for name in ("m1", "m2", "m3")]
@@ -117,7 +117,7 @@ async def leader_of(managers: Sequence[BenchProcess]) -> BenchProcess:
 
 
 async def create(manager: ManagerProcess, name: str, timeout_seconds: float = 10.0) -> None:
-    """A small write through the API, retried until it succeeds."""
+    """Create a small config through the API, retrying until the timeout expires."""
     spec = ConfigSpec(data=b"x" * 64)
     spec.annotations.name = name
     async with manager.control() as control:
@@ -150,7 +150,7 @@ async def failover(directory: Path, rounds: int) -> dict[str, float]:
 
 
 def syncs(directory: Path) -> list[float]:
-    """Durations of single fdatasync calls in seconds: the disk's own latency at the moment."""
+    """Return the durations of single fdatasync calls in seconds, which show the disk's current latency."""
     taken = []
     descriptor = os.open(directory / "syncs", os.O_WRONLY | os.O_CREAT)
     for _ in range(300):
@@ -263,7 +263,7 @@ async def store(directory: Path, rounds: int) -> dict[str, float]:
 
 
 def spread(row: str, taken: list[float], unit: str, factor: float) -> dict[str, float]:
-    """Median and 99th percentile."""
+    """Return the rows for the median and the 99th percentile."""
     cuts = statistics.quantiles(taken, n=100, method="inclusive")
     return {f"{row}_p50_{unit}": statistics.median(taken) * factor, f"{row}_p99_{unit}": cuts[98] * factor}
 

@@ -1,8 +1,8 @@
-"""A real manager process that can also generate load within itself; started by bench/raft.py.
+"""A real manager process that can also generate load internally. bench/raft.py starts it.
 
-`python -m bench.raft_manager` is `python -m flota.manager` with one more unix socket, SOCKET.bench: a line of JSON in,
-a line of JSON out. Load comes from coroutines within the process that call `store.update`, as the leader's loops do:
-this measures consensus without gRPC calls.
+`python -m bench.raft_manager` is `python -m flota.manager` with an additional unix socket, SOCKET.bench, that answers
+each line of JSON with a line of JSON. The load comes from coroutines that call `store.update`, as the leader's loops
+do, so consensus is measured without the cost of API calls.
 """
 
 import asyncio
@@ -66,7 +66,7 @@ class BenchManager(Manager):
         await self.store.update(lambda tx: tx.create(made))
 
     async def _commits(self, count: int) -> list[float]:
-        """Seconds of each of `count` small transactions, one after the other."""
+        """Run `count` small transactions sequentially, and return the duration of each in seconds."""
         taken = []
         for _ in range(count):
             begun = time.perf_counter()
@@ -75,7 +75,7 @@ class BenchManager(Manager):
         return taken
 
     async def _load(self, clients: int, seconds: float) -> float:
-        """Transactions a second."""
+        """Run concurrent clients, and return the transactions per second."""
         end = time.perf_counter() + seconds
         done = 0
 
@@ -92,7 +92,7 @@ class BenchManager(Manager):
         return done / (time.perf_counter() - begun)
 
     async def _fill(self, tasks: int) -> int:
-        """Create tasks, many in a transaction."""
+        """Create tasks in batched transactions, and return the number of tasks in the store."""
         for first in range(0, tasks, _BATCH):
 
             def change(tx: Transaction, first: int = first) -> None:

@@ -30,7 +30,7 @@ def resident_mib() -> float:
 
 
 def transactions(first: int) -> Iterator[list[bytes]]:
-    """Log entries like those of a busy cluster, from index `first` on, in batches: status updates of 20 tasks each."""
+    """Yield batches of log entries like a busy cluster's, starting at index `first`. Each entry updates 20 tasks."""
     groups, size = TASKS_IN_LOG // 20, 20
     versions = [0] * groups
     index = first
@@ -63,7 +63,7 @@ async def fill(store: Store, tasks: int, services: int, nodes: int) -> None:
 
 
 async def measure() -> dict[str, float]:
-    # As flota.manager does.
+    # Use the same garbage collection settings as flota.manager.
     shorten_garbage_collection()
     before = resident_mib()
     store = Store()
@@ -89,7 +89,7 @@ async def measure() -> dict[str, float]:
                 changed.status.state = TaskState.TASK_STATE_SHUTDOWN
                 tx.update(changed)
 
-        # Measure this thread's processor time: nothing here waits, and other load on the machine does not count.
+        # Use this thread's CPU time, which excludes background load. Nothing here waits for I/O.
         begun = time.thread_time()
         await store.update(change)
         changes.append(time.thread_time() - begun)

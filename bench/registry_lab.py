@@ -10,10 +10,10 @@ REGISTRY = f"{REGISTRY_HOST}:{REGISTRY_PORT}"
 
 
 def lab_with_registry(name: str, managers: int, daemon: str) -> Lab:
-    """Boot the managers and two workers, which run the command `daemon`, and the registry's machine."""
+    """Boot the managers, two workers and the registry's machine. Managers and workers run the command `daemon`."""
     storage = {"filesystem": {"rootdirectory": str(layout.disk(name, REGISTRY_HOST) / "registry")}}
     config = {"version": 0.1, "storage": storage, "http": {"addr": f":{REGISTRY_PORT}", "relativeurls": True}}
-    # JSON is YAML.
+    # JSON is valid YAML.
     script = f"""
         [ "$(hostname)" = {REGISTRY_HOST} ] || {daemon} --insecure-registry {REGISTRY}
         echo {shlex.quote(json.dumps(config))} > /run/registry.yml

@@ -1,16 +1,18 @@
-"""The front door compared with plain proxies: `python -m bench.reverse_proxy [--costs] [--json] [--seconds 1]`.
+"""flota's reverse proxy compared with other proxies: `python -m bench.reverse_proxy [--costs] [--json] [--seconds 1]`.
 
-Needs root (a network namespace of its own, which ends with it), and of Debian's packages haproxy and wrk; nginx and
-caddy take part when they are there. All proxies run all the time, before the same three servers, and get load one
-after the other; each keeps its connections to the servers, speaks HTTP/1.1 and has a thread per processor. The servers
-are HAProxy, too, and answer at once. Compare only ratios within a round, and rather those of processor time than of
-requests a second, which other load on the machine affects. At the end, tasks are replaced ten times under load, to
-measure the time and the cost.
+Needs root, for a temporary network namespace, and Debian's haproxy and wrk. nginx and caddy are included if they are
+installed. All proxies run in front of the same three backend servers and are loaded in turn. Each proxy keeps its
+backend connections alive, speaks HTTP/1.1 and has one thread per CPU. The backends are HAProxy too, and answer
+immediately.
 
-The door is compared with two configurations of HAProxy that one would write by hand: `haproxy` only passes requests on;
-`same` does what the door promises every service (headers with the client's address, retries of unanswered requests):
-the goals are for that one.
-`--costs` compares the door with itself, each time without one thing that it does for every request.
+Compare only ratios within a round. Prefer CPU time to requests per second, which background load affects. At the end,
+the benchmark replaces the tasks ten times under load, and reports the time and the errors.
+
+flota's proxy ("door" in the row names) is compared with two handwritten HAProxy configurations. `haproxy` only forwards
+requests. `same` adds the features that flota gives every service: client address headers and retries of unanswered
+requests. The goals are relative to `same`.
+
+`--costs` measures the CPU cost of each per-request feature by removing it from flota's configuration.
 """
 
 import argparse
@@ -39,7 +41,7 @@ HOST = "shop.example.com"
 PORTS = (9001, 9002, 9003)
 CONNECTIONS = 64
 ROUNDS = 15
-# Row → (at least or at most, figure).
+# Row name → (comparison, goal).
 GOALS = {
     "door_to_same": ("≥", 0.95),
     "same_to_door_cpu": ("≥", 0.95),
@@ -75,7 +77,7 @@ _BY_HAND = {
     + "\n}\n",
 }  # fmt: skip
 _COMMANDS = {"nginx": ("-c",), "caddy": ("run", "--adapter", "caddyfile", "--config")}
-# What the door does for every request → the lines of its configuration that have it done.
+# Each per-request feature of flota's proxy → a pattern for the configuration lines that implement it.
 _PARTS = {
     "headers": "http-request set-header|tcp-request session set-var",
     "retries": "retry-on|option redispatch|http-request disable-l7-retry",
@@ -90,7 +92,7 @@ def program(name: str) -> str | None:
 
 
 def without(text: str, parts: Iterable[str]) -> str:
-    """The door's configuration without these of `_PARTS`, at PORT."""
+    """Return flota's proxy configuration without the given `_PARTS`, listening at the placeholder PORT."""
     for part in parts:
         text = re.sub(rf"(?m)^ *({_PARTS[part]}).*\n", "", text)
         if part == "lookup":
@@ -101,13 +103,13 @@ def without(text: str, parts: Iterable[str]) -> str:
 
 @contextmanager
 def running(name: str, text: str, directory: Path, port: int = 0) -> Iterator[int]:
-    """A proxy with this configuration; its process id."""
+    """Run a proxy with this configuration, and yield its process ID."""
     file = directory / f"{name}.conf"
     file.write_text(text.replace("SCRATCH", str(directory)).replace("PORT", str(port)))
     command = [program(name) or name, *_COMMANDS.get(name, ("-db", "-f")), str(file)]
     quiet = subprocess.DEVNULL
     env = os.environ | {"HOME": str(directory), "FLOTA_PROCESS": f".{name}"}
-    # Start it as the door is started: the kernel divides processor time between sessions.
+    # Use a new session, as flota does for its proxy, because the kernel divides CPU time between sessions.
     process = subprocess.Popen(command, stdout=quiet, stderr=quiet, env=env, start_new_session=True)
     try:
         yield process.pid
@@ -132,7 +134,7 @@ def load(port: int, seconds: int) -> list[str]:
 
 
 def processor_seconds(pid: int) -> float:
-    """Processor time of a process and its children."""
+    """Return the CPU seconds used by a process and its children."""
     total = 0
     for file in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):
@@ -144,7 +146,7 @@ def processor_seconds(pid: int) -> float:
 
 
 def figures(said: str) -> tuple[float, float, int]:
-    """Requests a second, p99 in milliseconds, errors."""
+    """Parse wrk's output into requests per second, p99 latency in milliseconds, and the number of errors."""
     rate, p99 = re.search(r"Requests/sec:\s+([\d.]+)", said), re.search(r"99%\s+([\d.]+)(us|ms|s)", said)
     assert rate is not None, said
     assert p99 is not None, said
@@ -153,7 +155,7 @@ def figures(said: str) -> tuple[float, float, int]:
 
 
 def measure(pid: int, port: int, seconds: int) -> tuple[float, float, float]:
-    """One round: requests a second, p99 in milliseconds, microseconds of a processor for each."""
+    """Run one round. Returns requests per second, p99 latency in milliseconds, and CPU microseconds per request."""
     before = processor_seconds(pid)
     said = subprocess.run(load(port, seconds), capture_output=True, text=True, check=True).stdout
     used = processor_seconds(pid) - before
@@ -164,14 +166,14 @@ def measure(pid: int, port: int, seconds: int) -> tuple[float, float, float]:
 
 
 def door(directory: Path, ports: tuple[int, ...]) -> Configuration:
-    """The front door with one route to the servers at these ports of 127.0.0.0/8."""
+    """Return flota's proxy configuration with one route. Port 9000+N selects the backend at 127.0.0.N:9000."""
     tasks = {f"t{port}": f"127.0.0.{port - 9000}" for port in ports}
     target = Target("shop", HttpRoute(host=HOST, port=9000), tasks)
     return configuration(State((target,)), directory, owner())
 
 
 async def exchange(proxy: Proxy, seconds: int) -> tuple[float, int]:
-    """Median milliseconds for replacing the tasks under load, and errors."""
+    """Replace the tasks under load. Returns the median time in milliseconds, and the number of failed requests."""
     client = await asyncio.create_subprocess_exec(*load(80, seconds), stdout=asyncio.subprocess.PIPE)
     times = []
     for number in range(10):
@@ -185,7 +187,7 @@ async def exchange(proxy: Proxy, seconds: int) -> tuple[float, int]:
 
 
 async def run(seconds: int, costs: bool) -> dict[str, float]:
-    """All rows."""
+    """Measure all rows."""
     binds = "".join(f" bind 127.0.0.1:{port}\n bind 127.0.0.{port - 9000}:9000\n" for port in PORTS)
     answers = f"{_TIMES}frontend f\n{binds} http-request return status 200 content-type text/plain string hello\n"
     async with AsyncExitStack() as stack:
@@ -203,13 +205,13 @@ async def run(seconds: int, costs: bool) -> dict[str, float]:
             whole = door(proxy.directory, PORTS).text()
             texts = {"whole": without(whole, ()), "nothing": without(whole, _PARTS)}
             texts |= {part: without(whole, [part]) for part in _PARTS}
-        # Process and port of each.
+        # Each proxy's process ID and port.
         peers = {} if costs else {"door": (await process_id(proxy.directory / "admin"), 80)}
         for port, (name, text) in enumerate(texts.items(), 8001):
             if program(name):
                 peers[name] = stack.enter_context(running(name, text, scratch, port)), port
         await asyncio.sleep(1)
-        # In another order each time, so that none always runs after the same one.
+        # Shuffle the order in each round, so that no proxy always follows the same one.
         orders = [random.sample(list(peers), len(peers)) for _ in range(ROUNDS)]
         rounds = [{name: measure(*peers[name], seconds) for name in order} for order in orders]
         if costs:
@@ -229,7 +231,7 @@ async def run(seconds: int, costs: bool) -> dict[str, float]:
 
 
 def main() -> None:
-    """Measure in a network namespace of its own."""
+    """Run the benchmark in a new network namespace."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--costs", action="store_true", help="processor time of what the door does for every request")
     parser.add_argument("--json", action="store_true")

@@ -1,8 +1,9 @@
-"""How soon a new image runs on five nodes, beside Docker Swarm: `python -m bench.rollout [--json] [--only SIDE]`.
+"""Image rollout time on five nodes, compared with Docker Swarm: `python -m bench.rollout [--json] [--only SIDE]`.
 
-A service with five replicas is created from an image of 500 MB that no node has, and then updated, stop-first and one
-slot at a time, to a version with another top layer of 100 MB. The registry is on a sixth machine of the lab, behind
-200 Mbit/s. Needs root, docker-registry, and Debian's docker.io (installed when missing); takes about four minutes.
+A service with five replicas is created from a 500 MB image that no node has. The service is then updated, stop-first
+and one slot at a time, to a version with a different top layer of 100 MB. The registry runs on a sixth lab machine,
+limited to 200 Mbit/s. Needs root, docker-registry, and Debian's docker.io (installed when missing). Takes about four
+minutes.
 """
 
 import argparse
@@ -54,7 +55,7 @@ ROWS = {
 
 
 class Change(NamedTuple):
-    """A task's slot, whether it runs or has stopped, and since when by its node's clock (seconds since the epoch)."""
+    """A task's slot, whether the task runs, and the time of its last state change (node's clock, epoch seconds)."""
 
     slot: int
     runs: bool
@@ -62,7 +63,7 @@ class Change(NamedTuple):
 
 
 class Side(Swarm, Protocol):
-    """What this benchmark needs beside the operations of bench/workload.py."""
+    """The operations that this benchmark needs in addition to those of bench/workload.py."""
 
     @property
     def lab(self) -> Lab: ...
@@ -140,7 +141,7 @@ SIDES: dict[str, type[Flota] | type[Docker]] = {"flota": Flota, "swarm": Docker}
 
 
 def measure(side: Side, first: list[Layer], second: list[Layer]) -> dict[str, float]:
-    """The rows of one side. Raises RuntimeError, LabError."""
+    """Measure all rows for one side. Raises RuntimeError, LabError."""
     rows: dict[str, float] = {}
     try:
         side.up(NODES)
@@ -168,7 +169,7 @@ def measure(side: Side, first: list[Layer], second: list[Layer]) -> dict[str, fl
 
 
 def _fill_registry(lab: Lab, *versions: list[Layer]) -> list[str]:
-    """Push the versions, then limit what the registry sends; their names with digests."""
+    """Push the image versions, then limit the registry's bandwidth. Returns the image references with digests."""
     node = lab.nodes[REGISTRY_HOST]
 
     def listens() -> bool:
@@ -184,7 +185,7 @@ def _fill_registry(lab: Lab, *versions: list[Layer]) -> list[str]:
 
 
 def _updated(side: Side, began: float) -> tuple[float, float]:
-    """Wait for the update; its seconds, and the longest time for which a slot had no task."""
+    """Wait for the update. Returns its duration and the longest time for which a slot had no task, in seconds."""
     _wait(lambda: (side.update_completed(_SERVICE) or 0.0) > began, "the update is completed")
     changes = side.changes(_SERVICE)
     away = [
@@ -195,7 +196,7 @@ def _updated(side: Side, began: float) -> tuple[float, float]:
 
 @contextmanager
 def _measured(lab: Lab, rows: dict[str, float], row: str, size: int) -> Iterator[float]:
-    """Note the registry's bytes and the nodes' processor time during the block; gives the time at which it begins."""
+    """Record the registry's traffic and the nodes' CPU time during the block. Yields the start time."""
     sent, used = _sent(lab), _processor_seconds(lab)
     yield time.time()
     rows[f"{row}_bytes"] = (_sent(lab) - sent) / size
@@ -238,7 +239,7 @@ def main() -> int:
         parser.error("root is needed: namespaces and containers are made")
     if shutil.which("docker-registry") is None:
         parser.error("docker-registry is needed (apt-get install docker-registry)")
-    # End as by ^C, which removes the lab.
+    # Treat SIGTERM like Ctrl-C, so that the lab is removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     first, second = rollout_image.versions(_CACHE, options.megabytes * 1_000_000)
     size, unpacked, files = (sum(getattr(layer, one) for layer in first) for one in ("size", "tar_size", "files"))

@@ -1,6 +1,6 @@
-"""The image of bench/rollout.py, in two versions that differ in their top layer, and its way into a registry.
+"""Builds and pushes the image of bench/rollout.py, in two versions that differ in their top layer.
 
-Its layers are this machine's own programs and libraries, so that they compress and unpack like those of real images.
+The layers contain this machine's programs and libraries, so that they compress and unpack like real image layers.
 """
 
 import gzip
@@ -31,7 +31,7 @@ _LAYER = "application/vnd.docker.image.rootfs.diff.tar.gzip"
 
 @dataclass(frozen=True)
 class Layer:
-    """`file` has it compressed, in `size` bytes."""
+    """An image layer. `file` is the path of the compressed layer, and `size` is its length in bytes."""
 
     file: str
     digest: str
@@ -42,7 +42,7 @@ class Layer:
 
 
 def versions(cache: Path, size: int) -> tuple[list[Layer], list[Layer]]:
-    """The layers of both versions, each of about `size` bytes; they are kept below `cache` for the next run."""
+    """Return the layers of both versions, about `size` bytes per version. The layers are cached below `cache`."""
     directory = cache / str(size)
     index = directory / "layers.json"
     if not index.exists():
@@ -56,7 +56,7 @@ def versions(cache: Path, size: int) -> tuple[list[Layer], list[Layer]]:
 
 
 def push(address: str, repository: str, tag: str, layers: list[Layer]) -> str:
-    """Upload an image to the registry at host:port; the digest of its manifest. Raises RuntimeError, OSError."""
+    """Upload an image to the registry at host:port, and return its manifest digest. Raises RuntimeError, OSError."""
     rootfs = {"type": "layers", "diff_ids": [layer.diff_id for layer in layers]}
     document = {"architecture": MachinePlatform.here().architecture, "os": "linux", "config": {}, "rootfs": rootfs}
     configuration = json.dumps(document).encode()
@@ -91,7 +91,7 @@ def push(address: str, repository: str, tag: str, layers: list[Layer]) -> str:
 
 
 def _files() -> Iterator[tuple[Path, str]]:
-    """Files with their names in the image; the same again, under other names, on a machine that has too few."""
+    """Yield files with their paths in the image. Repeats the files under new paths if the machine has too few."""
     for number in count():
         for source in _SOURCES:
             for folder, folders, names in os.walk(source):
@@ -125,7 +125,7 @@ def _layer(file: Path, files: Iterator[tuple[Path, str]], size: float, is_base: 
 
 
 class _Hashing:
-    """Hashes what is written to a file."""
+    """A file wrapper that hashes all written data."""
 
     def __init__(self, file: gzip.GzipFile) -> None:
         self.hash = hashlib.sha256()

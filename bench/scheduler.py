@@ -3,13 +3,13 @@
     spread_100k_1k_s        100,000 tasks of one service onto 1,000 nodes
     services_100k_5k_s      100,000 tasks of 500 services onto 5,000 nodes, with constraints, reservations and a spread
                             over two levels (zone, rack)
-    one_into_5k_ms          one more task into a full cluster of 5,000 nodes and 100,000 tasks, of a service it knows
-    one_constrained_5k_ms   the same, of a service with constraints and a spread over two levels
-    swarmkit_one_each_s     1,000 tasks, each a group of its own, onto 1,000 nodes: how SwarmKit's own benchmark asks
+    one_into_5k_ms          one more task of an existing service, in a cluster of 5,000 nodes and 100,000 tasks
+    one_constrained_5k_ms   the same for a service with constraints and a spread over two levels
+    swarmkit_one_each_s     1,000 tasks in 1,000 separate groups onto 1,000 nodes, as in SwarmKit's benchmark
     binpack_100k_1k_s       100,000 tasks with reservations packed onto 1,000 nodes
 
-The snapshot of the nodes is built before the measurement; garbage collection stays on. Times are the process's CPU time
-(it has one thread and never waits), so that other load does not change them; the result is the median of several runs.
+The snapshot of the nodes is built before the measurement, and garbage collection stays on. Times are the CPU time of
+the single-threaded process, so background load does not affect them. Each result is the median of several runs.
 """
 
 import argparse
@@ -32,7 +32,7 @@ _CPU = 10**9
 
 
 def nodes_of(count: int) -> NodeSet:
-    """So many nodes in 8 zones of 10 racks, with 64 CPUs and 256 GiB each."""
+    """Return `count` nodes in 8 zones of 10 racks, with 64 CPUs and 256 GiB each."""
     nodes = NodeSet()
     for number in range(count):
         node = Node(id=f"node{number:05}")
@@ -49,12 +49,12 @@ def nodes_of(count: int) -> NodeSet:
 
 
 def ids(service: int, count: int) -> list[str]:
-    """Ids of tasks."""
+    """Return `count` task IDs for a service."""
     return [f"task{service}.{number}" for number in range(count)]
 
 
 def constrained(service: int) -> Demand:
-    """A demand of one of 500 services."""
+    """Return a service's placement requirements, with reservations, constraints and spread preferences."""
     return Demand(
         service_id=f"service{service}",
         version=1,
@@ -66,7 +66,7 @@ def constrained(service: int) -> Demand:
 
 
 def timed(nodes: NodeSet, groups: Iterable[Group]) -> float:
-    """Seconds to place the groups; all tasks must get a node."""
+    """Return the CPU seconds needed to place the groups. Asserts that every task gets a node."""
     asked = list(groups)
     placement = Placement(nodes, Random(1))
     gc.collect()
@@ -97,7 +97,7 @@ def binpack() -> float:
 
 
 def one_more(demand: Demand) -> Callable[[], float]:
-    """Milliseconds, median of 200, for one more task of a service that has tasks already."""
+    """Return a benchmark of placing one more task of an existing service (milliseconds, median of 200)."""
 
     def run() -> float:
         nodes = nodes_of(5000)

@@ -1,8 +1,8 @@
-"""What schedules and followed stacks cost a leader: `python -m bench.schedules [--count N] [--stacks N] [--json]`.
+"""The leader's cost of schedules and followed stacks: `python -m bench.schedules [--count N] [--stacks N] [--json]`.
 
-A lab of a manager and a worker. The manager's processor time is measured while it is idle: empty, with N jobs that are
-due once a year, with a notifier as well, and with stacks that each look at a repository of their own once a minute.
-git's client counts; its server runs on the worker. Needs root.
+The lab has one manager and one worker. The idle manager's CPU time is measured four times: in an empty swarm, after
+adding N yearly jobs, after adding a notifier, and after adding stacks that each poll their own Git repository once a
+minute. The Git client's CPU time is included; the Git server runs on the worker. Needs root.
 """
 
 import argparse
@@ -22,7 +22,8 @@ from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.specs_pb2 import ServiceSpec
 
 GOAL_PERCENT = 5.0
-# Seconds. Longer than the loops' longest sleep, so that their periodic work is in it.
+# The measurement window and the settling time, in seconds. The window exceeds the loops' longest sleep, so that it
+# includes their periodic work.
 _WINDOW, _SETTLE = 65.0, 5.0
 _ZONES = ("Europe/Madrid", "America/New_York", "Asia/Tokyo")
 
@@ -32,7 +33,7 @@ def _used(lab: Lab) -> float:
 
 
 def idle_percent(lab: Lab) -> float:
-    """Of one core, for all processes of the manager's machine."""
+    """Return the CPU usage of all processes on the manager's machine, in percent of one core."""
     time.sleep(_SETTLE)
     before, began = _used(lab), time.monotonic()
     time.sleep(_WINDOW)
@@ -70,7 +71,7 @@ def measure(count: int, stacks: int) -> dict[str, float]:
         found = {"empty": idle_percent(lab)}
         create_jobs(lab, count)
         found["schedules"] = idle_percent(lab)
-        # Nothing is wrong, so nothing is sent there.
+        # The swarm has no problems, so no notification is sent to this address.
         lab.nodes["m1"].flota("notify", "add", f"json://{lab.nodes['w1'].address}:9")
         found["schedules_and_notifier"] = idle_percent(lab)
         follow_stacks(lab, stacks, Path(folder))
@@ -79,7 +80,6 @@ def measure(count: int, stacks: int) -> dict[str, float]:
 
 
 def main() -> None:
-    """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--count", type=int, default=1000, help="scheduled jobs (1000)")
     parser.add_argument("--stacks", type=int, default=100, help="followed stacks (100)")

@@ -1,10 +1,16 @@
-"""Throughput between tasks of a swarm in several places, beside plain WireGuard: `python -m bench.sites [--json]`.
+"""Throughput between tasks of a multi-site swarm, compared with plain WireGuard: `python -m bench.sites [--json]`.
 
-Needs root; makes and removes a lab with a public node, one behind a 1:1 NAT, and two homes. Rows are medians of
-interleaved rounds of one TCP stream from the first home: over wireguard-go to the public node as wg-quick sets it up
-("wireguard"), from task to task on the same path ("home_public"), the same on an encrypted network ("encrypted"), to
-the node behind the NAT ("home_nat"), and to the other home through the relay ("home_home"). All share the processors.
-Before that every task must reach every other, and again after the first home's router got another address.
+Needs root. Creates and removes a lab with a public node, a node behind a 1:1 NAT, and two nodes behind home routers.
+Each row is the median of interleaved rounds of one TCP stream from the first home node:
+
+    wireguard     to the public node over wireguard-go, set up as wg-quick does
+    home_public   from task to task on the same path
+    encrypted     the same on an encrypted network
+    home_nat      to a task on the node behind the NAT
+    home_home     to a task on the other home node, through the relay
+
+All nodes share this machine's CPUs. Before the measurement, every task must reach every other task, both before and
+after the first home router changes its address.
 """
 
 import argparse
@@ -42,15 +48,15 @@ c.shutdown(1); c.recv(1); print(sent * 8 / (time.perf_counter() - begin) / 1e6)
 
 
 def plain_wireguard(lab: Lab) -> Way:
-    """Without flota. The processes end with the lab."""
+    """Set up a WireGuard tunnel without flota. Its processes exit with the lab."""
     home, public = lab.nodes["w2"], lab.nodes["m1"]
     private = [run("wg", "genkey").strip() for _ in range(2)]
     keys = [home.exec(["wg", "pubkey"], input=key).stdout.strip() for key in private]
     for number, node in enumerate((home, public)):
         command = machine.entering(node.pid, ["wireguard-go", "wg0"])
-        # Like flota's: on a busy machine, processes outside the lab get another share of the processors.
+        # Use the lab's cgroup, as flota does: on a busy machine, processes outside it get a different CPU share.
         cgroups.make(group := f"{layout.cgroup(lab.name, node.name)}/plain")
-        # It goes into the background once its socket listens.
+        # wireguard-go daemonizes once its socket is listening.
         subprocess.run(
             command,
             check=True,
@@ -70,7 +76,7 @@ def plain_wireguard(lab: Lab) -> Way:
 
 
 def overlay_ways(lab: Lab) -> tuple[list[Way], list[Way]]:
-    """Starts a task on each node. The ways to measure, and those from every task to every other."""
+    """Start a task on each node. Returns the paths to measure, and the paths between all pairs of tasks."""
     flota = lab.nodes["m1"].flota
     networks = [flota("network", "create", *options).strip() for options in (["plain"], ["-o", "encrypted", "secret"])]
     on_both = ("--network", "plain", "--network", "secret")
@@ -95,7 +101,7 @@ def overlay_ways(lab: Lab) -> tuple[list[Way], list[Way]]:
 
 
 def until_all_answer(ways: list[Way]) -> float:
-    """Seconds until a ping has been answered on each of them."""
+    """Return the seconds until a ping has been answered on every path."""
     begin = time.monotonic()
     while ways:
         assert time.monotonic() - begin < _TIMEOUT, f"no answer: {', '.join(way.name for way in ways)}"
@@ -106,7 +112,7 @@ def until_all_answer(ways: list[Way]) -> float:
 
 
 def measure(ways: list[Way]) -> dict[str, float]:
-    """Mbit/s of each way, and its ratio to the first."""
+    """Return each path's throughput in Mbit/s, and its ratio to the first path."""
     found: dict[str, list[float]] = {way.name: [] for way in ways}
     for number in range(ROUNDS):
         for way in ways[:: -1 if number % 2 else 1]:

@@ -1,9 +1,10 @@
 """Cost of one more deploy, and of idle nodes, by the number of stacks: `python -m bench.stacks [--stacks 20,1000]`.
 
-A lab of a manager and two workers. Each stack has a network, a secret, an HTTPS route with a certificate of its own,
-and two services. Only the first `--running` stacks have tasks; the services of the others are stopped. At each
-size, more stacks are deployed one after the other, each until it has converged and every node answers its route. They
-are removed afterwards. Needs root and haproxy.
+The lab has one manager and two workers. Each stack has a network, a secret, an HTTPS route with its own certificate,
+and two services. Only the first `--running` stacks have tasks; the other stacks' services are stopped.
+
+At each size, additional stacks are deployed sequentially and removed afterwards. A deploy is timed until the stack has
+converged and every node serves its route. Needs root and haproxy.
 """
 
 import argparse
@@ -38,7 +39,7 @@ _CACHE = Path(__file__).parents[1] / ".cache/haproxy"
 _TIMEOUT = 120.0
 _AT_ONCE = 8
 _PROXIES_ON = ("swarm", "update", "--front-door-constraint")
-# Seconds for the nodes to finish what a change has left to do.
+# Seconds to wait for the nodes to finish background work after a change.
 _SETTLING = 3.0
 _COMPOSE = """
 x-service: &service
@@ -59,7 +60,7 @@ secrets:
 
 @dataclass
 class Figures:
-    """At one number of stacks. Processor time is that of all nodes together, by program."""
+    """The results for one number of stacks. CPU time is summed over all nodes, by program."""
 
     stacks: int
     deploy_s: float
@@ -72,7 +73,7 @@ def _host(name: str) -> str:
 
 
 async def deploy(session: Session, name: str, replicas: int) -> str:
-    """Store a certificate, and return its id. Deploy a stack, and wait for it if it has replicas."""
+    """Store a certificate, deploy a stack, and return the certificate's ID. Waits for the stack if it has replicas."""
     request = CreateSecretRequest()
     request.spec.annotations.name, request.spec.data = (
         f"{name}-certificate",
@@ -109,7 +110,7 @@ def until_answered(address: str, host: str) -> None:
 
 @contextmanager
 def processor_time(lab: Lab) -> Iterator[dict[str, float]]:
-    """Seconds that the nodes' programs have used within the block, once it has ended."""
+    """Yield a dict that, after the block, holds the CPU seconds that each of the nodes' programs used in it."""
     used: dict[str, float] = {}
     before = seconds_by_program(lab)
     yield used
@@ -118,7 +119,7 @@ def processor_time(lab: Lab) -> Iterator[dict[str, float]]:
 
 @asynccontextmanager
 async def removed_afterwards(session: Session) -> AsyncIterator[dict[str, str]]:
-    """For names of stacks, and the ids of their certificates."""
+    """Yield a dict from stack names to certificate IDs, and remove those stacks and certificates after the block."""
     deployed: dict[str, str] = {}
     yield deployed
     for name, certificate in deployed.items():
@@ -127,7 +128,7 @@ async def removed_afterwards(session: Session) -> AsyncIterator[dict[str, str]]:
 
 
 async def measure(lab: Lab, session: Session, stacks: int, rounds: int, idle: float) -> Figures:
-    """The swarm has that many stacks."""
+    """Measure idle CPU time and deploy time. The swarm must already have `stacks` stacks."""
     await asyncio.sleep(_SETTLING)
     with processor_time(lab) as resting:
         await asyncio.sleep(idle)
@@ -149,7 +150,7 @@ async def measure(lab: Lab, session: Session, stacks: int, rounds: int, idle: fl
 
 
 async def grow(lab: Lab, sizes: list[int], running: int, rounds: int, idle: float) -> AsyncIterator[Figures]:
-    """Deploy stacks up to each size, and measure there."""
+    """Grow the swarm to each number of stacks in `sizes`, and yield the measurements at each size."""
 
     async def fill(numbers: Iterator[int]) -> None:
         for number in numbers:
@@ -159,7 +160,7 @@ async def grow(lab: Lab, sizes: list[int], running: int, rounds: int, idle: floa
     async with connect(manager.host) as session:
         for present, size in zip([0, *sizes], sizes, strict=False):
             numbers = iter(range(present, size))
-            # Filling is quicker while no node follows the routes.
+            # Deploying is faster while no node runs the reverse proxy.
             await asyncio.to_thread(manager.flota, *_PROXIES_ON, "node.hostname==none")
             await asyncio.gather(*(fill(numbers) for _ in range(_AT_ONCE)))
             await asyncio.to_thread(manager.flota, *_PROXIES_ON, "")
@@ -169,7 +170,7 @@ async def grow(lab: Lab, sizes: list[int], running: int, rounds: int, idle: floa
 
 
 async def report(lab: Lab, asked: argparse.Namespace) -> None:
-    """Print the figures of each size as they come."""
+    """Print the results for each size as soon as they are available."""
     found = []
     async for figures in grow(lab, sorted(map(int, asked.stacks.split(","))), asked.running, asked.rounds, asked.idle):
         found.append(figures)
@@ -190,7 +191,6 @@ def _listed(figures: dict[str, float], form: str, unit: str) -> str:
 
 
 def main() -> None:
-    """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--stacks", default="20,200,1000", help="the numbers of stacks at which to measure")
     parser.add_argument("--running", type=int, default=20, help="how many of the stacks have tasks")
@@ -201,7 +201,7 @@ def main() -> None:
     os.environ["PATH"] = os.pathsep.join((os.environ["PATH"], str(_CACHE), "/usr/sbin"))
     with (
         Lab.up(f"b{os.getpid()}", managers=1, workers=2) as lab,
-        # A deploy checks where its hosts lead. The machine's name server is no part of the measurement.
+        # A deploy resolves its route hosts. Keep the machine's DNS server out of the measurement.
         patch.object(route_hosts, "look_up", lambda host: [lab.nodes["m1"].address]),
     ):
         asyncio.run(report(lab, asked))

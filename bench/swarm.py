@@ -1,9 +1,8 @@
 """flota compared with a real Docker Swarm on this machine: `python -m bench.swarm [--json] [--runs N] [--only SIDE]`.
 
-Both sides run bench/workload.py on three managers and two workers in network namespaces and are driven over their APIs.
-Needs root, and Debian's docker.io for Docker Swarm (installed when missing). Everything started is removed again. The
-column "limit" is the least time that the machine needs for the containers of a row (bench/container_baseline.py), in
-the same lab.
+Both sides run bench/workload.py through their APIs, on three managers and two workers in network namespaces. Needs
+root, and Debian's docker.io (installed when missing). Cleans up after itself. The column "limit" is the lower bound for
+a row's container operations, measured in the same lab by bench/container_baseline.py.
 """
 
 import argparse
@@ -39,7 +38,7 @@ ROWS: dict[str, tuple[str, str, float | None]] = {
     "node_rss_100": ("the same, 100 tasks in the cluster", "MiB", 1),
     "idle_processor": ("processor time of all daemons of the leader's machine, idle", "%", None),
 }
-# flota's goal relative to the machine's limit: at most this many times as long.
+# flota's goal: at most this multiple of the machine's lower bound.
 OF_LIMIT = 1.5
 _PACKAGE = "docker.io"
 _POLICY = Path("/usr/sbin/policy-rc.d")
@@ -87,7 +86,7 @@ SIDES: dict[str, Callable[[], Swarm]] = {"flota": flota, "swarm": docker}
 
 
 def measure(sides: list[str], runs: int) -> dict[str, dict[str, float]]:
-    """The median of each row, by side. Sides take turns: some machines are faster at some times than at others."""
+    """Return each row's median by side. The sides alternate, because a machine's speed can vary over time."""
     days: dict[str, list[dict[str, float]]] = {side: [] for side in sides}
     for run in range(1, runs + 1):
         for side in sides:
@@ -97,7 +96,7 @@ def measure(sides: list[str], runs: int) -> dict[str, dict[str, float]]:
 
 
 def compared(figures: dict[str, dict[str, float]], row: str) -> dict[str, float]:
-    """Computed columns: the ratio of both sides, the limit, and flota's time as a multiple of it."""
+    """Return a row's computed columns: the ratio of the sides, the lower bound, and flota's multiple of that bound."""
     result = {}
     if len(figures) == len(SIDES):
         result["ratio"] = figures["swarm"][row] / figures["flota"][row]
@@ -141,7 +140,7 @@ def main() -> int:
         parser.error(f"--runs is {options.runs}; at least 1 is needed")
     if os.geteuid() != 0:
         parser.error("root is needed: namespaces and containers are made")
-    # End as by ^C, which removes the swarm.
+    # Treat SIGTERM like Ctrl-C, so that the swarm is removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         figures = measure([side for side in SIDES if options.only in (None, side)], options.runs)

@@ -1,22 +1,22 @@
-"""Moves of volumes beside rsync, and the freeze of a sync cycle.
+"""Volume moves compared with rsync, and the time for which a sync cycle freezes a task.
 
     python -m bench.volumes [--bytes 1g,10g] [--files 50000,500000] [--idle-files 1000000] [--postgres FILE]
 
-Two nodes of a lab, and a volume that a sleeping service has. rsync runs between the same nodes as `rsync -aHAXS` to its
-own daemon, without encryption, followed by a sync of the target's disk: flota encrypts, verifies and syncs. Both start
-with the source synced. Rows:
+The lab has two nodes and a volume that an idle task mounts. The baseline is `rsync -aHAXS` to an rsync daemon on the
+other node, without encryption, followed by a sync of the target's disk. flota also encrypts, verifies and syncs. The
+source disk is synced before both. Rows:
 
-    rsync_s, move_s     the first copy; for flota the whole of `flota volume move`, with the restart of the task
-    again_rsync_s       rsync once more, with nothing changed
-    back_s              the move back, to the copy that was left behind
-    away_s              from telling the task to stop until its successor runs
+    rsync_s, move_s     the first copy; for flota, the whole `flota volume move` including the task's restart
+    again_rsync_s       a second rsync, with nothing changed
+    back_s              the move back to the first node, which has kept a copy
+    away_s              downtime, from the request to stop the task until its replacement runs
 
-With --postgres (an image archive with PostgreSQL and pgbench, named by --postgres-name) a database of --database bytes
-moves while pgbench makes 100 transactions a second from another container. `gap_s` is the longest time between two of
-its commits. The health check runs every 100 ms while the database starts.
+With --postgres (an image archive with PostgreSQL and pgbench, named by --postgres-name), a database of --database bytes
+moves while pgbench runs 100 transactions per second from another container. `gap_s` is the longest time between two
+commits. The health check runs every 100 ms while the database starts.
 
-With --idle-files, a service with `copies=2` appends to one file beside that many idle ones. `first_copy_s` is the time
-until the first copy is recorded, and `freezes_s` lists the freeze of each sync cycle, from the worker's metrics.
+With --idle-files, a service with `copies=2` appends to one file in a volume with that many idle files. `first_copy_s`
+is the time until the first copy is recorded. `freezes_s` lists each sync cycle's freeze, from the worker's metrics.
 """
 
 import argparse
@@ -35,7 +35,7 @@ from flota.specs.syntax.units import format_size, parse_size
 _LIMIT = 3600.0
 _LARGEST_FILE, _PIECE = 1 << 30, 16 << 20
 _SMALL_FILE, _IN_DIRECTORY = 2048, 1000
-# What pgbench stores for each step of its scale.
+# The database size per unit of pgbench's scale factor.
 _BYTES_PER_SCALE = 15 << 20
 _RSYNC_PORT = 8730
 _CYCLES = 3
@@ -72,7 +72,7 @@ def _timed(node: LabNode, *command: str) -> tuple[float, str]:
 
 
 def _move(lab: Lab, name: str, node: str) -> tuple[float, float]:
-    """Seconds for all of it, and those for which the task was away."""
+    """Move a volume. Returns the total duration and the task's downtime, in seconds."""
     took, said = _timed(lab.node("m1"), "flota", "volume", "move", "--quiet", name, node)
     away = re.search(r"away for ([\d.]+) s", said)
     if away is None:
@@ -81,7 +81,7 @@ def _move(lab: Lab, name: str, node: str) -> tuple[float, float]:
 
 
 def _create(lab: Lab, name: str, *arguments: str) -> None:
-    """A service on m1 that may go anywhere."""
+    """Create a service that starts on m1 but has no placement constraint."""
     m1 = lab.node("m1")
     m1.flota("node", "update", "--availability", "pause", "w1")
     m1.flota("service", "create", "--quiet", "--update-monitor", "0s", "--name", name, *arguments, timeout=_LIMIT)
@@ -92,7 +92,7 @@ def _start_rsync(node: LabNode) -> None:
     settings = f"uid = 0\ngid = 0\nuse chroot = no\n[target]\npath = {node.disk}/flota/rsync\nread only = no\n"
     (node.disk / "flota/rsyncd.conf").write_text(settings)
     daemon = f"rsync --daemon --config={node.disk}/flota/rsyncd.conf --address={node.address} --port={_RSYNC_PORT}"
-    # It ends with its node.
+    # The rsync daemon exits when its node is shut down.
     node.exec(["sh", "-c", f"{daemon} </dev/null >/dev/null 2>&1"])
 
 
@@ -109,7 +109,7 @@ def _beside_rsync(lab: Lab, name: str, fill: Callable[[Path], None]) -> Row:
         return round(took + _timed(w1, "sync", "-f", str(w1.disk))[0], 2)
 
     first, again = rsync(), rsync()
-    # Not deleted yet: ext4 is slow to use inodes that were freed a moment ago.
+    # Delete the directory later, because ext4 is slow to reuse recently freed inodes.
     (w1.disk / "flota/rsync").rename(w1.disk / "flota/rsynced")
     took, away = _move(lab, name, "w1")
     back, _ = _move(lab, name, "m1")
@@ -190,7 +190,7 @@ def _database(lab: Lab, image: str, size: int) -> Iterator[Row]:
 
 
 def main() -> None:
-    """Prints a line of JSON for each measurement."""
+    """Print one line of JSON for each measurement."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--bytes", default="1g", help="sizes of volumes with large files, separated by commas")
     parser.add_argument("--files", default="50000", help="numbers of files of 2 KiB, separated by commas")

@@ -1,9 +1,9 @@
 """How long traffic still goes to a dead task: `python -m bench.withdrawal`.
 
-A lab of three nodes and a service with three tasks. On each node, watchers poll continuously: the addresses of
-tasks.web in DNS, the tasks behind web's virtual IP, and those behind its published port. Tasks are killed repeatedly;
-the result is the time from when a task's own node saw it end (the task's status) until the last of the three nodes has
-dropped it. Polling costs processor time, too: on a small machine it affects the result.
+The lab has three nodes and a service with three tasks. On each node, watchers continuously poll the DNS records of
+tasks.web, the backends of web's virtual IP, and the backends of its published port. Tasks are killed repeatedly. The
+result is the time from the exit timestamp in the task's status until all three nodes have dropped the task. On a small
+machine, the CPU cost of polling affects the result.
 """
 
 import argparse
@@ -56,7 +56,7 @@ CHECKS: dict[str, Callable[[], set[str]]] = {
 
 
 def watch(what: str) -> None:
-    """Runs in a namespace: prints a line for each change."""
+    """Poll in the current network namespace, and print a line for each change."""
     seen: set[str] | None = None
     while True:
         try:
@@ -75,7 +75,7 @@ class Watcher:
     def __init__(self, node: LabNode, netns: str, what: str) -> None:
         self.what = what
         self.seen: list[tuple[float, set[str]]] = []
-        # (Not its mount namespace: libnftables needs a /proc with this process.)
+        # Enter only the network namespace: libnftables needs a /proc that shows this process.
         enter = ["nsenter", f"--net={node.run_directory}/flota/netns/{netns}"]
         self._process = subprocess.Popen(
             [*enter, sys.executable, "-m", "bench.withdrawal", "--watch", what],
@@ -91,11 +91,11 @@ class Watcher:
             self.seen.append((at, set(addresses)))
 
     def leads_to(self, addresses: set[str]) -> bool:
-        """Whether it currently sees one of these addresses."""
+        """Whether the watcher's latest result contains one of these addresses."""
         return bool(self.seen and self.seen[-1][1] & addresses)
 
     def left(self, addresses: set[str]) -> float:
-        """The time since which it has seen none of them."""
+        """Return the time at which the watcher stopped seeing these addresses."""
         at = self.seen[-1][0]
         for since, seen in reversed(self.seen):
             if seen & addresses:
@@ -115,7 +115,7 @@ def addresses_of(task: Task) -> set[str]:
 
 @contextmanager
 def watchers(swarm: Swarm) -> Iterator[list[Watcher]]:
-    """All watchers: one of each kind on every node."""
+    """Run one watcher of each kind on every node."""
     nodes = {node.id: swarm.lab.nodes[name] for name, node in swarm.nodes().items()}
     [ingress] = json.loads(swarm.lab.nodes["m1"].flota("network", "inspect", "ingress"))
     with ExitStack() as stack:
@@ -130,7 +130,7 @@ def watchers(swarm: Swarm) -> Iterator[list[Watcher]]:
 
 
 def rounds(swarm: Swarm, polling: list[Watcher], count: int) -> Iterator[dict[str, float]]:
-    """Kill tasks; returns, for each kind, the milliseconds until the last node had dropped the task."""
+    """Kill tasks one by one. Yields, per kind of routing, the milliseconds until all nodes have dropped the task."""
     m1 = swarm.lab.nodes["m1"]
     for number in range(count):
         running = [task for task in swarm.tasks("web") if task.status.state == TASK_STATE_RUNNING]

@@ -1,9 +1,11 @@
 """Speed of a worker, compared with a real dockerd: `python -m bench.worker [--only SIDE] [--json]`. Needs root.
 
-flota's side is one real worker process in its own namespaces, with a real dispatcher on a single-node Raft, over mutual
-TLS. Times are from a task in the store to RUNNING in the store, on an overlay network, with the image present; and from
-REMOVE until nothing is left on the node. Docker's side is bench/docker_worker.py: from the API call to its answer. Both
-run on this machine, one after the other, and both are affected by other load. Medians of several rounds.
+flota's side is one real worker process in its own namespaces, connected over mutual TLS to a real dispatcher on
+single-node Raft. Tasks are on an overlay network, and the image is present. A start is timed from storing the task
+until its stored state is RUNNING. A stop is timed from REMOVE until the container is gone from the node.
+
+Docker's side (bench/docker_worker.py) times the API calls. The sides run one after the other on this machine, so
+background load affects both. Results are medians of several rounds.
 """
 
 import argparse
@@ -54,7 +56,7 @@ Row = dict[str, float]
 
 
 class _Machine(Machine):
-    """Its worker is started with exec: a process forked from the tests' own has their memory, too."""
+    """Starts the worker with exec, because a worker forked from this process would include this process's memory."""
 
     async def launch(self, module: str, stderr: int, env: dict[str, str]) -> asyncio.subprocess.Process:
         command = self.entering(sys.executable, "-m", module)
@@ -62,7 +64,7 @@ class _Machine(Machine):
 
 
 class Bench:
-    """One worker; `rows` are a list per row."""
+    """Benchmarks one worker. `rows` maps each row's name to its samples."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.rows: dict[str, list[float]] = defaultdict(list)
@@ -201,7 +203,7 @@ def _unpacking(directory: Path) -> dict[str, list[float]]:
             file.write(part)
             left -= len(part)
         tar.kill()
-    # The tar is cut off at some size: keep whole entries only.
+    # The tar is truncated, so repack it with only the complete entries.
     whole = directory / "whole.tar"
     source = directory / "source"
     source.mkdir()
@@ -211,7 +213,7 @@ def _unpacking(directory: Path) -> dict[str, list[float]]:
     rows: dict[str, list[float]] = defaultdict(list)
     turns = [("unpack", _unpack), ("tar", _tar)]
     for _ in range(2 * ROUNDS):
-        # Alternate the order: the disk may still be writing the first one's files during the second.
+        # Alternate the order, because the disk may still be writing the first run's files during the second run.
         turns.reverse()
         for row, act in turns:
             target = directory / "target"

@@ -1,7 +1,7 @@
 """The workload for comparing swarms, run through the interface `Swarm`. All times are in seconds.
 
-Asking takes processor time from what is measured. So the API is asked rarely while tasks start, and what counts is
-when the managers stored the last of them as running; ends of containers are awaited, not asked for.
+Polling takes CPU time from the system under test. The workload therefore polls the API rarely while tasks start, and
+uses the time at which the managers stored the last task as running. It waits for container exits on pidfds.
 """
 
 import os
@@ -17,18 +17,18 @@ IMAGE = "bench:1"
 MANAGERS = 3
 # Seconds after which a call to a manager whose leader has died is tried again.
 CALL_TIMEOUT = 2
-# Prefix of rows with the machine's limit.
+# The prefix of rows that hold the machine's lower bound.
 LIMIT = "limit_"
-# Seconds without work after which memory is measured: processes give back what they no longer use.
+# Idle seconds before memory is measured, so that processes can release unused memory.
 REST = 12
-# Time between two questions whose answer says since when it holds.
+# The polling interval for checks that return their own timestamp.
 SELDOM = 0.25
 # The program of the workload's containers.
 COMMAND = ("/bin/sleep", "100000")
 
 
 class Running(NamedTuple):
-    """A task that runs: its node's host name, and when the managers stored that (seconds since the epoch)."""
+    """A running task: its node's hostname, and when the managers stored its state (seconds since the epoch)."""
 
     host: str
     since: float
@@ -41,9 +41,9 @@ class Swarm(Protocol):
     """
 
     name: str
-    # Those that `up` has made.
+    # The number of machines that `up` has created.
     machines: int
-    # How often containers are started and removed in a day; their rows are the medians.
+    # How often containers are started and removed in one run of the workload. The rows are the medians.
     rounds: int
 
     def up(self, machines: int) -> None: ...
@@ -52,7 +52,7 @@ class Swarm(Protocol):
     def create(self, name: str, replicas: int, via: int = 0) -> None: ...
     def scale(self, name: str, replicas: int) -> None: ...
     def set_environment(self, name: str, value: str) -> None: ...
-    # When the service's update was completed (seconds since the epoch); None: not yet.
+    # When the service's update completed (seconds since the epoch), or None if it has not.
     def update_completed(self, name: str) -> float | None: ...
     def remove(self, name: str) -> None: ...
     def running(self, name: str, via: int = 0) -> list[Running]: ...
@@ -63,17 +63,17 @@ class Swarm(Protocol):
     # Memory of the manager's processes, and of all daemons of a machine (without the helper process of each container).
     def rss_mib(self, index: int) -> float: ...
     def node_rss_mib(self, index: int) -> float: ...
-    # Processor time that a machine without containers has used so far.
+    # The CPU time that a machine without containers has used so far.
     def processor_seconds(self, index: int) -> float: ...
-    # The machine's limit for some of the rows. Containers must run on every node.
+    # The machine's lower bound for some of the rows. A container must be running on every node.
     def limits(self) -> dict[str, float]: ...
     def down(self) -> None: ...
 
 
 def until(check: Callable[[], bool], limit: float = 120) -> float | None:
-    """Seconds until `check` is true; None if it is not within `limit`.
+    """Return the seconds until `check` is true, or None if `limit` expires first.
 
-    Accurate to 3 %: checks take processor time from what they measure, so there are no more than that needs.
+    The polling interval grows to keep the error at 3 %, because checks take CPU time from the system under test.
     """
     start = time.monotonic()
     while (passed := time.monotonic() - start) < limit:
@@ -84,9 +84,9 @@ def until(check: Callable[[], bool], limit: float = 120) -> float | None:
 
 
 def timed(what: Callable[[], object], *checks: Callable[[], float | None]) -> float:
-    """Seconds for `what`, plus the time until every check holds. Raises TimeoutError.
+    """Return the seconds from calling `what` until it has returned and every check passes. Raises TimeoutError.
 
-    A check says since when it holds (seconds since the epoch), or None if it does not yet.
+    A check returns the time at which its condition became true (seconds since the epoch), or None if it is still false.
     """
     start, begun = time.monotonic(), time.time()
     what()
@@ -101,7 +101,7 @@ def timed(what: Callable[[], object], *checks: Callable[[], float | None]) -> fl
 
 
 def programs() -> Iterator[int]:
-    """Process ids of all containers' programs on this machine."""
+    """Yield the process IDs of all workload containers on this machine."""
     wanted = "\0".join((*COMMAND, "")).encode()
     for directory in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
@@ -110,15 +110,15 @@ def programs() -> Iterator[int]:
 
 
 def await_counts(swarm: Swarm, wanted: list[int]) -> None:
-    """Return when so many containers run on each machine. Raises TimeoutError."""
+    """Wait until each machine runs the number of containers given in `wanted`. Raises TimeoutError."""
     if until(lambda: [swarm.containers(index) for index in range(swarm.machines)] == wanted) is None:
         raise TimeoutError(f"there were not {wanted} containers on the machines within two minutes")
 
 
 def removed(swarm: Swarm, name: str, others: set[int], left: list[int]) -> float:
-    """Seconds until a service and its containers are gone.
+    """Remove a service, and return the seconds until its containers are gone. Raises TimeoutError.
 
-    `others`: programs that stay; `left`: how many containers each machine has then. Raises TimeoutError.
+    `others` are the process IDs of containers that stay. `left` is the expected container count of each machine.
     """
     ends = [os.pidfd_open(process) for process in programs() if process not in others]
     start = time.monotonic()
@@ -133,7 +133,7 @@ def removed(swarm: Swarm, name: str, others: set[int], left: list[int]) -> float
 
 
 def idle_share(swarm: Swarm) -> float:
-    """How much of one processor the leader's machine uses while nothing happens. Takes REST seconds."""
+    """Return the fraction of one CPU that the idle leader's machine uses. Takes REST seconds."""
     time.sleep(REST / 2)
     start, before = time.monotonic(), swarm.processor_seconds(0)
     time.sleep(REST / 2)
@@ -167,7 +167,7 @@ def day(swarm: Swarm, machines: int = 5) -> dict[str, float]:
             swarm.remove(name)
         row["create_1"] = statistics.median(ones)
         await_counts(swarm, [0] * machines)
-        # One on each machine, for the limits.
+        # `limits` needs a running container on each machine.
         swarm.create("everywhere", machines)
         await_counts(swarm, [1] * machines)
         others |= set(programs())
@@ -200,7 +200,7 @@ def day(swarm: Swarm, machines: int = 5) -> dict[str, float]:
         row["leader_answer"] = time.monotonic() - start
 
         def there() -> bool:
-            """The object may exist already: the answer to an earlier attempt may have been lost."""
+            """Whether the task runs. The service may exist already if the response to an earlier attempt was lost."""
             try:
                 return bool(swarm.running("after", via=1))
             except Exception:  # noqa: BLE001 - as below

@@ -1,6 +1,6 @@
-"""flota.overlay: container networking across nodes: VXLAN, bridges, addresses, DNS names.
+"""flota.overlay: container networking across nodes, with VXLAN, bridges, addresses and DNS names.
 
-The worker uses `Network` (network.py) and the `Sandbox` it returns, nothing else of this package.
+The worker's interface to this package is `Network` (network.py) and the `Sandbox` that it returns.
 """
 
 from flota.overlay.errors import BadAddress, KernelRefused, NotAttached, OverlayError, UnknownNetwork

@@ -13,24 +13,24 @@ from flota.v1.mac_addresses import four_bytes, mac_text
 
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
-# VXLAN's overhead per packet over IPv4 and IPv6, without the outer Ethernet header, with the inner one.
+# VXLAN's overhead per packet by IP version, in bytes. Includes the inner Ethernet header, but not the outer one.
 VXLAN_OVERHEAD = {4: 50, 6: 70}
-# The uplink of a network is a /31 from 169.254.192.0/18: never routed, and apart from the clouds' metadata address
-# 169.254.169.254.
+# A network's uplink is a /31 from this link-local range. The range is never routed, and does not contain the cloud
+# metadata address 169.254.169.254.
 UPLINK_RANGE = "169.254.192.0/18"
 MAX_UPLINKS = 8192
-# The same for IPv6, and for next hops; unique local, beside the one that WireGuard's ends have (wireguard/keys.py).
+# The IPv6 ranges for uplinks and for next hops. Both are unique local, next to WireGuard's range (wireguard/keys.py).
 UPLINK_RANGE_IPV6, HOP_RANGE_IPV6 = "fd7a:f108::/64", "fd7a:f108:0:1::/64"
-# What programs in the ingress network's own namespace connect from. Unlike a gateway it never moves.
+# The source address of programs in the ingress network's namespace. Unlike a gateway address, it never changes.
 INNER_ADDRESS = "169.254.191.1"
 NODE_MAC_PREFIX = b"\x02\x66"
-# The network of egress.py. No other network's id is this short.
+# The ID and subnet of the network in egress.py. No other network has such a short ID.
 EGRESS_ID, EGRESS_RANGE = "egress6", "fd7a:f108:0:2::/64"
 
 
 @lru_cache(maxsize=4096)
 def interface(field: str, value: str) -> Interface:
-    """Parse "10.0.1.5/24". Raises BadAddress that names `field`."""
+    """Parse "10.0.1.5/24". Raises BadAddress, with `field` in the message."""
     try:
         return ipaddress.ip_interface(value)
     except ValueError:
@@ -39,27 +39,27 @@ def interface(field: str, value: str) -> Interface:
 
 @lru_cache(maxsize=8192)
 def node_mac(vtep: str, suffix: int = 0) -> str:
-    """MAC of a node's own end on every network: 02:66, and its VXLAN endpoint's address or the managers' `suffix`."""
+    """Return a node's MAC on every network: 02:66, then the managers' `suffix` or four bytes of the VTEP address."""
     return mac_text(NODE_MAC_PREFIX + (suffix.to_bytes(4, "big") if suffix else four_bytes(vtep)))
 
 
 def version_of(address: str) -> int:
-    """4 or 6."""
+    """Return the address's IP version: 4 or 6."""
     return 6 if ":" in address else 4
 
 
 def mtu_over(underlay: int, vtep: str) -> int:
-    """Largest packet a network over an underlay of MTU `underlay` can carry in one piece."""
+    """Return the overlay MTU for an underlay whose MTU is `underlay`."""
     return underlay - VXLAN_OVERHEAD[version_of(vtep)]
 
 
 def uplink_name(network_id: str) -> str:
-    """Interface in the node's namespace through which a network's tasks reach the world (15 characters at most)."""
+    """Return the name of a network's uplink interface in the node's namespace (at most 15 characters)."""
     return f"fl-{network_id[:12]}"
 
 
 def uplink_index(vni: int, taken: Container[int]) -> int:
-    """A free number for a network's uplink: its VNI folded into the range, or the next free one."""
+    """Return a free index for a network's uplink: the VNI modulo MAX_UPLINKS, or else the next free index."""
     for step in range(MAX_UPLINKS):
         index = (vni + step) % MAX_UPLINKS
         if index not in taken:
@@ -68,7 +68,7 @@ def uplink_index(vni: int, taken: Container[int]) -> int:
 
 
 def uplink_addresses(index: int, version: int = 4) -> tuple[str, str]:
-    """(node's end, network's end) of the uplink with number `index`; they form a /31 (IPv6: /127)."""
+    """Return the addresses (node's end, network's end) of uplink `index`. They form a /31, or a /127 for IPv6."""
     first = ipaddress.ip_network(UPLINK_RANGE if version == 4 else UPLINK_RANGE_IPV6)[2 * index]
     return str(first), str(first + 1)
 
@@ -89,5 +89,5 @@ def task_namespace(run_directory: Path, task_id: str) -> Path:
 
 
 def network_namespace(run_directory: Path, network_id: str) -> Path:
-    """Beside the tasks' ones; ids have no hyphen, so the two cannot be confused."""
+    """Return the path of a network's namespace. It cannot collide with a task's, because IDs contain no hyphen."""
     return run_directory / "netns" / f"net-{network_id}"

@@ -1,7 +1,7 @@
 """The life cycle of a task's network namespace: attach, change, close, detach, and adopt after a restart.
 
-Coordinates the parts that each hold something for a task: interfaces, virtual addresses, published ports, PROXY
-protocol listeners and the DNS server. Operations on one task run in order, and those on different tasks concurrently.
+Coordinates the components that keep per-task state: interfaces, virtual addresses, published ports, PROXY protocol
+listeners and the DNS server. Operations on one task run in order. Operations on different tasks run concurrently.
 """
 
 import asyncio
@@ -44,15 +44,15 @@ _log = structlog.get_logger("overlay")
 
 # Seconds without a new task after which spare namespaces are created.
 _IDLE_TIME = 1.0
-# Seconds for which a detached task's namespace stays, at most, until its peers have acknowledged all data.
+# The maximum seconds to keep a detached task's namespace while its peers have not acknowledged all data.
 _DRAIN_TIMEOUT = 2.0
 
 
 @dataclass(kw_only=True)
 class AttachedTasks:
-    """Owned by one Network. Call all methods on the event loop.
+    """The tasks that are attached on this node. Owned by one Network; call all methods on the event loop.
 
-    `tasks` has the record of each attached task (attachments.memory). Only this class changes it.
+    `tasks` holds each attached task's record (see attachments.memory). Only this class modifies `tasks`.
     """
 
     run_directory: Path
@@ -70,11 +70,11 @@ class AttachedTasks:
     dns: TaskServers
     _locks: dict[str, asyncio.Lock] = field(default_factory=dict)
     _spares_needed: asyncio.Event = field(default_factory=asyncio.Event)
-    # From a random start, so that a task does not get the tracked connections of one that an earlier worker removed.
+    # Start at a random address, so that a task does not inherit the conntrack entries of a previous worker's task.
     _egress: Iterator[NetworkAttachment] = field(default_factory=lambda: egress.attachments(secrets.randbits(32)))
 
     async def attach(self, task: Task) -> Sandbox:
-        """Create the task's namespace and interfaces, unless they exist. Raises OverlayError, and leaves nothing then.
+        """Create the task's namespace and interfaces, unless they exist. On failure, cleans up and raises OverlayError.
 
         A task on the network `host` uses the node's namespace.
         """
@@ -96,9 +96,9 @@ class AttachedTasks:
         return task_sandbox(task, self.dns.host.read(), netns, node_address or underlay.address, ports)
 
     async def change(self, task_id: str, networks: Sequence[NetworkAttachment]) -> None:
-        """Put a running task on exactly these networks. It loses the DNS names of a network before the interface.
+        """Replace a running task's networks. A removed network's DNS names are dropped before its interface.
 
-        Raises NotAttached, another OverlayError or OSError; the task keeps its former networks then.
+        Raises NotAttached, another OverlayError or OSError. On failure the task keeps its previous networks.
         """
         wanted = self.wanted
         async with self._lock(task_id):
@@ -131,7 +131,7 @@ class AttachedTasks:
                 self.reconciler.touch(one.network_id for task in (old, new) for one in task.networks)
 
     async def close(self, task_id: str) -> None:
-        """Before a task is stopped: drop connections that it would refuse (firewall.closing_rules). Never raises."""
+        """Make a stopping task drop new connections instead of refusing them (firewall.closing_rules). Never raises."""
         if task_id not in self.tasks:
             return
         namespace = task_namespace(self.run_directory, task_id)
@@ -163,10 +163,10 @@ class AttachedTasks:
             await self._wait_for_ports(task)
 
     async def adopt(self, task_ids: set[str], known: Iterable[Task] = ()) -> None:
-        """After a restart: serve these tasks again, and remove the namespaces and interfaces of all others.
+        """Take over these tasks after a worker restart, and remove the namespaces and interfaces of all other tasks.
 
-        Forwarding entries and published ports stay unchanged until the first complete set of assignments arrives.
-        `known` are tasks with their whole specs: the records of releases before 0.3.0 lack the capabilities.
+        Forwarding entries and published ports stay unchanged until the first full assignment arrives. `known` holds
+        tasks with complete specs, because records written before 0.3.0 lack the capabilities.
         """
         remembered = await self.kernel.call(attachments.recall, self.run_directory)
         for task_id in self.tasks.keys() - task_ids:
@@ -196,7 +196,7 @@ class AttachedTasks:
         self.reconciler.touch(self.wanted.in_use())
 
     def expect_tasks(self) -> None:
-        """Have `create_spares` run soon, although no task was attached."""
+        """Trigger `create_spares` even though no task was attached."""
         self._spares_needed.set()
 
     async def create_spares(self) -> None:
@@ -227,7 +227,7 @@ class AttachedTasks:
         with self.wanted.encryption.expecting(networks):
             kept, listening = await self._build(task)
         networks = {one.network_id for one in kept.networks}
-        # The reconciler has skipped this task and its new networks so far, and only the reconciler publishes ports.
+        # The reconciler has skipped this task and its new networks until now, and only the reconciler publishes ports.
         needs_reconciling = (
             revision != model.revision
             or task.endpoint.ports
@@ -236,7 +236,7 @@ class AttachedTasks:
         )
         self._serve(kept, listening)
         if revision != model.revision:
-            # This node may have confirmed a client meanwhile that the task's rules do not have yet.
+            # During the attach, this node may have acknowledged an allowed client that the task's rules still lack.
             await self.policies.follow(networks)
         if task.id in self.probes.unready:
             await self.probes.mute()
@@ -244,7 +244,10 @@ class AttachedTasks:
             self.reconciler.touch(networks)
 
     def _plan(self, task: Task, former: NetworkAttachment | None = None) -> tuple[Task, Sequence[InterfacePlan]]:
-        """The task with all networks that it is to be on, and its interfaces. `former`: its place on egress.NETWORK."""
+        """Return the task, with the egress network added if needed, and its interface plans.
+
+        `former` is the task's existing attachment to egress.NETWORK.
+        """
         networks, underlay = self.wanted.model.networks, self.wanted.underlay
         plans = attachments.plan(task, networks, underlay)
         if not egress.is_needed(plans, underlay):
@@ -285,12 +288,12 @@ class AttachedTasks:
         self.dns.start(task, listening)
 
     async def _wait_for_ports(self, task: Task) -> None:
-        """A user who starts or stops a standalone container expects its ports to be open or closed on return."""
+        """Wait until a standalone container's ports are open or closed, as users expect after start and stop."""
         if task.endpoint.ports and not task.service_id:
             await self.reconciler.in_force()
 
     async def _drain(self, task_id: str) -> None:
-        """Wait, up to _DRAIN_TIMEOUT, until the task's peers have acknowledged all that it sent."""
+        """Wait up to _DRAIN_TIMEOUT until the task's peers have acknowledged all data that the task sent."""
         namespace = task_namespace(self.run_directory, task_id)
         end = time.monotonic() + _DRAIN_TIMEOUT
         with suppress(OSError):
@@ -305,6 +308,6 @@ def _restoring(task_id: str) -> str:
 
 
 def _report_not_restored(task_id: str, error: Exception) -> None:
-    """Nothing retries this, so the condition lasts until the task is detached."""
+    """Report a failed restore. It is not retried, so the condition lasts until the task is detached."""
     _log.warning("cannot restore a task's DNS server, virtual addresses or ports", task=task_id, reason=str(error))
     conditions.report(Code.NETWORK_NOT_APPLIED, _restoring(task_id), str(error))

@@ -1,8 +1,8 @@
-"""A task's namespace: interfaces, addresses, routes. `plan` is pure; `build` applies it.
+"""A task's namespace: interfaces, addresses, routes. `plan` is pure; `build` applies the plan.
 
-What was attached is remembered in RUN/overlay/TASK (a Task message with just what names, networks and ports need), so
-that a worker that starts again can serve the task before it has spoken to a manager; networks that are held without a
-task in RUN/overlay/.held.
+Each attached task has a record in RUN/overlay/TASK: a Task message with only the fields needed for DNS, networks and
+ports. A restarted worker uses the record to serve the task before it has reached a manager. RUN/overlay/.held lists the
+networks that the node keeps without a task.
 
 Blocking: `build`, `rewire`, `widen`, `reopen` and `demolish` run on the overlay's kernel thread.
 """
@@ -40,8 +40,10 @@ _HELD = ".held"
 
 @dataclass(frozen=True)
 class InterfacePlan:
-    """One interface of a task. `gateways` only where the default routes lead out through this network; `others` are
-    (subnet, source) of further subnets on the same link.
+    """One interface of a task.
+
+    `gateways` is set only if the task's default routes use this network. `others` lists (subnet, source address) for
+    the network's other subnets.
     """
 
     network_id: str
@@ -51,19 +53,19 @@ class InterfacePlan:
     addresses: tuple[str, ...]
     gateways: tuple[str, ...]
     others: tuple[tuple[str, str], ...] = ()
-    # It reaches no other task on the network, only what lies beyond it.
+    # Whether the task is isolated from the other tasks on the network. It can still reach outside addresses.
     apart: bool = False
-    # Set when the interface is in the LAN; there is no segment then.
+    # Set for a macvlan or ipvlan interface on the LAN, which has no Segment.
     lan: Lan | None = None
-    # It may forward for others (firewall/source_guard.py).
+    # Whether the task may forward packets of other hosts (firewall/source_guard.py).
     is_router: bool = False
 
 
 def plan(task: Task, networks: Mapping[str, Network], underlay: Underlay) -> tuple[InterfacePlan, ...]:
-    """Interfaces eth0, eth1, … in the order of the task's networks. Raises UnknownNetwork, BadAddress.
+    """Plan the interfaces eth0, eth1, … in the order of the task's networks. Raises UnknownNetwork, BadAddress.
 
-    The ingress network gets the default routes, or else the first with an uplink (one that is not internal): replies to
-    clients of a published port must leave the way the connection came in.
+    The ingress network gets the default routes, because replies to clients of a published port must leave the way the
+    connection came in. Without an ingress network, the first non-internal network gets them.
     """
     plans: list[InterfacePlan] = []
     ingress = (one for one in task.networks if one.network_id in networks and networks[one.network_id].spec.ingress)
@@ -109,9 +111,9 @@ def plan(task: Task, networks: Mapping[str, Network], underlay: Underlay) -> tup
 
 
 def reached_from_outside(plans: Sequence[InterfacePlan]) -> frozenset[int]:
-    """IP versions by which published ports can lead to the task: by which it could answer.
+    """Return the IP versions for which published ports can reach the task: those with a default route for replies.
 
-    Its node leads to no task in the LAN: in no mode of macvlan and ipvlan do the two reach each other there.
+    LAN interfaces do not count, because no macvlan or ipvlan mode lets a node and its own task reach each other.
     """
     return frozenset(version_of(gateway) for one in plans if one.lan is None for gateway in one.gateways)
 
@@ -129,7 +131,7 @@ def build(
     underlay: Underlay,
     spares: SpareNamespaces,
 ) -> Sockets:
-    """Make the namespace and everything in it; returns the sockets of its DNS server. Undone if any of it fails."""
+    """Create the task's namespace and interfaces, and return its DNS server's sockets. Rolls back on failure."""
     path = task_namespace(run_directory, task_id)
     users = run_directory / namespaces.USERS
     there = [segments[one.network_id] for one in plans if one.lan is None]
@@ -143,7 +145,7 @@ def build(
     def attempt() -> Sockets:
         try:
             if users.exists():
-                # The spare ones belong to the node's own user namespace.
+                # Spare namespaces cannot be used here, because they belong to the node's own user namespace.
                 with namespaces.created(path, underlay.home, users):
                     equip()
                     return _fill(task_id, plans, segments, underlay)
@@ -155,8 +157,8 @@ def build(
             clear()
             raise
 
-    # There may be leftovers of an attempt before a crash, or of a recent detach. In the LAN they could answer for the
-    # same address; elsewhere they only have the names that are needed now.
+    # A crash or a recent detach may have left interfaces behind. On a LAN they could answer for the same address, so
+    # remove them first. On other networks they only cause a name conflict, which the retry handles.
     if in_lan:
         clear()
     try:
@@ -168,9 +170,9 @@ def build(
 
 
 def _fill(task_id: str, plans: Sequence[InterfacePlan], segments: Mapping[str, Segment], underlay: Underlay) -> Sockets:
-    """The interfaces of the task whose namespace the calling thread is in; returns the sockets of its DNS server."""
+    """Create a task's interfaces and return its DNS server's sockets. Call it inside the task's namespace."""
     with_ipv6 = any(":" in address for one in plans for address in one.addresses)
-    # lo keeps its ::1: `default` counts for interfaces that come later.
+    # `default` applies only to interfaces that are created later, so lo keeps its ::1.
     namespaces.set_sysctl("ipv6.conf.default.disable_ipv6", "0" if with_ipv6 else "1")
     with netlink.RouteSocket() as routes:
         _plug(task_id, plans, segments, underlay)
@@ -189,9 +191,9 @@ def rewire(
     run_directory: Path,
     underlay: Underlay,
 ) -> None:
-    """Give a namespace that is there interfaces on the networks `new`, and lead its default routes as `plans` say.
+    """Add interfaces for the networks in `new` to an existing namespace, and set its default routes from `plans`.
 
-    Programs in it run on: interfaces that are there keep their names, a new one gets the first that is free.
+    The task keeps running. Existing interfaces keep their names, and a new interface gets the first free name.
     """
     added = [one for one in plans if one.network_id in new]
     for one in added:
@@ -215,7 +217,7 @@ def rewire(
 
 
 def widen(task: Task, network: Network, run_directory: Path, underlay: Underlay) -> None:
-    """Route the task's packets by the present subnets of a network that it is on. Raises KernelRefused, OSError."""
+    """Update the task's routes to match a network's current subnets. Raises KernelRefused, OSError."""
     given = [address for one in task.networks if one.network_id == network.id for address in one.addresses]
     addresses = [interface("task.networks.addresses", address) for address in given]
     with namespaces.entered(task_namespace(run_directory, task.id), underlay.home), netlink.RouteSocket() as routes:
@@ -223,15 +225,15 @@ def widen(task: Task, network: Network, run_directory: Path, underlay: Underlay)
 
 
 def reopen(task_id: str, run_directory: Path, underlay: Underlay) -> Sockets:
-    """DNS sockets in a namespace that an earlier process made."""
+    """Open the DNS sockets in a namespace that a previous worker created."""
     with namespaces.entered(task_namespace(run_directory, task_id), underlay.home):
         return open_sockets(has_uplink=namespaces.has_default_route())
 
 
 def demolish(task_id: str, segments: Sequence[Segment], run_directory: Path, *, wait: bool = False) -> None:
-    """Detach the task from its networks and release its namespace; `wait` until the interfaces are gone too.
+    """Detach the task from its networks and release its namespace. Idempotent.
 
-    No error if any of it is gone already.
+    With `wait`, blocks until the interfaces are gone.
     """
     for segment in segments:
         segment.unplug(task_id, wait=wait)
@@ -239,8 +241,10 @@ def demolish(task_id: str, segments: Sequence[Segment], run_directory: Path, *, 
 
 
 def memory(task: Task, ports: Iterable[PortConfig]) -> Task:
-    """What is remembered of a task. `ports` are those it has on this node, in host mode; those of its spec
-    are those with a PROXY header.
+    """Return the record to store for a task.
+
+    The record's `endpoint.ports` are the host-mode `ports` on this node. Its `endpoint.spec.ports` are the ports that
+    use the PROXY protocol.
     """
     kept = Task(
         id=task.id, service_id=task.service_id, slot=task.slot, networks=task.networks, allow_from=task.allow_from
@@ -254,17 +258,17 @@ def memory(task: Task, ports: Iterable[PortConfig]) -> Task:
 
 
 def note_net_admin(kept: Task, task: Task) -> None:
-    """Have the record say whether the task has NET_ADMIN."""
+    """Store in the record `kept` whether the task has NET_ADMIN."""
     kept.spec.container.capability_add[:] = ["CAP_NET_ADMIN"] if has_net_admin(task.spec.container) else []
 
 
 def remember(kept: Task, run_directory: Path) -> None:
-    """Write down what `recall` must know, atomically."""
+    """Write a task's record atomically, for `recall`."""
     _write(_record(run_directory, kept.id), message_bytes(kept))
 
 
 def remember_held(network_ids: Iterable[str], run_directory: Path) -> None:
-    """Write down which networks are here without a task being on them."""
+    """Store the IDs of the networks that this node keeps without a task."""
     held = sorted(network_ids)
     if held:
         _write(_record(run_directory, _HELD), "\n".join(held).encode())
@@ -278,7 +282,7 @@ def recall_held(run_directory: Path) -> set[str]:
 
 
 def recall(run_directory: Path) -> dict[str, Task]:
-    """Everything remembered whose namespace still is there, by task id. Raises Unreadable."""
+    """Return the stored records of tasks whose namespace still exists, by task ID. Raises Unreadable."""
     directory = run_directory / "overlay"
     found = {}
     for file in sorted(directory.iterdir()) if directory.is_dir() else []:
@@ -293,7 +297,7 @@ def forget(task_id: str, run_directory: Path) -> None:
 
 
 def leftovers(run_directory: Path) -> tuple[set[str], set[str]]:
-    """(tasks, networks) that have a name under RUN/netns, or a record under RUN/overlay."""
+    """Return the IDs (tasks, networks) that have a namespace under RUN/netns or a record under RUN/overlay."""
     tasks: set[str] = set()
     networks: set[str] = set()
     directory = run_directory / "netns"
@@ -330,13 +334,13 @@ def _configure(routes: netlink.RouteSocket, one: InterfacePlan) -> None:
     messages += [default_route(index, gateway) for gateway in one.gateways]
     routes.send(messages)
     if one.lan is not None:
-        # Switches may know the MAC at another node, where the address was before.
+        # Switches may still associate the MAC with the node that had the address before.
         for address in one.addresses:
             announce(address, one.name)
 
 
 def _set_default_routes(routes: netlink.RouteSocket, plans: Sequence[InterfacePlan]) -> None:
-    """Interfaces are found by their addresses: their names depend on the task's earlier networks."""
+    """Set the default routes. Finds interfaces by address, because their names depend on the task's history."""
     holders = routes.holders()
     ways = [
         (holders.get(address.partition("/")[0]), gateway)
@@ -349,7 +353,7 @@ def _set_default_routes(routes: netlink.RouteSocket, plans: Sequence[InterfacePl
 
 
 def _answer_the_lan(routes: netlink.RouteSocket, plans: Sequence[InterfacePlan]) -> None:
-    """Machines of the LAN may have come by a published port: answers go back that way, not straight to them."""
+    """Route replies to LAN clients of a published port back through the gateway, instead of directly over the LAN."""
     in_lan = [one for one in plans if one.lan is not None]
     subnets = {interface("address", address).network for one in in_lan for address in one.addresses}
     subnets |= {interface("subnet", subnet).network for one in in_lan for subnet, _ in one.others}

@@ -1,7 +1,6 @@
-"""The desired network state of this node: the model, applied to the tasks that run here.
+"""The desired network state of this node, derived from the model and the local tasks.
 
-Computed from the current model and attached tasks with network_state.py and ingress/rules.py. Changes nothing, and
-never reads the kernel's state.
+Uses network_state.py and ingress/rules.py for the computation. Changes nothing, and never reads the kernel's state.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,30 +20,27 @@ from flota.v1.objects_pb2 import Network, Task
 
 @dataclass
 class DesiredState:
-    """Owned by one Network. `tasks` are those attached here, by their id, and follow what the Network does.
-
-    `node_id` is empty outside of a cluster.
-    """
+    """Owned by one Network. `tasks` is a live view of the attached tasks. `node_id` is empty outside a cluster."""
 
     model: Model
     tasks: Mapping[str, Task]
     encryption: Encryption
     underlay: Underlay
     node_id: str
-    # TCP ports that programs in the ingress networks' own namespaces answer, unless a service publishes them.
+    # TCP ports that programs in an ingress network's namespace serve, unless a service publishes the same port.
     inner_ports: set[int] = field(default_factory=set)
-    # Of networks that were asked about, and those of them that have followed the model to its `_revision`.
+    # Cached state per network. `_current` holds the networks whose state is up to date at model revision `_revision`.
     _states: dict[str, NetworkState] = field(default_factory=dict)
     _current: set[str] = field(default_factory=set)
     _revision: int = -1
 
     def in_use(self) -> set[str]:
-        """Networks that this node needs: some task is attached to them, or they publish ports."""
+        """Return the networks that this node needs: ingress networks, and networks with an attached task."""
         attached = {attachment.network_id for task in self.tasks.values() for attachment in task.networks}
         return attached | self.ingress().keys()
 
     def tasks_on(self, network_id: str) -> list[Task]:
-        """The tasks here that are attached to a network."""
+        """Return the local tasks that are attached to a network."""
         return [task for task in self.tasks.values() if any(one.network_id == network_id for one in task.networks)]
 
     def ingress(self) -> dict[str, Network]:
@@ -52,23 +48,23 @@ class DesiredState:
         return {network.id: network for network in self.model.networks.values() if network.spec.ingress}
 
     def forwarding(self, network_id: str) -> Forwarding:
-        """Ways to the tasks of a network on other nodes. Not to be changed."""
+        """Return the forwarding entries for a network's remote tasks. Callers must not modify the result."""
         return self._state(network_id).table.wanted()
 
     def balances(self, network_ids: Iterable[str]) -> dict[str, tuple[Balance, set[str]]]:
-        """Virtual addresses of each of some networks, and which of them are sticky."""
+        """Return, for each network, the backends of its virtual addresses and the set of sticky addresses."""
         states = {one: self._state(one) for one in network_ids}
         return {one: (state.balance, state.sticky) for one, state in states.items()}
 
     def balance_of(self, task: Task, balances: Mapping[str, tuple[Balance, set[str]]]) -> Balance:
-        """What stands behind the virtual addresses that a task can reach, of those networks that `balances` has."""
+        """Return the backends of the virtual addresses that a task can reach on the networks in `balances`."""
         result: Balance = {}
         for network_id in balances.keys() & {attachment.network_id for attachment in task.networks}:
             result |= balance.for_client(task.id, *balances[network_id])
         return result
 
     def _state(self, network_id: str) -> NetworkState:
-        """That of a network, as the model is now."""
+        """Return a network's state, updated to the current model."""
         if self._revision != self.model.revision:
             self._revision = self.model.revision
             self._current.clear()
@@ -97,8 +93,8 @@ class DesiredState:
         )
 
     def mesh(self) -> dict[str, Ports]:
-        """Ports that every node answers: those of each network that publishes."""
-        # No tasks behind them: packets stay in the network's own namespace, where the first step leads.
+        """Return the routing mesh ports, which every node serves, by ingress network."""
+        # These ports have no backend tasks: after the first DNAT step, packets stay in the network's namespace.
         inner = {("tcp", port): Target((), 0) for port in self.inner_ports}
         return {
             network_id: inner
@@ -107,7 +103,7 @@ class DesiredState:
         }
 
     def alive(self) -> set[str]:
-        """Addresses (without prefix length) of all tasks on this node's networks, wherever they are."""
+        """Return the addresses (without prefix length) of all local and remote tasks on this node's networks."""
         local = (address for task in self.tasks.values() for one in task.networks for address in one.addresses)
         known = (self._state(network_id).addresses for network_id in self.in_use())
         return {address.partition("/")[0] for address in local}.union(*known)

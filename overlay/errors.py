@@ -1,6 +1,7 @@
 """The overlay's exceptions, with messages for users.
 
-Never raised for what the caller cannot influence: kernel errors become `KernelRefused` with the kernel's own message.
+Kernel errors, which the caller cannot influence, have no specific classes. They become `KernelRefused`, with the
+kernel's own message.
 """
 
 
@@ -9,7 +10,7 @@ class OverlayError(Exception):
 
 
 class UnknownNetwork(OverlayError):
-    """A task is attached to a network that the node has not been told about (yet): try again after `apply`."""
+    """A task uses a network that this node has not received yet. Retry after `apply`."""
 
     def __init__(self, network_id: str) -> None:
         super().__init__(f"network {network_id} is not known on this node")
@@ -17,7 +18,7 @@ class UnknownNetwork(OverlayError):
 
 
 class NotAttached(OverlayError):
-    """A task's networks cannot be changed: it has no namespace here (any longer)."""
+    """A task's networks cannot be changed, because the task has no namespace on this node."""
 
     def __init__(self, task_id: str) -> None:
         super().__init__(f"task {task_id} is not attached to networks of this node")
@@ -31,7 +32,7 @@ class BadAddress(OverlayError):
 
 
 class NoSuchDevice(OverlayError):
-    """A task is on a network in the LAN, and the node lacks the device that leads there."""
+    """A task is on a macvlan or ipvlan network, and the node lacks the network's parent device."""
 
     def __init__(self, device: str, network: str) -> None:
         super().__init__(f"this node has no network device {device}, through which network {network} reaches the LAN")
@@ -46,7 +47,7 @@ class KernelRefused(OverlayError):
 
 
 class PortTaken(OverlayError):
-    """A task's host-mode port cannot be had on this node."""
+    """A task's host-mode port is unavailable on this node."""
 
     def __init__(self, port: int, reason: str) -> None:
         super().__init__(f"published port {port} in host mode cannot be used: {reason}")

@@ -11,7 +11,7 @@ from flota.base.conditions import Code
 from flota.overlay.errors import OverlayError
 
 _log = structlog.get_logger("overlay")
-# Seconds after which a condition ends if its change is no longer tried, for example because the network is gone.
+# Seconds after which a condition expires if its change is no longer retried, for example because the network is gone.
 _TTL = 40.0
 
 

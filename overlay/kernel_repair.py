@@ -1,10 +1,10 @@
-"""Restores the networks' kernel state after other programs changed it.
+"""Restores the networks' kernel state after other programs have changed it.
 
-    netlink's notices ─┐
-    every PERIOD ──────┼──► the node's own namespace: settings, links, addresses, routing rules; after changes, rules
-    a refusal ─────────┘    networks' namespaces in turn, so seldom that it costs SHARE of a processor at most
+A check runs after a netlink notification, after a kernel error, and every PERIOD. It covers the settings, links,
+addresses and routing rules of the node's own namespace, and the nftables rules after a ruleset change. The networks'
+namespaces are checked in turn, rarely enough to use at most SHARE of a CPU.
 
-What is missing is put back on the kernel thread; published ports by the next round of the reconciler.
+Missing state is restored on the kernel thread. Published ports are restored by the reconciler's next iteration.
 """
 
 import asyncio
@@ -24,21 +24,22 @@ from flota.v1.objects_pb2 import Network
 
 _log = structlog.get_logger("overlay")
 
-# Seconds between two checks without a notification; at least between any two, and as a multiple of the first one's
-# duration.
+# PERIOD is the seconds between checks without a notification. After any check, pause for at least _PAUSE seconds and at
+# least _REST times the check's duration.
 PERIOD = 10.0
 _PAUSE = 0.5
 _REST = 10
-# One check in so many also reads the rules for which no notification came.
+# Every this many checks, read the nftables rules even without a notification.
 _RULES = 12
-# Seconds until a network's namespace is looked at again, at least; and what that may cost.
+# The minimum seconds between checks of one network's namespace, and the maximum CPU share that they may use.
 _INSIDE = 60.0
 SHARE = 0.0005
 
 
 class KernelRepair:
-    """Owned by one Network, which runs it. `networks` are those that are here; `lost` is called when ports have to be
-    published again.
+    """Owned and run by one Network.
+
+    `networks` returns this node's networks. `lost` is called when ports have to be published again.
     """
 
     def __init__(
@@ -58,14 +59,14 @@ class KernelRepair:
         self._lost = lost
         self._wake = asyncio.Event()
         self._rules = True
-        # When each network was looked at last, and how long it took; when the kernel refused something (monotonic).
+        # The time and duration of each network's last check, and the time of the last kernel error (monotonic).
         self._seen: dict[str, tuple[float, float]] = {}
         self._refused = 0.0
         # The networks whose last repair failed.
         self._failing: set[str] = set()
 
     def check_now(self) -> None:
-        """Look now: the kernel refused something."""
+        """Trigger a check now, because the kernel has refused a change."""
         self._rules = True
         self._refused = time.monotonic()
         self._wake.set()

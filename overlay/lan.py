@@ -1,7 +1,7 @@
-"""Networks in the LAN (drivers macvlan and ipvlan): tasks are where a device of their node is, with own addresses.
+"""macvlan and ipvlan networks, whose tasks have their own addresses on the LAN of a node's device.
 
-Such a network has nothing on a node but its tasks' interfaces, and the device of a VLAN if the node had none: the LAN
-itself leads to other nodes, and to the world. Blocking: on the overlay's kernel thread.
+On a node, such a network consists only of its tasks' interfaces, plus a VLAN device if the node had none. The LAN
+itself connects the tasks to other nodes and to the outside. Blocking: call it on the overlay's kernel thread.
 """
 
 import errno
@@ -32,25 +32,25 @@ from flota.v1.objects_pb2 import Network
 
 _log = structlog.get_logger("overlay")
 
-# The group (`ip link show group 987258`) of devices that flota made: others are left alone.
+# The device group (`ip link show group 987258`) of devices that flota created. Other devices are left alone.
 _OURS = 0xF107A
 
 
 @dataclass(frozen=True)
 class Lan:
-    """How a network's tasks are in the LAN: through which device of the node, and what their interfaces are."""
+    """The settings of a macvlan or ipvlan network: the node's parent device, and the type of the tasks' interfaces."""
 
     network: str
     parent: str
     driver: str
-    # Of the driver: how tasks on one node reach each other.
+    # The driver's netlink attributes, which control how tasks on one node reach each other.
     options: tuple[tuple[str, int], ...]
-    # Bytes; 0 = as the device has it.
+    # In bytes; 0 means the parent device's MTU.
     mtu: int
 
 
 def lan_of(network: Network) -> Lan | None:
-    """None for networks of other drivers."""
+    """Return a macvlan or ipvlan network's settings, or None for other drivers."""
     if not is_in_lan(network.spec):
         return None
     driver, options = network.spec.driver.name, network.spec.driver.options
@@ -63,11 +63,11 @@ def lan_of(network: Network) -> Lan | None:
 
 
 def plug(lan: Lan, name: str, mac: str, namespace: int, home: int) -> None:
-    """Give the namespace behind descriptor `namespace`, in which the thread is, an interface `name`, still down.
+    """Create the interface `name`, still down, in the calling thread's namespace, whose descriptor is `namespace`.
 
-    `home` is the node's own. Raises NoSuchDevice, KernelRefused.
+    `home` is the node's namespace. Raises NoSuchDevice, KernelRefused.
     """
-    # Older kernels (6.1) refuse a name that a device of the node has, too.
+    # Use a temporary name, because older kernels (6.1) refuse a name that also exists on the node.
     first_name = f"fl-{name}"
     namespaces.enter(home)
     try:
@@ -79,7 +79,7 @@ def plug(lan: Lan, name: str, mac: str, namespace: int, home: int) -> None:
                 kind(lan.driver, list(lan.options)),
             ]
             if lan.driver != IPVLAN:
-                # Those of ipvlan have their parent's.
+                # ipvlan interfaces use their parent's MAC instead.
                 attributes.append(("IFLA_ADDRESS", mac))
             if lan.mtu:
                 attributes.append(("IFLA_MTU", lan.mtu))
@@ -91,7 +91,7 @@ def plug(lan: Lan, name: str, mac: str, namespace: int, home: int) -> None:
 
 
 def _parent(node: RouteSocket, lan: Lan) -> int:
-    """The index of the device; that of a VLAN is made if it is missing."""
+    """Return the parent device's index. Creates a missing VLAN device."""
     links = node.links()
     vlan = vlan_of(lan.parent)
     if lan.parent not in links and vlan is not None and vlan[0] in links:
@@ -109,9 +109,9 @@ def _parent(node: RouteSocket, lan: Lan) -> int:
 
 
 def unplug(namespace: Path, home: int, addresses: Iterable[str] | None = None) -> None:
-    """Remove the interfaces of a task that have one of these addresses (with prefix length); None = all that it has.
+    """Remove the task's interfaces that have one of these addresses (with prefix length), or all if None.
 
-    The kernel would remove them with the namespace, but later, and no two interfaces may have one MAC or address.
+    The kernel would remove them with the namespace, but too late: no two interfaces may share a MAC or an address.
     """
     if not namespaces.is_mounted(namespace):
         return
@@ -121,15 +121,15 @@ def unplug(namespace: Path, home: int, addresses: Iterable[str] | None = None) -
             holders = routes.holders()
             ours = {holders.get(address.partition("/")[0]) for address in addresses}
             names = {index: name for index, name in names.items() if index in ours}
-        # Down first: that is quick, and frees the MAC even if the removal fails.
+        # Set the links down first, which is fast and frees the MAC even if the removal fails.
         routes.send(link_down(name) for name in names.values())
         routes.send(link_removal(name) for name in names.values())
 
 
 class VlanDevices:
-    """The devices of VLANs that flota made: each stays as long as a network with tasks on this node is on it.
+    """The VLAN devices that flota created. Each stays as long as a network with local tasks uses it.
 
-    Which networks those are is remembered in RUN/overlay/.vlans, for the next worker.
+    RUN/overlay/.vlans records those networks for the next worker.
     """
 
     def __init__(self, run_directory: Path) -> None:
@@ -140,13 +140,13 @@ class VlanDevices:
             self._parents = dict(line.split(" ", 1) for line in self._file.read_text().splitlines())
 
     def use(self, network_id: str, lan: Lan) -> None:
-        """A task comes onto the network. Raises OSError."""
+        """Record that a task has joined the network. Raises OSError."""
         if vlan_of(lan.parent) is not None and network_id not in self._parents:
             self._parents[network_id] = lan.parent
             self._write()
 
     def release(self, in_use: Collection[str]) -> None:
-        """Remove the devices on which none of these networks is. Raises OSError."""
+        """Remove the VLAN devices that no network in `in_use` needs. Raises OSError."""
         gone = self._parents.keys() - set(in_use)
         if not gone:
             return

@@ -1,7 +1,7 @@
-"""What managers have sent about this node's networks: networks, peers, services, and the DNS names that follow. Pure.
+"""The managers' view of this node's networks: networks, peers, services, and the derived DNS names. Pure.
 
-Takes assignment changes; a complete set replaces everything. Returns the networks that a change affects, and never acts
-on it.
+The model consumes assignment changes, and a full assignment replaces all state. It reports which networks a change
+affects, but never applies anything to the kernel.
 """
 
 import copy
@@ -22,22 +22,22 @@ _KINDS = ("network", "peer", "service")
 
 
 class Model:
-    """The node's view of its networks. `revision` grows with every change of a name."""
+    """The node's view of its networks. `revision` increases with every change to a network, peer or service."""
 
     def __init__(self) -> None:
         self.complete = False
         self.revision = 0
         self.networks: dict[str, Network] = {}
-        # Those of this node alone: managers do not know them.
+        # The IDs of node-local networks, which managers do not know.
         self.local: set[str] = set()
-        # Empty in a swarm that is in one private network.
+        # Empty if all nodes of the swarm are in one private network.
         self.wan_nodes: dict[str, WanNode] = {}
         self._peers: dict[str, dict[str, NetworkPeer]] = {}
         self._services: dict[str, dict[str, NetworkService]] = {}
         self._names: dict[str, NameTable] = {}
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> set[str]:
-        """Take changes over; returns the ids of networks about which anything changed."""
+        """Apply assignment changes, and return the IDs of the affected networks."""
         relevant = [change for change in changes if change.WhichOneof("item") in _KINDS]
         touched = {touched for change in relevant for touched in self._apply_one(change)}
         if complete:
@@ -52,7 +52,7 @@ class Model:
         return touched
 
     def apply_nodes(self, changes: Iterable[AssignmentChange], complete: bool) -> bool:
-        """Take over the changes of `wan_nodes`; returns whether there were any."""
+        """Apply the changes to `wan_nodes`, and return whether anything changed."""
         told = [change for change in changes if change.HasField("wan_node")]
         if not told and not complete:
             return False
@@ -72,11 +72,11 @@ class Model:
         return self._services.get(network_id, {}).values()
 
     def by_id(self, network_id: str) -> tuple[Mapping[str, NetworkPeer], Mapping[str, NetworkService]]:
-        """Peers and services of a network. Each is the same object for as long as it does not change."""
+        """Return a network's peers and services by ID. An unchanged peer or service keeps its object identity."""
         return self._peers.get(network_id, {}), self._services.get(network_id, {})
 
     def assignments(self) -> Iterator[AssignmentChange]:
-        """A complete set that leads to this model, without the networks of this node alone."""
+        """Yield a full assignment that recreates this model, without the node-local networks."""
         yield from (AssignmentChange(wan_node=node) for node in self.wan_nodes.values())
         for network_id, network in self.networks.items():
             if network_id not in self.local:
@@ -85,7 +85,7 @@ class Model:
                 yield from (AssignmentChange(peer=peer) for peer in self.peers(network_id))
 
     def names(self, network_id: str) -> NameTable | None:
-        """Names on a network. The ingress network has none: it is not for tasks to find each other on."""
+        """Return a network's DNS names. The ingress network has none, because tasks must not find each other on it."""
         network = self.networks.get(network_id)
         return None if network is not None and network.spec.ingress else self._names.get(network_id)
 
@@ -137,7 +137,7 @@ class Model:
         return [service.network_id]
 
     def _retain(self, changes: list[AssignmentChange]) -> set[str]:
-        """Forget everything a complete set does not contain."""
+        """Remove everything that is missing from the full assignment `changes`."""
         networks, peers, services = set(self.local), set(), set()
         for change in changes:
             if change.action == AssignmentChange.ACTION_REMOVE:
@@ -167,7 +167,7 @@ def _is_usable(node: WanNode) -> bool:
 
 
 def _usable(peer: NetworkPeer) -> NetworkPeer:
-    """A peer without its invalid values: other nodes report them, and they go into the kernel's tables."""
+    """Return the peer without invalid values. They come from other nodes and would end up in the kernel's tables."""
     vtep = node_address(peer.vtep)
     addresses = [one for one in peer.addresses if _is_interface(one)]
     keys = [key for key in peer.tunnel_keys if is_tunnel_key(key)]
@@ -189,7 +189,7 @@ def _is_interface(text: str) -> bool:
         packed = packed_address(address)
         if length.isascii() and length.isdigit():
             return int(length) <= 8 * len(packed)
-        # Without a length, or with a mask.
+        # The address has no prefix length, or has a netmask instead.
         ipaddress.ip_interface(text)
         return True
     except ValueError:

@@ -3,11 +3,12 @@
     apply ──► model (pure) ──► DNS answers change at once
                 │
                 └─► reconciler: the kernel follows the desired state, in the background
+
     attach, change, detach, adopt ──► attached_tasks.py
 
-A network exists on the node while a task is attached to it, and for a minute after that. The ingress network exists
-for as long as the manager sends it. Containers outlive the worker, so `stop` leaves the kernel's state as it is and
-`adopt` takes it over. Never chooses addresses, and never talks to a manager.
+A network exists on the node while a task is attached to it, and for a minute after that. The ingress network exists for
+as long as the manager sends it. Containers outlive the worker, so `stop` leaves the kernel's state as it is and `adopt`
+takes it over. This module never chooses addresses, and never talks to a manager.
 """
 
 import asyncio
@@ -59,7 +60,7 @@ from flota.v1.types_pb2 import NetworkAttachment
 _log = structlog.get_logger("overlay")
 
 VXLAN_PORT = 4789
-# The VXLAN endpoint of a node that is in no cluster, and so has no peers.
+# The VXLAN endpoint of a node outside a cluster, which has no peers.
 NO_ENDPOINT = "127.0.0.1"
 # Seconds for which a network without tasks stays on the node.
 LINGER = 60.0
@@ -81,9 +82,9 @@ class Network:
         key_life: float = LIFE,
         key_settle: float = SETTLE,
     ) -> None:
-        """Namespaces go to `run_directory`/netns. `local_address` is the address of the node's VXLAN endpoint.
+        """Namespaces are mounted in `run_directory`/netns. `local_address` is the node's VXLAN endpoint address.
 
-        Without a `node_id` the node is in no cluster, until `enroll`.
+        Without a `node_id`, the node is outside a cluster until `enroll` is called.
         """
         self._linger = linger
         self._run_directory = run_directory
@@ -115,7 +116,7 @@ class Network:
         kernel = self._kernel = KernelThread()
         underlay = self._underlay = await kernel.call(self._find_underlay)
         tunnels = await self.encryption.start(run, underlay, kernel)
-        # Outside of a cluster the node gets no rules before there is a container.
+        # Outside a cluster, the node gets no nftables rules until it has a container.
         segments = self._segments = Segments(run, underlay, tunnels, self._linger if self._node_id else 0.0)
         segments.networks = self._model.networks
         threads = self._threads = NamespaceThreads(underlay.home)
@@ -169,7 +170,7 @@ class Network:
     # The desired state.
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
-        """Apply changes of networks, peers and services, and skip other kinds. `complete` replaces all known ones.
+        """Apply changes to networks, peers and services, and skip other kinds. `complete` marks a full assignment.
 
         DNS names change at once. Interfaces and forwarding entries follow in the background.
         """
@@ -180,7 +181,7 @@ class Network:
         if self._model.apply_nodes(changes, complete) or is_first:
             self.wan.follow(self._node_id)
         if self._note_own_mac(changes) or is_first:
-            # Before the first complete set the reconciler has done nothing, not even for networks of this node alone.
+            # The reconciler does nothing before the first full assignment, not even for node-local networks.
             touched |= self._wanted.in_use()
         if touched:
             self._reconciler.touch(touched)
@@ -201,7 +202,7 @@ class Network:
             self._underlay.lookalikes |= found
 
     def set_local(self, networks: Iterable[NetworkObject]) -> None:
-        """Replace the networks that only this node has. If there are any, call it before `adopt`."""
+        """Replace the node-local networks. If there are any, call this before `adopt`."""
         wanted = {network.id: network for network in (egress.NETWORK, *networks)}
         changes = [AssignmentChange(network=network) for network in wanted.values()]
         for network_id in self._model.local - wanted.keys():
@@ -211,11 +212,11 @@ class Network:
         self.apply(changes, complete=False)
 
     async def settled(self) -> None:
-        """Wait until the kernel has accepted or refused all that was applied. For tests and measurements."""
+        """Wait until the kernel has accepted or refused all applied changes. For tests and benchmarks."""
         await self._reconciler.settled()
 
     async def withdrawn(self) -> None:
-        """Wait until the kernel avoids withdrawn tasks and policies know new ones, or it has refused that change."""
+        """Wait until the kernel avoids withdrawn tasks and policies include new tasks, or the change has failed."""
         await self._reconciler.withdrawn()
 
     async def discard(self, network_ids: Collection[str]) -> None:
@@ -242,7 +243,7 @@ class Network:
         return await self._attached.attach(task)
 
     async def change(self, task_id: str, networks: Sequence[NetworkAttachment]) -> None:
-        """Put a running task on exactly these networks. Raises OverlayError, OSError."""
+        """Replace a running task's networks. Raises OverlayError, OSError."""
         await self._attached.change(task_id, networks)
 
     async def close(self, task_id: str) -> None:
@@ -254,7 +255,7 @@ class Network:
         await self._attached.detach(task_id)
 
     async def adopt(self, task_ids: set[str], known: Iterable[Task] = ()) -> None:
-        """After a restart: serve these tasks again, and remove the namespaces of all others."""
+        """Take over these tasks after a worker restart, and remove the namespaces of all other tasks."""
         await self._attached.adopt(task_ids, known)
 
     async def connect(self, task: Task, address: str, port: int) -> socket.socket:
@@ -271,7 +272,7 @@ class Network:
 
     @property
     def listen_address(self) -> str:
-        """Where this node's servers for other nodes listen: its endpoint's address, or any behind a 1:1 NAT."""
+        """The listen address of this node's servers for other nodes: its VTEP, or the wildcard behind a 1:1 NAT."""
         return self._underlay.source
 
     def occupied(self) -> list[str]:
@@ -304,7 +305,7 @@ class Network:
     # Membership in a cluster.
 
     async def enroll(self, node_id: str, local_address: str, vxlan_port: int) -> None:
-        """Join a cluster, or use another address in it. Attached tasks stay attached. Raises OverlayError."""
+        """Join a cluster, or change the node's address in it. Attached tasks stay attached. Raises OverlayError."""
         await self._set_membership(node_id, local_address, vxlan_port, self._linger)
         self._reconcile_all()
         await cancel(self._preparing, self._awaiting)
@@ -355,7 +356,7 @@ class Network:
         await self._kernel.call(move)
 
     def _find_underlay(self) -> Underlay:
-        """Blocking: call it on the kernel thread."""
+        """Inspect the node's own network. Blocking: call it on the kernel thread."""
         mtu, is_translated = interface_of(self._local_address)
         home = open_home()
         checks = source_guard.is_supported(home)

@@ -1,7 +1,7 @@
-"""What follows from one network's peers and services: forwarding entries, virtual addresses, addresses in use. Pure.
+"""State derived from one network's peers and services: forwarding entries, virtual addresses, used addresses. Pure.
 
-A network may have thousands of peers, and every node on it hears of each change. So only what depends on a changed
-peer or service is computed again. The model replaces a message that changes: comparing identities finds them.
+A network may have thousands of peers, and every node on it receives each change. So only the state that depends on a
+changed peer or service is recomputed. The model replaces a message when it changes, so an identity check finds changes.
 """
 
 from collections import Counter
@@ -14,7 +14,7 @@ from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 
 
 class NetworkState:
-    """One network as one node sees it. `balance` and `sticky` are replaced, never changed: callers may keep them."""
+    """One network as one node sees it. `balance` and `sticky` are replaced, never mutated, so callers may keep them."""
 
     def __init__(self, viewpoint: Viewpoint) -> None:
         self.viewpoint = viewpoint
@@ -31,7 +31,7 @@ class NetworkState:
 
     @property
     def addresses(self) -> Set[str]:
-        """Those of all peers, without prefix length."""
+        """The addresses of all peers, without prefix length."""
         return self._addresses.keys()
 
     def follow(
@@ -40,7 +40,7 @@ class NetworkState:
         services: Mapping[str, NetworkService],
         former: Mapping[str, str] | None = None,
     ) -> None:
-        """Take over the network's present peers and services, by their ids; `former`: RetiredSubnets.virtual_ips."""
+        """Update to the network's current peers and services, by ID. `former` is RetiredSubnets.virtual_ips."""
         stale = _changed(self._services, services)
         if self._former != (now := dict(former or {})):
             stale |= {*self._former.values(), *now.values()}

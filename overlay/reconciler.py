@@ -1,13 +1,14 @@
-"""Reconciles the kernel with the desired state, in rounds: one background task for all networks of the node.
+"""Reconciles the kernel with the desired state, in one background task for all networks of the node.
 
-    touch ──► dirty networks ──► a round ─┬► kernel thread: the ingress network, tunnels, forwarding entries
-                   ▲                      └► nftables threads: policies, virtual addresses, published ports
-                   └── refused by the kernel (tried again), or put off for a moment (growth.QUIET)
+    touch ──► dirty networks ──► iteration ─┬► kernel thread: the ingress network, tunnels, forwarding entries
+                    ▲                       └► nftables threads: policies, virtual addresses, published ports
+                    └── refused by the kernel (retried), or deferred (reload_pacing.QUIET)
 
-Changes during a round are left to the next one. `in_force` counts rounds: a node confirms a withdrawal only when its
-kernel no longer uses what was withdrawn. Only for that (`withdrawn`) are rules changed outside a round.
+Changes that arrive during an iteration are handled by the next one. `in_force` counts iterations, because a node may
+acknowledge a task's withdrawal only when its kernel no longer routes to the task. Only `withdrawn` changes rules
+outside an iteration.
 
-Never decides the desired state (desired_state.py), nor which tasks are attached.
+This module decides neither the desired state (desired_state.py) nor which tasks are attached.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ _RETRY = 1.0
 
 
 class Reconciler:
-    """Owned by one Network, which runs it. All methods on the event loop."""
+    """Owned and run by one Network. Call all methods on the event loop."""
 
     def __init__(
         self,
@@ -53,43 +54,43 @@ class Reconciler:
         self._held: set[str] = set()
         self._dirty: set[str] = set()
         self._wake = asyncio.Event()
-        # Networks with tasks whose rules may wait for a moment, and the moment's end.
+        # Networks whose rule updates are deferred, their pacing state, and the timer that ends the delay.
         self._waiting: set[str] = set()
         self._growth: dict[str, Growth] = {}
         self._paced: asyncio.TimerHandle | None = None
         self._idle = asyncio.Event()
         self._idle.set()
-        # The number of finished rounds, and the callers that wait for one.
+        # The number of finished iterations, whether one is running, and the condition that signals its end.
         self._rounds = 0
         self._in_round = False
         self._round_over = asyncio.Condition()
-        # Held while rules are changed, to the desired state of that moment.
+        # Held while the rules are updated to the current desired state.
         self._rules = asyncio.Lock()
         # Called when the kernel has refused a change: another program may have removed something.
         self.on_refusal: Callable[[], None] = lambda: None
 
     def touch(self, networks: Iterable[str]) -> None:
-        """Have the kernel's entries of these networks compared with the model's."""
+        """Schedule these networks for reconciliation."""
         self._dirty.update(networks)
         self._idle.clear()
         self._wake.set()
 
     async def settled(self) -> None:
-        """Wait until there is nothing to do, nor anything put off (what was refused is tried again later)."""
+        """Wait until no work is pending or deferred. Does not wait for the retries of refused changes."""
         await self._idle.wait()
 
     async def in_force(self) -> None:
-        """Wait until the kernel has (or has refused) what was touched so far, but for what is put off."""
-        # The round that is under way, and the one that was asked for meanwhile.
+        """Wait until the kernel has accepted or refused all changes touched so far, except deferred ones."""
+        # Wait for the running iteration, and for the next one if it is already requested.
         wanted = self._rounds + self._in_round + self._wake.is_set()
         async with self._round_over:
             await self._round_over.wait_for(lambda: self._rounds >= wanted)
 
     async def withdrawn(self) -> None:
-        """Wait until the kernel no longer sends connections to what was withdrawn so far.
+        """Wait until the kernel no longer sends connections to the tasks withdrawn so far.
 
-        The rules are changed for that at once: a round has links and forwarding entries to do first, and waits for the
-        namespaces of tasks that begin.
+        This updates the rules immediately, because an iteration would first handle links and forwarding entries, and
+        would wait for the namespaces of starting tasks.
         """
         if self._wanted.model.complete:
             # The managers also wait for this before they start a new client.
@@ -98,7 +99,7 @@ class Reconciler:
             await self.in_force()
 
     async def _withdraw(self) -> bool:
-        """Remove unwanted targets from the rules; False if only a round can."""
+        """Remove unwanted backends from the rules. Returns False if a full iteration is needed."""
         if not self._wanted.model.complete:
             return False
         async with self._rules:
@@ -116,12 +117,12 @@ class Reconciler:
         return all(result is True for result in results)
 
     async def release_ingress(self) -> None:
-        """The node answers published ports no longer: it needs no network without a task."""
+        """Release the ingress network, because the node no longer serves published ports."""
         await self._kernel.call(self._segments.hold, {}, {})
         self._held = set()
 
     async def run(self) -> None:
-        """Runs until cancelled. A defect in a round is raised."""
+        """Reconcile until cancelled. Unexpected exceptions propagate."""
         try:
             while True:
                 await self._wake.wait()
@@ -142,7 +143,7 @@ class Reconciler:
                 self._paced.cancel()
 
     async def _round(self, dirty: set[str]) -> set[str]:
-        """Everything for the networks `dirty`; returns those where the kernel refused."""
+        """Reconcile the `dirty` networks, and return those for which the kernel refused a change."""
         # Until a manager has sent assignments the model is empty, so the entries from before a restart stay.
         if not self._wanted.model.complete:
             return set()
@@ -161,7 +162,7 @@ class Reconciler:
             return refused.union(*await asyncio.gather(self._program_balance(networks), self._publish(dirty, ways)))
 
     async def _hold(self, dirty: set[str]) -> set[str]:
-        """Have the ingress network here, or no longer; returns `dirty` if the kernel refused."""
+        """Create or release the ingress network. Returns `dirty` if the kernel refused."""
         networks = self._wanted.ingress()
         if networks.keys() == self._held:
             return set()
@@ -184,12 +185,12 @@ class Reconciler:
         return {network_id} if subnets.failed or entries.failed else set()
 
     async def _program_balance(self, networks: Set[str]) -> set[str]:
-        """Virtual addresses for every task on one of `networks`; returns those of tasks where the kernel refused."""
+        """Update the virtual addresses of all tasks on `networks`. Returns the networks of the failed updates."""
         balances = self._wanted.balances(self._wanted.in_use())
         now = asyncio.get_running_loop().time()
         growth = {one: self._growth.get(one) or Growth() for one in balances}
         self._growth = growth
-        # (The last task of a network may have gone since the round began.)
+        # A network's last task may have been removed since the iteration began.
         dirty = networks & balances.keys()
         for one in dirty:
             growth[one].note(balances[one][0], now)
@@ -225,7 +226,7 @@ class Reconciler:
         return refused
 
     async def _publish(self, dirty: set[str], ways: Uplinks | None) -> set[str]:
-        """Published ports, unless there are no `ways` to any; returns `dirty` if the kernel refused."""
+        """Update the published ports, unless `ways` is None. Returns `dirty` if the kernel refused."""
         if ways is None:
             return set()
         with self._applying("published ports") as attempt:

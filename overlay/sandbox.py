@@ -1,4 +1,4 @@
-"""What a container gets of the overlay: its network namespace, /etc/resolv.conf, /etc/hosts and its host-mode ports."""
+"""A container's network sandbox: its namespace, /etc/resolv.conf, /etc/hosts and host-mode ports."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -17,11 +17,11 @@ _LOCALHOST = ("127.0.0.1 localhost", "::1 localhost ip6-localhost ip6-loopback")
 
 @dataclass(frozen=True)
 class Sandbox:
-    """What `Network.attach` made. The container joins `netns` (None: it is in the node's) and gets these files.
+    """The result of `Network.attach`. The container joins `netns` (None: the node's namespace) and gets these files.
 
-    `resolv_conf` is the content of /etc/resolv.conf; `hosts` are the lines of /etc/hosts ("ADDRESS NAME…"),
-    localhost first, ContainerSpec.hosts last. `ports` are the host-mode ports that the task has on this node, with
-    those filled in that were not chosen: what its status reports.
+    `resolv_conf` is the content of /etc/resolv.conf. `hosts` are the lines of /etc/hosts ("ADDRESS NAME…"), with
+    localhost first and ContainerSpec.hosts last. `ports` are the task's host-mode ports for its status, including
+    automatically assigned port numbers.
     """
 
     netns: Path | None
@@ -31,14 +31,14 @@ class Sandbox:
 
 
 def is_on_host(task: Task) -> bool:
-    """Whether the task has no network namespace of its own (the network `host`)."""
+    """Whether the task uses the network `host`, and so shares the node's network namespace."""
     return any(attachment.network_id == HOST for attachment in task.networks)
 
 
 def host_sandbox(task: Task, node: HostResolver) -> Sandbox:
-    """For a task in the node's own namespace; `node` is what the node's resolv.conf says.
+    """Return the sandbox of a task in the node's namespace. `node` holds the node's resolv.conf settings.
 
-    Its ports in host mode are those its program listens on: nothing has to be done for them.
+    The task's host-mode ports need no rules, because its program listens on them directly.
     """
     dns = task.spec.container.dns
     try:
@@ -59,11 +59,11 @@ def host_sandbox(task: Task, node: HostResolver) -> Sandbox:
 def task_sandbox(
     task: Task, node: HostResolver, netns: Path, node_address: str, ports: Iterable[PortConfig]
 ) -> Sandbox:
-    """For a task with a namespace of its own, which has the overlay's DNS server in it."""
+    """Return the sandbox of a task that has its own namespace, which contains the overlay's DNS server."""
     dns = task.spec.container.dns
     options = list(dns.options or node.options)
     if not any(one.startswith("ndots:") for one in options):
-        # Names of services have no dot: they are asked for as they are, before any search domain.
+        # Service names have no dot, and must be looked up as they are before any search domain is tried.
         options.append("ndots:0")
     hosts = list(_LOCALHOST)
     hostname = task.spec.container.hostname

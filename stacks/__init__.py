@@ -1,1 +1,1 @@
-"""flota.stacks: Compose files to specs."""
+"""flota.stacks: translates Compose files into specs."""

@@ -19,22 +19,22 @@ from flota.v1.types_pb2 import NodeAvailability, NodeState, Placement
 
 @dataclass(frozen=True)
 class Swarm:
-    """What the decision needs to know of a swarm."""
+    """The facts about a swarm that the choice of architectures depends on."""
 
-    # The architecture of the node that builds unless another one is needed.
+    # The architecture of the default build node.
     own: str
-    # Empty if they all have one architecture.
+    # Empty if all nodes have the same architecture.
     nodes: Sequence[Node] = ()
-    # Of the stack's existing services, by name.
+    # The placements of the stack's existing services, by name.
     placements: Mapping[str, Placement] = field(default_factory=dict)
     # Whether all managers know ContainerSpec.image_variants.
     has_variants: bool = True
 
 
 def architectures_for(spec: ServiceSpec, swarm: Swarm, *, only_active: bool = False) -> set[str]:
-    """The architectures of the nodes that the service's constraints and `platform` allow.
+    """Return the architectures of the nodes that the service's constraints and `platform` allow.
 
-    Constraints that no node meets yet do not count: any node may get the missing label.
+    Constraints that no node meets yet are ignored, because any node may get the missing label.
     """
     platforms = [(one.os, one.architecture) for one in spec.task.placement.platforms]
     nodes = [node for node in swarm.nodes if architecture_of(node) and platform_fits(platforms, node)]
@@ -43,13 +43,13 @@ def architectures_for(spec: ServiceSpec, swarm: Swarm, *, only_active: bool = Fa
 
 
 def builds_used_by(spec: ServiceSpec, stack: Stack) -> list[Build]:
-    """The builds of the service's image, its mounts and its steps. Call it while the spec still has their names."""
+    """Return the builds of the service's image, mounts and steps. The spec must still have the original image names."""
     by_image, others = providers(stack.builds), images_on(spec.task, None)[1:]
     return list(filter(None, (stack.build_of(spec), *(by_image.get(context_name(name)) for name in others))))
 
 
 def targets(stack: Stack, swarm: Swarm, images: Mapping[str, Iterable[str]]) -> dict[str, dict[str, bool]]:
-    """By `Build.service`: the architectures to build for, each with whether a failure there fails the deploy.
+    """Map each `Build.service` to its architectures, each with whether a failed build fails the deploy.
 
     `images` are the images that each build's Dockerfile uses. Raises ComposeError if builds need each other.
     """
@@ -64,7 +64,7 @@ def targets(stack: Stack, swarm: Swarm, images: Mapping[str, Iterable[str]]) -> 
     for spec in stack.services:
         for one in builds_used_by(spec, stack):
             add(one.service, _targets_of(spec, one, swarm))
-    # Dependents come first, so that each base has the architectures of all that is built on it.
+    # Handle dependents first, so that each base image gets the architectures of all images built on it.
     for service, needed in reversed(bases(stack.builds, images).items()):
         found[service] = found[service] or {swarm.own: True}
         for base in needed:

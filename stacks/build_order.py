@@ -11,12 +11,12 @@ from flota.stacks.translation.ordering import Cycle, in_order
 
 
 def providers(builds: Iterable[Build]) -> dict[str, Build]:
-    """Return the build of each image name, keyed by `context_name`. Of several builds, the last one counts."""
+    """Map each image name (as `context_name`) to its build. If several builds have the same name, the last wins."""
     return {context_name(name): one for one in builds for name in one.names}
 
 
 def prerequisites(builds: Sequence[Build], images: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
-    """Return the builds that each build waits for, in an order in which they can run. Builds go by `Build.service`.
+    """Map each build to the builds that it waits for, in a valid build order. Builds are keyed by `Build.service`.
 
     `images` are the images that each build's Dockerfile uses. Raises ComposeError if builds need each other.
     """
@@ -24,7 +24,7 @@ def prerequisites(builds: Sequence[Build], images: Mapping[str, Iterable[str]]) 
     by_service = {service: one.service for one in builds for service in one.services}
     needs: dict[str, list[str]] = {}
     for one in builds:
-        # An image that extends one of its own name, such as `FROM nginx` for `image: nginx`, means the existing one.
+        # If a build uses its own image name, such as `FROM nginx` for `image: nginx`, it means the existing image.
         used = set(map(context_name, images[one.service])) - set(map(context_name, one.names))
         needs[one.service] = [by_image[name].service for name in sorted(used & by_image.keys())]
         needs[one.service] += [by_service[service] for service in one.service_contexts.values()]

@@ -21,7 +21,7 @@ from flota.v1.types_pb2 import Dependency
 
 CREATE, UPDATE, REMOVE = StackChange.ACTION_CREATE, StackChange.ACTION_UPDATE, StackChange.ACTION_REMOVE
 WRITES = (CREATE, UPDATE, REMOVE)
-# How changes count in a revision's summary. Pruned objects are removed after the revision is recorded.
+# Categories in a revision's summary. Pruned objects are removed after the revision is recorded.
 ROTATED, PRUNED = "secret rotated", "object pruned"
 GOALS = {
     Dependency.CONDITION_STARTED: Goal.STARTED,
@@ -29,7 +29,7 @@ GOALS = {
     Dependency.CONDITION_COMPLETED: Goal.COMPLETED,
 }
 _GOAL_WORDS = {Goal.STARTED: "has started", Goal.HEALTHY: "is healthy", Goal.COMPLETED: "is complete"}
-# Room for the fields that a revision gets when it is recorded.
+# Bytes reserved for the fields that a revision gets when it is recorded.
 _REVISION_HEAD = 1024
 
 
@@ -68,7 +68,7 @@ def deploy_changes(
 
 
 def removal_changes(there: StackState, detach: bool) -> list[StackChange]:
-    """The changes that remove a stack. Detached, they wait only until tasks have stopped, which networks need."""
+    """Return the changes that remove a stack. With `detach`, they wait for tasks only as far as networks require."""
     generated = sorted(name for name, secret in there.secrets.items() if is_generated(secret))
     steps = [
         Step(kind, name, "remove", object_id=thing.id)
@@ -127,7 +127,7 @@ def _service_changes(steps: Sequence[Step], detach: bool) -> Iterator[StackChang
     for step in steps:
         assert isinstance(step.spec, ServiceSpec)
         if step.object_id:
-            # Also when the specs are equal: the update resumes a paused one, or brings new registry credentials.
+            # Update even if the specs are equal, to resume a paused update or to apply new registry credentials.
             yield _write(UPDATE, step, f"Updating service {step.name} (id: {step.object_id})", "changed")
         else:
             dependencies = [each for each in step.spec.depends_on if each.service in earlier]
@@ -151,7 +151,7 @@ def dependency_wait(name: str, dependencies: Sequence[Dependency]) -> StackChang
 def _object_removals(
     steps: Sequence[Step], service_ids: Sequence[str], stopped_is_enough: bool, counts_as: str
 ) -> Iterator[StackChange]:
-    """Secrets and configs first; networks only once the tasks of the removed services are gone."""
+    """Remove secrets and configs first, and networks only once the removed services' tasks are gone."""
     yield from (_removal(step, counts_as, may_fail=True) for step in steps if step.kind in ("secret", "config"))
     networks = [step for step in steps if step.kind == "network"]
     if service_ids and (networks or not stopped_is_enough):
@@ -209,7 +209,7 @@ def convergence_event(services: Iterable[Service]) -> StackEvent:
 
 
 def not_deployed(names: Sequence[str]) -> str:
-    """web, db are not deployed"""
+    """Return a message such as "web, db are not deployed"."""
     return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} not deployed"
 
 

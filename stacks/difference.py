@@ -23,7 +23,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 Tree = dict[str, Any]
 Fields = Mapping[str, Collection[str]]
 
-# One field for the name in the file, the digest that it resolved to, its variants, and their platforms.
+# A single field that covers the image name in the file, its resolved digest, its variants and their platforms.
 _IMAGE = "image"
 
 
@@ -71,7 +71,7 @@ _INDIVISIBLE = ("lost_after", "task/log_driver")
 
 
 class Update(NamedTuple):
-    """The spec that a service gets, and the fields that are taken from it."""
+    """A service's new spec, and the paths of the fields that are written."""
 
     spec: ServiceSpec
     fields: frozenset[str]
@@ -79,7 +79,7 @@ class Update(NamedTuple):
 
 @dataclass(frozen=True)
 class Baseline:
-    """What a followed stack's files are compared with. All mappings are by the name of the service."""
+    """The state that a followed stack's files are compared with. All mappings are keyed by service name."""
 
     # The specs of the last commit that completed.
     services: Mapping[str, ServiceSpec]
@@ -87,7 +87,7 @@ class Baseline:
     unfinished: Fields = field(default_factory=dict)
     # The fields that a user has rolled back.
     rolled_back: Fields = field(default_factory=dict)
-    # Whether changes by hand are overwritten, except in the services of `paused`.
+    # Whether manual changes are overwritten, except in the services in `paused`.
     undoes_drift: bool = False
     paused: Collection[str] = ()
     # Whether pruning also removes services that no commit has declared.
@@ -96,7 +96,7 @@ class Baseline:
     restores: bool = False
 
     def update_of(self, new: ServiceSpec, live: ServiceSpec | None) -> Update | None:
-        """What happens to a service of the files; None if it is left alone. `live` comes from `by_names`."""
+        """Return the update for a service in the files, or None to leave it alone. `live` comes from `by_names`."""
         return self._restored(new, live) if self.restores else self._released(new, live)
 
     def may_remove(self, name: str) -> bool:
@@ -122,7 +122,7 @@ class Baseline:
             is_restored = self.undoes_drift and name not in self.rolled_back
             return Update(new, fields) if is_changed or is_restored else None
         if any(_overlaps(path, rolled_back) for path in fields):
-            # The commit replaces the version that was rejected; half of a rollback would be a version nobody wrote.
+            # The commit replaces the rolled-back version entirely. A partial rollback would be a version nobody wrote.
             fields, rolled_back = fields | rolled_back, frozenset()
         if self.undoes_drift and name not in self.paused:
             fields |= {path for path in differing_fields(live, new) if not _overlaps(path, rolled_back)}
@@ -160,7 +160,7 @@ def changed_fields(old: ServiceSpec, new: ServiceSpec) -> frozenset[str]:
 
 
 def _has_new_platforms(new: ServiceSpec, previous: ServiceSpec, live: ServiceSpec) -> bool:
-    """Whether a commit gives the running image other platforms, by its `platform` or by its builds."""
+    """Whether a commit changes the running image's platforms, through `platform` or through its builds."""
     wanted, *known = (list(one.task.placement.platforms) for one in (new, previous, live))
     return bool(wanted) and wanted not in known and new.task.container.image == live.task.container.image
 
@@ -176,9 +176,9 @@ def is_any_different(first: ServiceSpec, second: ServiceSpec, fields: Collection
 
 
 def merged(live: ServiceSpec, new: ServiceSpec, fields: Collection[str]) -> ServiceSpec:
-    """`live` with the values that `new` has in `fields`, and with the registry login of `new`."""
+    """Return `live` with the `fields` and the registry credentials taken from `new`."""
     if fields and mode_of(live) != mode_of(new):
-        # The update is refused, with a message about the mode.
+        # The mode cannot change. Return the new spec, so that the update is refused with a clear message.
         return copy.deepcopy(new)
     if fields:
         spec = _spec(_merged(_tree(live), _tree(new), "", fields), live)
@@ -193,7 +193,7 @@ def merged(live: ServiceSpec, new: ServiceSpec, fields: Collection[str]) -> Serv
 
 
 def is_set_by_hand(path: str) -> bool:
-    """Whether a field says that a user has stopped the service, or put it in maintenance."""
+    """Whether the field is one that users set manually: `stopped`, or a route's maintenance mode."""
     return path == "stopped" or (path.startswith("routes/") and path.endswith("/maintenance"))
 
 
@@ -216,7 +216,7 @@ def _differing(old: Any, new: Any, path: str) -> set[str]:
 
 
 def _merged(live: Any, new: Any, path: str, fields: Collection[str]) -> Any:
-    """None stands for an absent value."""
+    """Merge the `fields` of `new` into `live`, recursively. None represents an absent value."""
     if path and not _overlaps(path, fields):
         return live
     if path in fields or not isinstance(live, dict) or not isinstance(new, dict):

@@ -1,7 +1,7 @@
 """Reads an edited source without the variables and files of the machine that deployed it. Pure.
 
-What depends on those keeps its deployed value if its text is unchanged: a service's image and variables, and the
-content of a secret or config. Anything else that depends on them is refused, and never gets a default in their place.
+A service's image and variables, and the content of a secret or config, keep their deployed values if their text is
+unchanged. Any other use of those variables or files is refused, and never replaced by a default.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ FILE = "compose.yml"
 _NO_FILES = "a stack that is edited here has no files beside it (content: holds a text; flota stack deploy reads files)"
 _USE_THE_COMMAND = "or use flota stack deploy"
 
-# The values that a text gives to a path of keys, one for each of its documents that has the path.
+# Key path → its values in a text, with one value per document that has the path.
 _Written = dict[tuple[str, ...], list[Any]]
 
 
@@ -71,7 +71,7 @@ def written_image(spec: ServiceSpec) -> str:
 
 
 def stale_digest(wanted: str, running: str) -> str:
-    """Why an image must not replace the running one: it has another name, and yet the same digest. Else empty."""
+    """Return an error if `wanted` has a new tag but the running image's digest; otherwise ""."""
     (name, _, digest), (old_name, _, old_digest) = wanted.partition("@"), running.partition("@")
     if digest and digest == old_digest and _tag(name) and _tag(old_name) and _tag(name) != _tag(old_name):
         return f"{name} still has the digest of {old_name}, so the image would not change: remove @{digest[:19]}…"
@@ -83,7 +83,7 @@ def _tag(image: str) -> str:
 
 
 def _keep_digest(spec: ServiceSpec, running: ServiceSpec) -> None:
-    """Only a changed image name is resolved again. Raises ComposeError."""
+    """Keep the running digest unless the image name has changed. Raises ComposeError."""
     wanted, image = spec.task.container.image, running.task.container.image
     if why := stale_digest(wanted, image):
         raise ComposeError(f"service {spec.annotations.name}: {why}", FILE)
@@ -94,7 +94,7 @@ def _keep_digest(spec: ServiceSpec, running: ServiceSpec) -> None:
 
 
 def _entries(tree: Map, section: str) -> Iterator[tuple[str, Map, Spot]]:
-    """The tree is not validated yet: what has another form is left to the validation."""
+    """Yield a section's entries. Skips malformed ones, which the later validation reports."""
     if isinstance(entries := tree.get(section), Map):
         spot = Spot(tree.place, ()).of(tree, section)
         yield from ((key, entry, spot.of(entries, key)) for key, entry in entries.items() if isinstance(entry, Map))
@@ -144,7 +144,7 @@ def _texts(value: object, spot: Spot) -> Iterator[tuple[str, Spot]]:
 
 
 def _check_hooks(service: Map, spot: Spot) -> None:
-    """A hook's variable without a value takes one from the deploying shell. Raises ComposeError."""
+    """Refuse hook variables without a value, which would come from the deploying shell. Raises ComposeError."""
     for kind in HOOKS:
         for hook in hooks if isinstance(hooks := service.get(kind), Items) else ():
             for name, value in (_environment(hook) or {}).items() if isinstance(hook, Map) else ():
@@ -175,7 +175,7 @@ class _Completer:
         }
 
     def complete(self, tree: Map) -> None:
-        """Raises ComposeError."""
+        """Fill in the deployed values in one document. Raises ComposeError."""
         for key, service, spot in list(_entries(tree, "services")):
             if key in self._left_out:
                 tree["services"].drop(key)
@@ -194,7 +194,7 @@ class _Completer:
                     spot.fail(f"{why}: write the value, {_USE_THE_COMMAND}")
 
     def _lack(self, value: object) -> str:
-        """Why a value is unknown here; empty if it is known."""
+        """Return the reason why a value cannot be resolved in an edit, or "" if it can."""
         text = value if isinstance(value, str) else ""
         if HIDDEN in text:
             return "the hidden content of a secret is kept only while its definition is unchanged"
@@ -246,7 +246,7 @@ class _Completer:
             service.put("environment", variables)
 
     def _keep_content(self, section: str, key: str, entry: Map, spot: Spot) -> None:
-        """Refer to the version that the services use, as to an external object."""
+        """Make an unchanged secret or config with unknown content an external reference to its deployed version."""
         is_unknown = "file" in entry or "environment" in entry or self._lack(entry.get("content"))
         if not is_unknown or entry.get("external") or not self._is_unchanged(section, key):
             return

@@ -1,10 +1,10 @@
-"""Decodes text as editors and shells save it: UTF-8, or UTF-16 and UTF-32 as PowerShell's `>` and YAML know them."""
+"""Decodes text files in UTF-8, or in UTF-16 and UTF-32, which YAML allows and PowerShell's `>` may write."""
 
 from __future__ import annotations
 
 import codecs
 
-# The longest byte-order marks first: UTF-32's little-endian one begins with that of UTF-16.
+# The longest byte-order marks come first, because the UTF-32 little-endian mark begins with the UTF-16 one.
 _MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -12,12 +12,12 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-# A file without a mark that begins with an ASCII character (YAML 1.2, section 5.2).
+# Zero-byte patterns that identify a file without a mark that begins with an ASCII character (YAML 1.2, section 5.2).
 _ZEROS = (("utf-32-be", b"\0\0\0."), ("utf-32-le", b".\0\0\0"), ("utf-16-be", b"\0."), ("utf-16-le", b".\0"))
 
 
 def warning_of_mark(data: bytes) -> str:
-    """What is wrong with a secret or config that begins with a byte-order mark; empty without one."""
+    """Return a warning if a secret or config begins with a byte-order mark; otherwise ""."""
     encoding = next(
         (name.removesuffix("-le").removesuffix("-be") for mark, name in _MARKS if data.startswith(mark)), ""
     )
@@ -32,7 +32,7 @@ def warning_of_mark(data: bytes) -> str:
 def decoded(data: bytes, errors: str = "strict") -> str:
     """The text without its byte-order mark, with \\n as line ends. Raises UnicodeDecodeError if `errors` is strict."""
     text = _text(data, errors)
-    # A lone \r is from old Macs or failed conversions: otherwise the file would be a single line, perhaps a comment.
+    # A lone \r comes from old Macs or failed conversions. Unconverted, the file would be one line, perhaps a comment.
     return text if "\n" in text else text.replace("\r", "\n")
 
 

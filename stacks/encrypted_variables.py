@@ -17,9 +17,9 @@ from flota.stacks.compose.tree import Items, Map, Place, Spot
 from flota.stacks.translation.names import scoped
 from flota.stacks.versions import FROM_VARIABLE
 
-# Room is left for the number of a version.
+# This limit leaves space for a version suffix.
 _MAX_NAME = 58
-# Versions end with a dot and a number.
+# A key must not end with a dot and a number, which is the form of a version suffix.
 _VALID_KEY = re.compile(r"(?!.*\.\d+$)[\w.-]*[a-zA-Z0-9]", re.ASCII)
 _IN_A_COMMAND = "viewers can read this value of an encrypted file: give it to the service, whose variables the hook has"
 
@@ -35,7 +35,7 @@ class Variable(NamedTuple):
 
 
 def encrypted_variables(tree: Map) -> Iterator[Variable]:
-    """Each such variable in a finished tree."""
+    """Yield each variable in a finished tree whose value came from an encrypted file."""
     for key, service in tree["services"].items():
         owners: dict[tuple[str | int, ...], Map] = {(key,): service}
         owners |= {(key, kind, index): hook for kind in HOOKS for index, hook in enumerate(service.get(kind, ()))}
@@ -46,9 +46,9 @@ def encrypted_variables(tree: Map) -> Iterator[Variable]:
 
 
 def hide_variables(tree: Map, stack: str) -> list[str]:
-    """Replace each such value by a reference to a new secret, which services share if they agree on the value.
+    """Replace each encrypted variable's value with a reference to a new secret. Equal values share one secret.
 
-    Returns a warning for each variable that cannot take a secret. Raises ComposeError.
+    Returns a warning for each variable that cannot use a secret. Raises ComposeError.
     """
     written, warnings = set(tree.get("secrets", ())), []
     found = list(encrypted_variables(tree))
@@ -84,7 +84,7 @@ def _key(stack: str, wanted: str) -> str:
 
 def _secret(stack: str, key: str, variable: str, value: str, place: Place) -> Map:
     name = scoped(stack, key)
-    # The worker strips one final newline. With it, an empty value is a valid secret too.
+    # The worker strips one final newline. Adding one also makes an empty value a valid secret.
     entry = _map(place, content=f"{value}\n", labels=_map(place, **{FROM_VARIABLE: variable}))
     entry.put("name", name if len(name) <= _MAX_NAME else name[: _MAX_NAME - len(key) - 1] + f"_{key}")
     if _is_template(value):
@@ -93,7 +93,7 @@ def _secret(stack: str, key: str, variable: str, value: str, place: Place) -> Ma
 
 
 def _is_template(value: str) -> bool:
-    """A password may contain {{ by chance."""
+    """Whether the value is a valid template. A password may contain {{ by chance."""
     try:
         check_template("", "", value, reads_secrets=True)
     except SpecError:

@@ -17,14 +17,14 @@ from flota.stacks.fields import EXTENSION, keys_of
 from flota.v1.specs_pb2 import ServiceSpec
 
 _SETTINGS = [each for each in SERVICE_SETTINGS if each.key.startswith(EXTENSION)]
-# Among `routes`: also those of the labels for Traefik.
+# An entry in `routes` that includes the routes from the service's Traefik labels.
 LABELS = "@labels"
 
 
 def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
-    """Apply these keys to `spec`, which has its mode and health check, and refuse keys that do not fit those.
+    """Apply the `x-flota` keys to `spec`, and refuse keys that conflict with its mode or health check.
 
-    Raises ComposeError.
+    `spec` must already have its mode and health check. Raises ComposeError.
     """
     deploy: Map = service.get("deploy", Map(spot.place))
     if EXTENSION in deploy:
@@ -62,7 +62,7 @@ def extension_tree(spec: ServiceSpec) -> dict[str, Any]:
         tree["backups"] = [plan_tree(plan) for plan in spec.backups]
     own = [route_text(route) for route in spec.routes if not route.HasField("router")]
     if len(own) < len(spec.routes):
-        # The labels make the others again.
+        # The other routes are regenerated from the labels.
         tree |= {"routes": [*own, LABELS]} if own else {}
     elif own:
         tree["routes"] = own

@@ -13,17 +13,17 @@ from flota.stacks.compose.canonical import entries, simple_values
 from flota.stacks.compose.canonical.simple_values import Reader
 
 EXTENSION = "x-flota"
-# Of a secret.
+# The key that makes flota generate a secret's content.
 GENERATE = "x-generate"
 Tree = dict[str, Any]
 
 
 class _Form(NamedTuple):
-    """How a Compose file writes a value. Unless the functions say otherwise, its canonical form is the flag's text."""
+    """The form of a value in a Compose file. By default, its canonical form is the text of the matching CLI flag."""
 
-    # Its definition in schema.json; empty for one of the setting's words.
+    # The name of its definition in schema.json; empty if the value is one of the setting's choices.
     schema: str
-    # Converts what the file says to the canonical form; by default with the setting's own parser.
+    # Converts the value in the file to the canonical form. Defaults to the setting's own parser.
     read: Reader | None = None
     # Convert between the canonical form and the setting's value.
     to_value: Callable[[Any], Any] | None = None
@@ -35,7 +35,7 @@ def _number(least: int = 0, *most: int) -> _Form:
 
 
 _DURATION = _Form("duration", simple_values.duration)
-# By a row's `syntax`, or else its `value`.
+# Keyed by a setting's `syntax`, or by its `value` if it has no syntax.
 _FORMS: Mapping[str, _Form] = {
     "": _Form("flag", simple_values.flag, bool, lambda _: True),
     "ADDRESS": _Form("text_or_texts", simple_values.addresses, list, list),
@@ -74,7 +74,7 @@ def _form(setting: Setting) -> _Form:
     if setting.repeated:
         return _Form("texts", simple_values.unique_texts, list, list)
     if setting.choices:
-        # schema.json, or else the managers' rules, check the words of the keys in the Compose Specification.
+        # For keys of the Compose Specification, the choices are checked by schema.json or by the managers.
         return _Form("", simple_values.one_of(setting) if ".x-" in f".{setting.key}" else simple_values.text, str)
     return _Form("string")
 
@@ -89,7 +89,7 @@ def extension_schema(settings: Iterable[Setting]) -> Tree:
 
 
 def readers(settings: Iterable[Setting], others: Tree) -> Tree:
-    """Build the tree of readers for `leaves.fields`: one for each setting's Compose key, merged with `others`."""
+    """Build the readers for `simple_values.fields`: one for each setting's Compose key, merged with `others`."""
     keyed = (each for each in settings if each.key)
     return merged(
         others, _nested((each, _form(each).read or simple_values.in_syntax(syntax_of(each))) for each in keyed)
@@ -100,7 +100,7 @@ def fill(settings: Iterable[Setting], spec: Any, tree: Mapping[str, Any]) -> Non
     """Set the fields of `spec` from the keys of a canonical tree."""
     for setting in settings:
         given = _lookup(tree, setting.key) if setting.key else None
-        # A zero duration that is the default stays unset, as in earlier releases: otherwise tasks would be replaced.
+        # Leave a default zero duration unset, as earlier releases did. Otherwise tasks would be replaced.
         if given in (None, [], {}) or given == setting.default == "0s":
             continue
         if (value := (_form(setting).to_value or syntax_of(setting).parse)(given)) is not None:

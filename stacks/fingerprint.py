@@ -37,7 +37,7 @@ def matches(mark: str, data: bytes) -> bool:
 
 
 def same_secret(secret: Secret, spec: SecretSpec) -> bool:
-    """Whether a secret's content is that of `spec`; without a fingerprint the name decides. Slow."""
+    """Whether a secret has the content of `spec`. A secret without a fingerprint is assumed to match. Slow."""
     mark = secret.spec.annotations.labels.get(LABEL, "")
     return not mark or matches(mark, spec.data)
 

@@ -21,7 +21,7 @@ Rule = Callable[[Map], Iterator[tuple[Spot, str]]]
 # Paths that exist on every machine.
 _ON_EVERY_NODE = ("/proc", "/sys", "/dev", "/run", "/var/run", "/var/log", "/etc")
 _DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
-# Constraints that a single node meets.
+# Constraints that only one node can meet.
 _ONE_NODE = re.compile(r"node\.(?:hostname|id|ip)\s*==.*", re.IGNORECASE)
 _SECRET = re.compile(r"(?:PASSWORD|(?:^|_)(?:PASSWD|PASS|SECRET|TOKEN|(?:API|PRIVATE|SECRET)_KEY))$", re.IGNORECASE)
 # scheme://user:password@, unless a template gives the password.
@@ -32,7 +32,7 @@ _SWITCHES = ("yes", "no", "true", "false", "on", "off", "1", "0")
 
 @dataclass(frozen=True, order=True)
 class Finding:
-    """One line for the user."""
+    """One lint finding, printed as one line."""
 
     file: str
     line: int
@@ -87,7 +87,7 @@ def _open_secrets(tree: Map) -> Iterator[tuple[Spot, str]]:
 
 
 def _advice_on_password(key: str, value: str) -> str:
-    """What to write instead of a variable's value; empty if it does not look like a password."""
+    """Return advice on how to replace a value that looks like a password; otherwise ""."""
     if _URL_PASSWORD.search(value):
         return 'write {{secret "NAME" | urlencode}} for the password in the URL'
     if _SECRET.search(key) and value and value.lower() not in _SWITCHES and not secrets_in(value):
@@ -111,7 +111,7 @@ def _unused(tree: Map) -> Iterator[tuple[Spot, str]]:
 
 
 def _local_data(tree: Map) -> Iterator[tuple[Spot, str]]:
-    """Each node has its own copy of a named volume, unless the driver's options refer to shared storage (NFS)."""
+    """Flag replicas that share a named volume. Without shared storage such as NFS, each node has its own copy."""
     volumes = tree.get("volumes", {})
     for _, service, spot in _services(tree):
         deploy = service.get("deploy", {})
@@ -190,7 +190,7 @@ def _ports(tree: Map) -> Iterator[tuple[Spot, str]]:
 
 
 def _modes(tree: Map) -> Iterator[tuple[Spot, str]]:
-    """A mode written without its leading zero is decimal."""
+    """Flag file modes without a leading zero, which YAML reads as decimal."""
     services = tree.get("services", {})
     spot = Spot(tree.place, ()).of(tree, "services")
     for name, service in services.items():

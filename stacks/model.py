@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 # Limits of a stack that the leader deploys: the log of its run must fit in a Raft entry, and the stack in one request.
 MAX_OBJECTS = 2000
 MAX_BYTES = 15 << 20
-# A larger source is not stored.
+# A Compose source above this size is not stored.
 MAX_SOURCE_BYTES = 256 << 10
 _MAX_WARNINGS, _MAX_WARNING = 50, 500
 
@@ -41,7 +41,7 @@ class Stack:
     warnings: list[str] = field(default_factory=list)
     # Image names that services give to different builds.
     ambiguous_images: set[str] = field(default_factory=set)
-    # The files, for its revision.
+    # The Compose source, which is stored with the revision.
     source: StackSource | None = None
 
     @property
@@ -51,7 +51,7 @@ class Stack:
 
     @property
     def is_too_large_for_leader(self) -> bool:
-        """Whether the client has to execute its deploy."""
+        """Whether the stack exceeds the leader's limits, so that the client has to execute the deploy."""
         return len(self.specs) > MAX_OBJECTS or sum(spec.ByteSize() for spec in self.specs) > MAX_BYTES
 
     @property
@@ -74,7 +74,7 @@ class Stack:
         return stack
 
     def to_message(self) -> StackSpec:
-        """The part that the managers need."""
+        """Return the message with the parts of the stack that the managers need."""
         external = [StackSpec.External(kind=kind, name=name) for kind, name in self.external]
         return StackSpec(
             services=self.services,

@@ -1,9 +1,8 @@
 """The plan of a deploy: compares a stack with its current objects. Pure.
 
-Both sides are converted to Compose keys (translation/to_compose.py), flattened to `key: value`, and compared. So the
-user
-reads `deploy.replicas: 2 → 3`, and files with the same meaning show no differences. Each step also has the
-spec that it writes, so what is shown is what is executed (changes.py).
+Both sides are converted to Compose keys (translation/to_compose.py), flattened to `key: value`, and compared. The user
+sees `deploy.replicas: 2 → 3`, and equivalent files show no differences. Each step also holds the spec that it writes,
+so the displayed plan is exactly what changes.py executes.
 """
 
 from __future__ import annotations
@@ -52,9 +51,9 @@ from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackPlan, StoredRevision
 from flota.v1.types_pb2 import Annotations, Mount
 
-# refuse: the deploy would fail. keep: it stays although the file differs. same: nothing to do.
+# refuse: the deploy would fail. keep: the object stays although the file differs. same: nothing to do.
 Action = Literal["create", "change", "remove", "refuse", "keep", "same"]
-# What the key of a difference begins with that only the service's spec shows.
+# The key prefix for differences that have no Compose key and appear only in the service's spec.
 _SPEC = "spec"
 
 
@@ -79,7 +78,7 @@ class Step:
     name: str
     action: Action
     changes: tuple[Change, ...] = ()
-    # Its tasks are replaced by new ones.
+    # Whether the service's tasks are replaced.
     restarts: bool = False
     # The number of tasks that are replaced, or that stop when a service is removed.
     tasks: int = 0
@@ -87,9 +86,9 @@ class Step:
     # The spec to write, and the id of the existing object. Neither is shown.
     spec: ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec | None = field(default=None, compare=False, repr=False)
     object_id: str = field(default="", compare=False)
-    # Of a service: the spec that the revision records. It lacks the changes by hand that `spec` keeps.
+    # For a service: the spec that the revision records. Unlike `spec`, it excludes manual changes.
     declared: ServiceSpec | None = field(default=None, compare=False, repr=False)
-    # Of a service in a followed stack: the fields that are written. None = the whole spec.
+    # For a service in a followed stack: the fields to write. None means the whole spec.
     fields: frozenset[str] | None = field(default=None, compare=False, repr=False)
 
     @property
@@ -129,7 +128,7 @@ class Plan:
         return replace(self, steps=(*others, Step(kind, name, "refuse", note=reason)))
 
     def to_message(self) -> StackPlan:
-        """The part that users see."""
+        """Return the message with the parts of the plan that users see."""
         message = StackPlan()
         for step in self.steps:
             added = message.steps.add(
@@ -175,9 +174,9 @@ def plan(
 ) -> Plan:
     """Plan the deploy of `stack`. `same_secret` compares a secret's content with that of a spec.
 
-    Pruning removes what deploys have created, as far as labels and `revisions` show; with `undoes_additions`, also
-    services that were added by hand; with `keep_objects`, only services. With `since`, only the difference from it is
-    applied.
+    Pruning removes the objects that, according to labels and `revisions`, a deploy has created. With `undoes_additions`
+    it also removes manually added services, and with `keep_objects` it removes only services. With `since`, only the
+    difference from that baseline is applied.
     """
     steps: list[Step] = []
     secrets: dict[str, str] = {}
@@ -204,7 +203,7 @@ def plan(
         if since is None:
             spec = declared
         else:
-            # The next commit is compared with the image name in this one's file.
+            # Record this file's image name, against which the next commit is compared.
             declared.annotations.labels.update(spec.annotations.labels)
             update = since.update_of(declared, None if existing is None else by_names(existing.spec, network_names))
             if update is None:
@@ -349,7 +348,7 @@ def _restarts(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def _cause_of_restarts(spec: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
-    """The part of `spec` that `_restarts` looks at."""
+    """Return the part of `spec` that `_restarts` compares."""
     name = Annotations(name=spec.annotations.name)
     return ServiceSpec(annotations=name, task=comparable(spec.task, wanted.task), endpoint=spec.endpoint)
 
@@ -373,7 +372,7 @@ def _volume(mount: Mount, stack: str) -> dict[str, Any]:
 
 
 def _fields_compared(old: ServiceSpec, new: ServiceSpec) -> tuple[Change, ...]:
-    """For differences without a Compose key: the label and the alias that a stack adds, or the order of a list."""
+    """Compare the raw specs, for differences without a Compose key: a stack's label and alias, or a list's order."""
     return _compared(*({_SPEC: MessageToDict(spec, preserving_proto_field_name=True)} for spec in (old, new)))
 
 

@@ -1,4 +1,4 @@
-"""Tells the objects that deploys of a stack have created from those that only have its label. Pure."""
+"""Distinguishes the objects that a stack's deploys have created from those that merely carry its label. Pure."""
 
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -10,17 +10,17 @@ from flota.stacks.versions import GENERATED, OBJECT
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
 
-# Labels that only a deploy sets; `docker stack deploy` sets that of services, too, and leaves no revision.
+# Labels that only a deploy sets. `docker stack deploy` also sets the service label, but leaves no revision.
 _MARKS = {"service": (IMAGE,), "network": (), "secret": (LABEL, OBJECT, GENERATED), "config": (OBJECT,)}
 
 
 def entry(kind: str, name: str) -> str:
-    """An object in StackRevision.objects."""
+    """Format an object's entry for StackRevision.objects."""
     return f"{kind} {name}"
 
 
 def deployed(there: StackState, left: Iterable[tuple[str, str]], revisions: Iterable[StoredRevision]) -> set[str]:
-    """The entries of those objects in `left`, by kind and name, that a deploy has created. Slow."""
+    """Return the entries of the (kind, name) objects in `left` that a deploy has created. Slow."""
     found, unknown = set(), {}
     for kind, name in left:
         things: Mapping[str, Service | Network | Secret | Config] = getattr(there, f"{kind}s")
@@ -30,7 +30,7 @@ def deployed(there: StackState, left: Iterable[tuple[str, str]], revisions: Iter
             unknown[entry(kind, name)] = things[name].meta.created_index
     for stored in revisions if unknown else ():
         for listed in _entries(unpack(stored.content) or StackRevision()):
-            # An object that is newer than the revision only has the name of one that is gone.
+            # An object that is newer than the revision merely reuses the name of a removed object.
             if listed in unknown and unknown[listed] <= stored.meta.version.index:
                 found.add(listed)
     return found

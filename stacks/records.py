@@ -1,4 +1,4 @@
-"""A stack's revisions, and the configs in which clients keep them and the deploy lock below feature level 4. Pure.
+"""A stack's revisions and deploy lock, and the configs in which clients store them below feature level 4. Pure.
 
 These configs have the stack's label and the label of flota.v1.stack_records.
 """
@@ -26,7 +26,7 @@ from flota.v1.stack_records import RECORD
 T = TypeVar("T", Secret, Config)
 
 REVISION, TURN = "revision", "turn"
-# The outcome of a revision: converged, or why not.
+# The label with a revision's outcome: "converged", or the reason why it did not converge.
 OUTCOME = "flota.stack.outcome"
 CONVERGED = "converged"
 # Labels of the deploy lock: who holds it, and a counter that the holder raises to renew it.
@@ -37,7 +37,7 @@ LEASE_SECONDS = 20.0
 KEPT = 10
 # The size limit of a config, and so of a packed revision (exclusive).
 MAX_BYTES = 1000 << 10
-# Limit of the unpacked size, against damaged or malicious records.
+# The limit on the unpacked size, which protects against damaged or malicious records.
 _MAX_UNPACKED = 64 << 20
 _MAX_STACK = 40
 _MAX_OUTCOME = 300
@@ -119,7 +119,7 @@ def short_outcome(outcome: str) -> str:
 
 
 def summary_of(counted: Iterable[str]) -> str:
-    """Counts changes such as "secret rotated": 2 services changed, 1 secret rotated."""
+    """Count changes such as "secret rotated" into a summary: "2 services changed, 1 secret rotated"."""
     parts = []
     for key, count in sorted(Counter(counted).items(), key=lambda item: not item[0].startswith("service")):
         kind, _, verb = key.partition(" ")
@@ -128,9 +128,9 @@ def summary_of(counted: Iterable[str]) -> str:
 
 
 def next_revision(draft: bytes, past: Sequence[StoredRevision], summary: str, now: float) -> StoredRevision:
-    """The revision for a deploy, without an id; or the newest of `past` with the new source, if no spec has changed.
+    """Return a new revision for a deploy, without an ID. Slow.
 
-    Slow.
+    If no spec has changed, return the newest of `past` with the new source instead.
     """
     revision = unpack(draft)
     assert revision is not None
@@ -163,14 +163,14 @@ def stack_of(name: str, revision: StackRevision) -> Stack:
 class Trimmed(NamedTuple):
     """Superseded versions of secrets and configs."""
 
-    # The kind and id of each that no kept revision needs.
+    # The (kind, ID) of each version that no kept revision needs.
     unneeded: list[tuple[str, str]]
     # A line about the secrets that only revisions need; empty if there are none.
     notice: str
 
 
 def trim(past: Sequence[StoredRevision], there: StackState) -> Trimmed:
-    """Sort out the superseded versions; `past` has the newest revision first. Slow."""
+    """Find the superseded versions that can be removed. `past` lists the newest revision first. Slow."""
     secrets, configs = referenced(filter(None, (unpack(each.content) for each in past[:KEPT])))
     old_secrets = _superseded(there.secrets)
     unneeded = [("secret", id) for name, id in old_secrets.items() if name not in secrets]

@@ -1,6 +1,7 @@
 """Decrypts files that SOPS has encrypted for age, in memory. Formats: YAML, JSON, dotenv, and any other file as binary.
 
-The program `sops` would also call the key services that a file names, with this machine's identity; so it is not used.
+The `sops` program is not used, because it would also call any key service that a file names, with this machine's
+identity.
 """
 
 import base64
@@ -24,7 +25,7 @@ _AGE_KEY = re.compile(r"sops_age__list_\d+__map_enc")
 
 
 def decrypted(data: bytes, path: str, identities: bytes) -> bytes:
-    """`data` itself unless it is encrypted; the ending of `path` says in which format. Raises ValueError."""
+    """Decrypt `data`, or return it as is if it is not encrypted. The format follows from `path`. Raises ValueError."""
     if not _MAC.search(data):
         return data
     if not identities:
@@ -83,7 +84,7 @@ def _data_key(about: dict[str, Any], identities: bytes) -> bytes:
 
 
 class _Cipher:
-    """Each value is encrypted by itself, bound to its path; the MAC is a digest of all values in their order."""
+    """Decrypts SOPS values. Each is encrypted separately and bound to its path; the MAC covers all values in order."""
 
     def __init__(self, key: bytes, only_encrypted: bool) -> None:
         self._aes, self._only_encrypted = AESGCM(key), only_encrypted

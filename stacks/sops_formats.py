@@ -25,7 +25,7 @@ _YAML_LITERALS = {
     "float": re.compile(r"-?[0-9]+(\.[0-9]+)?(e[-+][0-9]+)?|-?\.inf|\.nan"),
     "time": re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:.]+(Z|[-+][0-9:]+)"),
 }
-# Strings that a reader of YAML 1.2 may take for numbers, such as 0o17 and 1e3. The writer quotes those of YAML 1.1.
+# Strings that YAML 1.2 may read as numbers, such as 0o17 and 1e3. The writer itself quotes only YAML 1.1 numbers.
 _LIKE_A_NUMBER = re.compile(r"[-+.0-9][\w.+-]*", re.ASCII)
 _GO_JSON_ESCAPES = {ord(one): f"\\u{ord(one):04x}" for one in "<>&\u2028\u2029"}
 
@@ -40,7 +40,7 @@ class Literal:
 
 @dataclass
 class Mapping:
-    """Pairs in their order. A dotenv file may repeat a key."""
+    """Ordered key-value pairs, because a dotenv file may repeat a key."""
 
     pairs: list[tuple[str, "Value"]]
 
@@ -120,7 +120,7 @@ def _from_yaml(node: yaml_nodes.Node) -> Value:
 
 
 def _literal_text(literal: Literal, plain_exponents: range, exponent_digits: int) -> str:
-    """Format as Go does, whose encoders differ in when they give a float an exponent."""
+    """Format a literal as Go does. Go's JSON and YAML encoders switch to an exponent at different magnitudes."""
     if literal.kind in ("null", "bool"):
         return literal.text.lower() or "null"
     if literal.kind != "float":

@@ -17,7 +17,7 @@ from flota.stacks.errors import ComposeError, one_line
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack
 from flota.v1.stack_pb2 import StackSource
 
-# Stands for the content of a secret.
+# The placeholder for a secret's content.
 HIDDEN = "(hidden by flota)"
 _ONLY_A_VARIABLE = re.compile(r"\$\{\w+\}")
 _ANCHOR_AND_TAG = re.compile(r"(?:[&!]\S*\s+)*")
@@ -36,7 +36,7 @@ def source_of(
     if len(text) > MAX_SOURCE_BYTES:
         return None
     try:
-        # Parsing is slow, and only an escape can spell the keys in another way.
+        # Parsing is slow, so skip it unless the keys appear literally or an escape sequence could spell them.
         if ("secrets" in text and "content" in text) or "\\" in text:
             text = _with_secrets_hidden(text)
     except ComposeError:
@@ -49,7 +49,7 @@ def source_of(
 
 
 def _with_secrets_hidden(text: str) -> str:
-    """Raises ComposeError."""
+    """Replace each secret's inline content with HIDDEN. Raises ComposeError."""
     spans = {
         (content.start_mark.index, content.end_mark.index)
         for document in parse_all(text)
@@ -86,7 +86,7 @@ def _values(node: Node, key: str = "") -> Iterator[Node]:
 
 
 def _quotes_a_secret(text: str, stack: Stack) -> bool:
-    """As in a comment, or a variable's default. A value that is also in a service's spec is no secret."""
+    """Whether the text contains a secret's value, as in a comment or a default. Values in a spec are exempt."""
     written = text.encode(errors="replace")
     values = (secret.data.strip() for secret in stack.secrets)
     quoted = [value for value in values if len(value) >= _MIN_SEARCHED and value in written]

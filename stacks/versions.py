@@ -28,12 +28,12 @@ T = TypeVar("T", Secret, Config)
 
 
 class Chosen(NamedTuple):
-    """The object for a name of the file."""
+    """The cluster object that is chosen for a secret or config in the file."""
 
     name: str
-    # It exists already, with the file's content.
+    # Whether the object already exists with the file's content.
     there: bool
-    # One exists with other content: this is a new version.
+    # Whether this is a new version, because an object with different content exists.
     rotates: bool
 
 
@@ -44,7 +44,7 @@ def name_of(thing: Secret | Config) -> str:
 
 
 def is_generated(thing: Secret | Config) -> bool:
-    """Whether it outlives its stack, as volumes do."""
+    """Whether the object is a generated secret, which outlives its stack as volumes do."""
     return isinstance(thing, Secret) and GENERATED in thing.spec.annotations.labels
 
 
@@ -54,7 +54,7 @@ def family(name: str, things: Iterable[T]) -> list[T]:
 
 
 def number_of(thing: Secret | Config) -> int:
-    """1 for the first version, which has the plain name."""
+    """Return an object's version number. The first version has the plain name and the number 1."""
     match = _NUMBERED.fullmatch(thing.spec.annotations.name)
     return int(match[2]) if match and OBJECT in thing.spec.annotations.labels else 1
 
@@ -80,7 +80,7 @@ def choose(name: str, things: Mapping[str, T], same: Callable[[T], bool]) -> Cho
 
 
 def choose_secret(spec: SecretSpec, things: Mapping[str, Secret], same: Callable[[Secret, SecretSpec], bool]) -> Chosen:
-    """The version of a secret; `same` compares its content with that of a spec, as it cannot be read back."""
+    """Choose a secret's version. `same` compares its content with a spec's, because secrets cannot be read back."""
 
     def fits(secret: Secret) -> bool:
         return secret.spec.template_driver == spec.template_driver and same(secret, spec)
@@ -89,9 +89,9 @@ def choose_secret(spec: SecretSpec, things: Mapping[str, Secret], same: Callable
 
 
 def choose_generated(name: str, things: Mapping[str, Secret], used: Collection[str]) -> Chosen:
-    """The version of a secret with `x-generate`; `used` are the names that services refer to.
+    """Choose the version of a secret with `x-generate`. `used` are the names that services refer to.
 
-    A value is generated only if there is none: a database may have stored the one that came from a file before.
+    A value is generated only if no version exists, because a database may have stored an earlier value from a file.
     """
     versions = family(name, things.values())
     best = max(versions, key=lambda each: (is_generated(each), each.spec.annotations.name in used), default=None)
@@ -99,7 +99,7 @@ def choose_generated(name: str, things: Mapping[str, Secret], used: Collection[s
 
 
 def choose_config(spec: ConfigSpec, things: Mapping[str, Config]) -> Chosen:
-    """The version of a config."""
+    """Choose a config's version."""
 
     def fits(config: Config) -> bool:
         return config.spec.template_driver == spec.template_driver and config.spec.data == spec.data

@@ -1,1 +1,1 @@
-"""What sets flota up, packages it and demonstrates it. None of it is installed."""
+"""Scripts that set up, package and demonstrate flota. None of them is installed."""

@@ -1,4 +1,4 @@
-"""The stories of vm-test in which machines have nothing but sshd, and no repository is in reach."""
+"""The vm-test scenarios that start from machines with only sshd, and without a package repository."""
 
 import re
 from pathlib import Path
@@ -27,7 +27,7 @@ echo 'StrictHostKeyChecking accept-new' >.ssh/config
 printf '%s\\n' 'no-index = true' 'find-links = ["/index"]' >.config/uv/uv.toml
 ssh-keygen -qN '' -f .ssh/id_ed25519 -t ed25519 && cat .ssh/*.pub
 """
-# A second network of a machine that is no router, and a server in it.
+# Gives a machine that is not a router a second network, with a server in it.
 PRIVATE = """
 sysctl -qw net.ipv4.ip_forward=0
 ip netns add private; ip link add eth1 up type veth peer eth0 netns private; ip address add 192.168.77.1/24 dev eth1
@@ -38,7 +38,7 @@ import http.server as h, os
 server = h.HTTPServer(('', 80), h.SimpleHTTPRequestHandler)
 os.fork() or server.serve_forever()"
 """
-# Stands in for the README's image.
+# A substitute for the README's nginx image.
 NGINX = IMAGE.format("flota").replace("- busybox:latest", "--change 'CMD exec busybox httpd -f -h /bin' - nginx")
 CONTAINERS = ("sh", "-c", "pgrep -x busybox | sort | xargs")
 PINNED = "flota service create --quiet --name pinned --constraint node.hostname==w1 --init busybox:latest sleep 1000000"
@@ -50,7 +50,7 @@ LEFT = (
 
 
 def with_user(machine: Machine, key: str, user: str = "root") -> str:
-    """Let the owner of `key` log in as `user`, who may use sudo; returns the destination."""
+    """Let the owner of `key` log in as `user`, with sudo rights. Returns the SSH destination."""
     if user != "root":
         machine.inside("useradd", "--create-home", "--password", "*", user)
         machine.inside("sh", "-c", f"echo '{user} ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/{user}")
@@ -61,9 +61,9 @@ def with_user(machine: Machine, key: str, user: str = "root") -> str:
 def bare_laptop(
     machines: Machines, binds: dict[Path, str] | None = None, name: str = "laptop", architecture: str = "amd64"
 ) -> tuple[Machine, str]:
-    """A machine with uv and ssh, and the public key of its user ann, who cannot become root.
+    """Boot a machine with uv and ssh. Returns it with the public key of its user ann, who cannot become root.
 
-    Her package index is a folder with wheels for machines of `architecture`, and flota's repository is at URL.
+    Ann's package index is a folder with wheels for `architecture`, and flota's repository is at URL.
     """
     sources = sources_in_git(machines.where / "sources")
     uv, index = (ROOT / ".cache/uv/bin/uv").resolve(), package_index(architecture)
@@ -76,14 +76,14 @@ def bare_laptop(
 def laptop_with_key(
     machines: Machines, binds: dict[Path, str] | None = None, name: str = "laptop", architecture: str = "amd64"
 ) -> tuple[Machine, str]:
-    """The same with flota."""
+    """Like `bare_laptop`, with flota installed."""
     laptop, key = bare_laptop(machines, binds, name, architecture)
     laptop.inside("su", "-", "ann", "-c", f"uv tool install --quiet git+{URL}")
     return laptop, key
 
 
 def readme_commands(*destinations: str) -> list[str]:
-    """The README's commands, for these machines."""
+    """Return the README's commands, with these SSH destinations filled in."""
     block = (ROOT / "README.md").read_text().split("```")[1].replace("git+URL", f"git+{URL}")
     for number, destination in enumerate(destinations, 1):
         block = block.replace(f"root@203.0.113.{number}", destination)
@@ -97,14 +97,14 @@ def expect(printed: str, *parts: str) -> None:
 
 
 def files_of(version: str = "") -> tuple[dict[Path, str], str]:
-    """The mount that shows a package in a machine, and the file's path there."""
+    """Return the bind mount that makes a package available in a machine, and the package's path there."""
     file, folder = package(version), f"/packages/{version or 'this'}"
     file.parent.chmod(0o755)
     return {file.parent: folder}, f"{folder}/{file.name}"
 
 
 def add(typed: Typing, machines: Machines) -> None:
-    """From three bare machines to a service; an upgrade from a newer command; a machine comes, and two go."""
+    """Go from three bare machines to a service, upgrade with a newer CLI, then add one machine and remove two."""
     bookworm, trixie = debian_tree("bookworm"), debian_tree("trixie", suite="trixie")
     laptop, key = bare_laptop(machines)
     all_ = [machines.boot(name, base) for name, base in (("m1", bookworm), ("m2", trixie), ("m3", bookworm))]
@@ -178,7 +178,7 @@ def add(typed: Typing, machines: Machines) -> None:
 
 
 def vagrant(typed: Typing, machines: Machines) -> None:
-    """What `vagrant up` runs on m1, and `vagrant provision` after a change of the sources."""
+    """Run the script that `vagrant up` runs on m1, then run it as `vagrant provision` does after a source change."""
     (this, this_file), (later, next_file) = files_of(), files_of(NEXT)
     first = machines.boot("m1", debian_tree("bookworm"), this | later | {ROOT / "vagrant": "/vagrant"})
     worker = machines.boot("w1", debian_tree("bookworm"))

@@ -39,7 +39,7 @@ LIMIT = 900
 
 
 def apparmor(transcript: Transcript) -> None:
-    """Raises Wrong."""
+    """Run the test. Raises Wrong."""
     need({"qemu-system-x86": "/usr/bin/qemu-system-x86_64", "busybox-static": "/bin/busybox", "crun": "/usr/bin/crun"})
     with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
         initial = Path(scratch) / "initrd"

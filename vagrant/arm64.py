@@ -1,6 +1,6 @@
-"""The story `arm64`: a command on amd64 adds an emulated arm64 machine to a swarm of amd64 nodes.
+"""The scenario `arm64`: a CLI on amd64 adds an emulated arm64 machine to a swarm of amd64 nodes.
 
-Every page names the node that serves it, the processor that its image was made for, and the one that it runs on.
+Every served page shows the node's name, the architecture that the image was built for, and the one that it runs on.
 """
 
 import json
@@ -22,9 +22,9 @@ ARM = f"{SUBNET}.64"
 REGISTRY, REPOSITORY = f"{Client.address}:5000", f"git://{Client.address}/site"
 PROCESSORS = {"amd64": "x86_64", "arm64": "aarch64"}
 EVERYWHERE = {"amd1 x86_64 x86_64", "amd2 x86_64 x86_64", "arm1 aarch64 aarch64"}
-# Seconds for anything that the emulated machine has to do.
+# The timeout in seconds for any operation on the emulated machine.
 LIMIT = 900
-# Each takes a page of memory, however small it is.
+# The number of secrets. Each takes a page of memory, however small it is.
 SECRETS = 8
 SERVE = """#!/bin/sh
 echo "$NODE $(cat /made-for) $(uname -m)" | tee /bin/index.html
@@ -69,7 +69,7 @@ STEP = "uname -m > /made-for"
 
 @dataclass
 class Scene:
-    """The running machines, and a user on her laptop."""
+    """The running machines, and the user's laptop."""
 
     typed: Typing
     laptop: Machine
@@ -77,7 +77,7 @@ class Scene:
     where: Path
 
     def ann(self, line: str) -> str:
-        """Type a command."""
+        """Run a command as the user ann on the laptop, and record it in the transcript."""
         return self.typed(self.laptop, line, user="ann")
 
     def quietly(self, line: str) -> str:
@@ -85,7 +85,7 @@ class Scene:
         return self.laptop.inside("su", "-", "ann", "-c", line)
 
     def serves(self, port: int, pages: set[str]) -> None:
-        """Wait until exactly these pages come through each node."""
+        """Wait until the port of every node returns exactly this set of pages."""
         for address in self.addresses:
             fetch = f"for n in $(seq 30); do curl -fsS -m 30 http://{address}:{port} || exit; done"
             wait(f"the pages through {address}", lambda: lines(self.quietly(fetch)) == pages, LIMIT)  # noqa: B023
@@ -97,7 +97,7 @@ def lines(text: str) -> set[str]:
 
 
 def arm64(transcript: Transcript) -> None:
-    """Raises Wrong."""
+    """Run the scenario. Raises Wrong."""
     start = time.monotonic()
     with scene(Typing(transcript)) as here:
         for part in PARTS:
@@ -107,7 +107,7 @@ def arm64(transcript: Transcript) -> None:
 
 @contextmanager
 def scene(typed: Typing) -> Iterator[Scene]:
-    """A laptop, two amd64 machines and an arm64 one with only sshd, a registry and a git server."""
+    """Start a laptop, a registry, a Git server, and two amd64 machines and one arm64 machine with only sshd."""
     need({"docker-registry": "/usr/bin/docker-registry"})
     with Machines([]) as machines, ExitStack() as stack:
         shared = machines.where / "shared"
@@ -138,7 +138,7 @@ def add(here: Scene) -> None:
     first, second, _ = here.addresses
     expect(here.ann(f"ssh root@{ARM} 'uname -rm; getconf PAGESIZE'"), "aarch64", "16384")
     here.ann(f"flota node add --init root@{first} root@{second}")
-    # An emulated processor on a busy machine can be silent for longer than a real one.
+    # An emulated CPU on a busy host can stall for longer than a real one.
     here.ann(f"flota swarm update --dispatcher-heartbeat 30s --insecure-registry {REGISTRY}")
     expect(here.ann(f"flota node add root@{ARM}"), "arm1 is a worker, and Ready", "network between all 3 nodes works")
     expect(here.ann("flota node inspect --format '{{.Description.Platform.Architecture}}' arm1"), "aarch64")
@@ -205,7 +205,7 @@ def inside(here: Scene) -> None:
         != sizes
     ):
         raise Wrong("each task was to send its whole program")
-    # The kernel lets every user make a user namespace: only the filter refuses it.
+    # The kernel lets any user create a user namespace, so a refusal in the task must come from the seccomp filter.
     here.ann(f"ssh root@{ARM} setpriv --reuid=65534 unshare --user true")
     expect(there("grep Seccomp: /proc/self/status; ! unshare -U true"), "Seccomp:\t2", "Operation not permitted")
 
@@ -225,7 +225,7 @@ def tools(here: Scene) -> None:
 
 
 def compose_file(folder: Path, *services: tuple[str, int, str]) -> None:
-    """Write a stack of services that are built, each from its name, published port and build step."""
+    """Write a Compose file with built services, each given as (name, published port, build step)."""
     folder.mkdir(exist_ok=True)
     texts = (SERVICE.format(name=name, port=port, step=step, registry=REGISTRY) for name, port, step in services)
     (folder / "compose.yml").write_text("services:" + "".join(texts))

@@ -1,5 +1,4 @@
-"""Shared by vm-test and machine-test: a Debian machine's files, flota's package, running commands, waiting, the
-transcript.
+"""Helpers for vm-test and machine-test: Debian root file systems, flota's package, commands, waits, the transcript.
 
 Reusable files are cached in `.cache/vm`.
 """
@@ -17,16 +16,17 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".cache/vm"
 CACHE.mkdir(parents=True, exist_ok=True)
-# Packages installed before flota, with those that flota needs, so that its installation needs no network.
+# Preinstalled packages. Together with flota's dependencies, they let flota be installed without a network.
 BASE = ("systemd", "systemd-sysv", "dbus", "ca-certificates", "procps", "kmod", "python3", "runc", "wget", "haproxy",
         "git", "openssh-server", "sudo")  # fmt: skip
-# A user's computer. It has uv too, which would fetch a Python by itself; git is for `uv tool install git+URL`.
+# The packages of a user's computer. It also gets uv, which could fetch Python itself. git is for `uv tool install
+# git+URL`.
 LAPTOP = ("systemd", "systemd-sysv", "dbus", "python3", "openssh-client", "git", "curl")
 # The versions of the C library that wheels for Debian 12 may ask for.
 MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 16, -1)), "2014")
 # Number of cached packages, for the latest versions of the sources.
 KEPT = 6
-# The releases from which machines are upgraded: pip installed the first, the second came as a package.
+# The releases from which machines are upgraded. The first was installed with pip, the second as a Debian package.
 FIRST, SECOND = "a050446", "8374647"
 # The version to which machines are upgraded.
 NEXT = "0.4.0+next"
@@ -45,7 +45,7 @@ class Transcript:
         self.file = path.open("w") if path else None
 
     def say(self, text: str = "") -> None:
-        """One line or more."""
+        """Print and record one or more lines."""
         print(text, flush=True)
         if self.file:
             self.file.write(f"{text}\n")
@@ -76,13 +76,13 @@ def wait(what: str, check: Callable[[], bool], limit: float) -> float:
 
 
 def packages(file: str) -> list[str]:
-    """The names in a list, one a line."""
+    """Read a package list with one name per line."""
     lines = (ROOT / file).read_text().splitlines()
     return [line for line in lines if line and not line.startswith("#")]
 
 
 def need(programs: dict[str, str]) -> None:
-    """Install the missing ones of these packages (Debian package → a file in it)."""
+    """Install the missing packages. `programs` maps each Debian package to a file that it contains."""
     missing = [package for package, file in programs.items() if not Path(file).exists()]
     if missing:
         print(f"· installing Debian packages: {' '.join(missing)}", flush=True)
@@ -91,12 +91,12 @@ def need(programs: dict[str, str]) -> None:
 
 
 def debian_tree(name: str, more: Iterable[str] = (), suite: str = "bookworm") -> Path:
-    """A Debian machine's files with what flota needs and `more` packages, made once."""
+    """Return a cached Debian root file system with flota's dependencies and the packages in `more`."""
     return minimal_tree(name, [*BASE, *packages("flota/cli/machine/debian-packages.txt"), *more], suite)
 
 
 def minimal_tree(name: str, included: Iterable[str], suite: str = "bookworm", options: Iterable[str] = ()) -> Path:
-    """A Debian machine's files with only these packages, made once; `options` are mmdebstrap's."""
+    """Return a cached Debian root file system with only these packages. `options` are passed to mmdebstrap."""
     wanted = sorted(set(included))
     files, stamp = CACHE / name, CACHE / f"{name}.packages"
     if not files.exists() or not stamp.exists() or stamp.read_text().split() != wanted:
@@ -108,19 +108,19 @@ def minimal_tree(name: str, included: Iterable[str], suite: str = "bookworm", op
 
 
 def unpacked_tree(name: str, included: Iterable[str], architecture: str, suite: str = "bookworm") -> Path:
-    """The files of another architecture's packages, made once. None of their programs has run."""
+    """Return a cached tree of another architecture's packages, extracted without running any of their scripts."""
     merged = 'for name in bin lib sbin; do mkdir -p "$1/usr/$name"; ln -s "usr/$name" "$1/$name"; done'
     options = ("--variant=extract", f"--architectures={architecture}", f"--setup-hook={merged}")
     return minimal_tree(name, included, suite, options)
 
 
 def package(version: str = "") -> Path:
-    """flota's package from these sources, made once for each state of them; `version` if not the released one."""
+    """Return flota's Debian package, cached per state of the sources. `version` overrides the version number."""
     folder = CACHE / "packages" / (run(str(ROOT / "tools/deb/build"), "--digest").strip() + version)
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
             run(str(ROOT / "tools/deb/build"), "--into", scratch, *(["--version", version] if version else []))
-            # Concurrent runs build the same package.
+            # A concurrent run may have built the same package.
             shutil.copytree(scratch, folder, dirs_exist_ok=True)
         for old in sorted(folder.parent.iterdir(), key=lambda each: each.stat().st_ctime)[:-KEPT]:
             shutil.rmtree(old)
@@ -129,9 +129,9 @@ def package(version: str = "") -> Path:
 
 
 def wheel(folder: Path) -> Path:
-    """flota alone as a wheel, in `folder`."""
+    """Build a wheel of flota, without its dependencies, in `folder`."""
     with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
-        # From a copy: a build leaves files in its tree.
+        # Build from a copy, because a build leaves files in its source tree.
         source = Path(scratch) / "source"
         unpacked = shutil.ignore_patterns(".*", "build", "__pycache__", "tests", "docs")
         shutil.copytree(ROOT, source, symlinks=True, ignore=unpacked)
@@ -140,7 +140,7 @@ def wheel(folder: Path) -> Path:
 
 
 def sources_in_git(folder: Path) -> Path:
-    """These sources as a repository in `folder`. Its branch `next` has them as version NEXT."""
+    """Create a Git repository of these sources in `folder`. Its branch `next` has the version NEXT."""
     for name in run("git", "-C", str(ROOT), "ls-files", "--cached", "--others", "--exclude-standard").splitlines():
         if os.path.lexists(ROOT / name) and not name.startswith(("tests/", "docs/")):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -155,8 +155,9 @@ def sources_in_git(folder: Path) -> Path:
 
 
 def package_index(architecture: str = "amd64") -> Path:
-    """What a laptop would fetch from a package index: wheels to build flota, to run it and to make its package, for
-    this machine and for `architecture`.
+    """Return a cached folder that acts as a laptop's package index.
+
+    It holds the wheels needed to build, run and package flota, for this machine and for `architecture`.
     """
     folder = CACHE / f"index-{architecture}-{hashlib.sha256((ROOT / 'uv.lock').read_bytes()).hexdigest()[:16]}"
     if not folder.exists():
@@ -177,7 +178,7 @@ def package_index(architecture: str = "amd64") -> Path:
 
 
 def needed(project: Path, target: Path) -> None:
-    """Wheels of all dependencies of a flota, in the versions of its uv.lock."""
+    """Put wheels of all dependencies of the checkout `project` into `target`, in the versions of its uv.lock."""
     with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
         wanted = run(str(ROOT / ".cache/uv/bin/uv"), "export", "--quiet", "--frozen", "--no-dev", "--no-emit-project",
                      "--no-hashes", "--project", str(project))  # fmt: skip
@@ -188,7 +189,7 @@ def needed(project: Path, target: Path) -> None:
 
 
 def wheels() -> Path:
-    """Wheels of this version's dependencies, made once."""
+    """Return a cached folder with the wheels of this version's dependencies."""
     folder = CACHE / f"wheels-{hashlib.sha256((ROOT / 'uv.lock').read_bytes()).hexdigest()[:16]}"
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
@@ -205,7 +206,7 @@ def released() -> tuple[Path, Path]:
             (Path(scratch) / "source").mkdir()
             run("sh", "-c", f"git -C '{ROOT}' archive {FIRST} | tar -C '{scratch}/source' -xf -")
             needed(Path(scratch, "source"), Path(scratch, "wheels"))
-            # From a copy: a build leaves files in its tree.
+            # Build from a copy, because a build leaves files in its source tree.
             shutil.copytree(f"{scratch}/source", f"{scratch}/built")
             run(str(uv), "build", "--quiet", "--wheel", "--out-dir", f"{scratch}/wheels", f"{scratch}/built")
             shutil.rmtree(f"{scratch}/built")
@@ -214,7 +215,7 @@ def released() -> tuple[Path, Path]:
 
 
 def released_package() -> Path:
-    """The second release's package, made once by that release's own script."""
+    """Return the second release's package, built by that release's own script and cached."""
     folder = CACHE / f"released-{SECOND}"
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as source:

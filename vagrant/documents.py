@@ -1,6 +1,6 @@
-"""Reads the commands and files of a page of the manual, for tests that run the page as it is written.
+"""Extracts the commands and files from a page of the manual, for tests that run the page as written.
 
-Blocks marked `sh` are run line by line. A block that follows a file's name is that file.
+Blocks marked `sh` are run line by line. A block that follows a file name is that file's content.
 """
 
 import re
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 
 def steps(text: str) -> Iterator[tuple[str, str]]:
-    """A file's name and its content, or "" and a command line."""
+    """Yield (file name, content) for each file, and ("", command line) for each command."""
     for name, language, block in re.findall(r"^(?:`(\S+)`:\n)?```(\w*)\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
         if name:
             yield name, block

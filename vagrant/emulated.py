@@ -1,7 +1,7 @@
 """An arm64 machine with Debian 12 and sshd on the network of `Machines`, emulated by QEMU.
 
-Nothing is emulated to make its disk: it is that of an amd64 machine, with the files of the same packages for arm64.
-Its kernel is Debian 13's with pages of 16 KiB, as on a Raspberry Pi 5, so that no code can rely on 4 KiB.
+The disk is built without emulation, from an amd64 machine's disk and the arm64 files of the same packages. The kernel
+is Debian 13's with 16 KiB pages, as on a Raspberry Pi 5, to catch code that assumes 4 KiB pages.
 """
 
 import re
@@ -36,7 +36,7 @@ def arm64_files() -> Path:
 
 @contextmanager
 def emulated(name: str, address: str, key: str, where: Path) -> Iterator[Path]:
-    """Switch on a machine whose root the owner of `key` may be, until the end of the block. Gives its console's log."""
+    """Run the machine during the block, with root access for the owner of `key`. Yields the console log's path."""
     need({"qemu-system-arm": "/usr/bin/qemu-system-aarch64", "kmod": "/sbin/modprobe"})
     kernel = _kernel()
     image, initial, console, top = (where / f"{name}.{kind}" for kind in ("ext4", "initrd", "console", "initial"))
@@ -46,7 +46,7 @@ def emulated(name: str, address: str, key: str, where: Path) -> Iterator[Path]:
         _configure(root, address, key)
         _change_architecture(root, kernel)
         run("mke2fs", "-q", "-t", "ext4", "-F", "-d", str(root), str(image), "6G")
-    # With the processor `max`, pointer authentication would take most of the time.
+    # With `-cpu max`, emulating pointer authentication would take most of the time.
     command = [
         "qemu-system-aarch64", "-machine", "virt,gic-version=3", "-accel", "tcg,tb-size=1024", "-cpu", "neoverse-n1",
         "-smp", "1", "-m", "2048", "-nodefaults", "-display", "none", "-no-reboot", "-serial", f"file:{console}",
@@ -85,12 +85,12 @@ def _configure(root: Path, address: str, key: str) -> None:
 
 
 def _change_architecture(root: Path, kernel: Path) -> None:
-    """What the packages' scripts have made, such as users and keys, is the same for every architecture."""
+    """Replace the amd64 files with arm64 ones. The output of package scripts, such as users and keys, stays valid."""
     shutil.rmtree(root / "usr/lib/x86_64-linux-gnu")
     (root / "etc/ld.so.cache").unlink()
     run("cp", "-a", "--remove-destination", f"{arm64_files()}/usr/.", f"{root}/usr")
     run("cp", "-a", f"{kernel.parents[1]}/usr/lib/modules", f"{root}/usr/lib")
-    # Python's compiled modules are valid only beside sources with the times that they were compiled from.
+    # Python's bytecode files are valid only if their sources keep the original modification times.
     run("cp", "-a", f"{debian_tree('bookworm')}/usr/lib/python3.11", f"{root}/usr/lib")
     database = root / "var/lib/dpkg"
     for file in (database / "status", database / "arch", root / "var/lib/apt/extended_states"):

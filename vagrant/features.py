@@ -1,6 +1,7 @@
-"""The story of vm-test that uses features and guards on machines that have only what the package brings.
+"""The vm-test scenario that exercises features and security checks on machines with only the package installed.
 
-Labs run flota from the checkout, with all programs of the host, and without the package's units and kernel parameters.
+Labs cannot cover this: they run flota from the checkout, with all of the host's programs, and without the package's
+units and kernel parameters.
 """
 
 import hashlib
@@ -12,14 +13,15 @@ from adding import PRIVATE, expect, laptop_with_key, with_user
 from debian import Wrong, minimal_tree, packages, run, wait
 from machines import IMAGE, Machine, Machines, Typing, has_sys_resource, reboot, runs
 
-# A server as a provider hands it over. procps and iproute2 are for the story's own commands; runc: see machines.py.
+# The packages of a freshly provisioned server. The scenario itself needs procps and iproute2. For runc, see
+# machines.py.
 BARE = ("systemd", "systemd-sysv", "dbus", "openssh-server", "sudo", "procps", "iproute2", "runc")
-# Services that run or start at boot. Those of users' sessions come and go.
+# Lists the services that run or start at boot, except template instances such as those of user sessions.
 SERVICES = (
     "{ systemctl list-units --type=service --state=running --plain --no-legend;"
     " systemctl list-unit-files --type=service,socket --state=enabled --no-legend; } | cut -d' ' -f1 | grep -v @"
 )
-# Like a network card, it is there before the daemon starts. A later veth would count as another program's.
+# Like a network card, the interface exists before the daemon starts. A later veth would count as another program's.
 SECOND_NETWORK = """[Unit]
 Before=flota.service
 [Service]
@@ -36,7 +38,8 @@ echo 'services: {web: {build: ., init: true, command: busybox httpd -f -h /www, 
 git add . && git -c user.name=ann -c user.email=ann@localhost commit -qm shop
 git daemon --detach --export-all --base-path=$HOME >/dev/null 2>&1
 """
-# SOURCE TARGET [NODE]: a datagram to a closed port of a task; with NODE in VXLAN frames for the first networks.
+# Arguments: SOURCE TARGET [NODE]. Sends a datagram to a closed port of a task. With NODE, sends it to that node in
+# VXLAN frames for the first 16 VNIs.
 DATAGRAM = """
 import socket, struct, sys
 source, target = map(socket.inet_aton, sys.argv[1:3])
@@ -61,11 +64,11 @@ class Swarm:
     worker: Machine
 
     def ann(self, line: str) -> str:
-        """Type a command on the laptop."""
+        """Run a command as the user ann on the laptop, and record it in the transcript."""
         return self.typed(self.laptop, line, user="ann")
 
     def create(self, name: str, node: Machine, words: str) -> None:
-        """A service on that node."""
+        """Create a service that is pinned to `node`."""
         self.ann(f"flota service create --quiet --name {name} --constraint node.hostname=={node.name} {words}")
 
     def prints(self, line: str, text: str) -> None:
@@ -75,7 +78,7 @@ class Swarm:
 
 
 def bare_tree(suite: str) -> Path:
-    """A machine's files without the package's dependencies, which are in the apt source /pool."""
+    """Return a root file system without the package's dependencies, which are available from the apt source /pool."""
     wanted = " ".join(["python3", "git", "haproxy", *packages("flota/cli/machine/debian-packages.txt")])
     hooks = (
         f'chroot "$1" apt-get install -qqy --download-only --no-install-recommends {wanted}',
@@ -86,7 +89,7 @@ def bare_tree(suite: str) -> Path:
 
 
 def set_up(typed: Typing, machines: Machines) -> Swarm:
-    """Two machines. The worker has a second network, and forwards nothing."""
+    """Create a swarm of two machines. The worker has a second network, with IP forwarding off."""
     laptop, key = laptop_with_key(machines)
     manager, worker = both = [machines.boot("m1", bare_tree("bookworm")), machines.boot("w1", bare_tree("trixie"))]
     for machine in both:
@@ -123,7 +126,7 @@ def networks(swarm: Swarm) -> None:
 
 
 def one_offs(swarm: Swarm) -> None:
-    """A command in a new task, one beside a running task, and a forwarded port."""
+    """One-off commands: in a new task, next to a running task, and through a forwarded port."""
     expect(swarm.ann("flota run api busybox cat /run/secrets/word"), "hidden")
     expect(swarm.ann("flota debug api.1 --image busybox:latest -- busybox ps"), "httpd")
     fetch = "curl -sI --retry 20 --retry-delay 1 --retry-connrefused http://127.0.0.1:8000/busybox"
@@ -131,7 +134,7 @@ def one_offs(swarm: Swarm) -> None:
 
 
 def routes(swarm: Swarm) -> None:
-    """HTTPS with a password and with a list of clients."""
+    """HTTPS routes with a password and with an allow list."""
     hashed = swarm.manager.inside("openssl", "passwd", "-apr1", "sesame").strip()
     swarm.ann("flota swarm update --internal-domain corp.test >/dev/null")
     guarded = f"--route 'a.corp.test,port=80,user=ann:{hashed}' --route b.corp.test,port=80,allow=192.0.2.0/24"
@@ -147,7 +150,7 @@ def git(swarm: Swarm) -> None:
 
 
 def volumes(swarm: Swarm) -> None:
-    """A volume with a copy is moved, backed up and restored; and the logs of its writer."""
+    """A volume with a copy is moved, backed up and restored, and its service's logs are read."""
     write = "[ -e /data/file ] || echo precious >/data/file; busybox cat /data/file; exec sleep 1000000"
     mount = "--mount source=data,target=/data,copies=2"
     swarm.ann(f"flota service create --quiet --name db {mount} --init busybox:latest sh -c '{write}'")
@@ -165,7 +168,7 @@ def volumes(swarm: Swarm) -> None:
 
 
 def guards(swarm: Swarm) -> None:
-    """Each refusal follows or precedes the same request from somebody who may make it."""
+    """Forbidden requests are refused, and the same requests from permitted clients succeed."""
     fetch = "busybox timeout 5 busybox wget -qO /dev/null http://{}/busybox"
     for client, server in (("friend", "cache"), ("other", "api")):
         swarm.prints(f"flota exec {client} {fetch.format(server)} && echo answers", "answers")
@@ -214,7 +217,7 @@ def after_reboot(swarm: Swarm) -> None:
 
 
 def features(typed: Typing, machines: Machines) -> None:
-    """All of the above, on one swarm."""
+    """Run all parts of the scenario on one swarm."""
     swarm = set_up(typed, machines)
     for part in (networks, one_offs, routes, git, volumes, guards, after_reboot):
         typed.say(f"\n# {part.__doc__}")

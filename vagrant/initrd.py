@@ -1,4 +1,4 @@
-"""The initial file system of a machine that QEMU boots from a kernel's file."""
+"""Builds the initrd for a machine that QEMU boots directly from a kernel file."""
 
 import lzma
 import re
@@ -21,13 +21,13 @@ exec /bin/busybox switch_root /root ${first:-/sbin/init}
 
 
 def make_initial(kernel: Path, busybox: Path, top: Path, target: Path) -> None:
-    """busybox, and what `kernel`, which is in a tree of its package's files, needs to see its devices."""
+    """Build an initrd with busybox and the device modules for `kernel`, which must be inside its unpacked package."""
     base, version = kernel.parents[1], kernel.name.removeprefix("vmlinuz-")
     for folder in ("bin", "dev", "modules", "root"):
         (top / folder).mkdir()
     shutil.copy(busybox, top / "bin")
     seen: dict[str, None] = {}
-    # No dependency names crc32c, which ext4 loads when it mounts.
+    # ext4 loads crc32c when it mounts, although no module dependency lists it.
     for wanted in ("virtio_pci", "virtio_blk", "virtio_rng", "virtio_net", "crc32c_generic", "ext4"):
         shown = run("modprobe", "-S", version, "-d", str(base), "--show-depends", wanted)
         seen |= dict.fromkeys(re.findall(r"^insmod (\S+)", shown, re.MULTILINE))

@@ -1,7 +1,7 @@
-"""Machines with their own systemd on one network (systemd-nspawn, made from Debian packages): for vm-test, and for the
-tests of machine-test that need whole machines but not their own kernel.
+"""systemd-nspawn machines, built from Debian packages, that run their own systemd and share one network.
 
-`Machines` removes everything at its end.
+They serve vm-test, and the tests of machine-test that need whole machines but not their own kernel. `Machines` removes
+everything on exit.
 """
 
 import fcntl
@@ -25,7 +25,7 @@ SUBNET = "10.213.90"
 # machine.
 DOWN = 120
 UP = 120
-# Directories that cannot be on an overlay, as they are the upper directory of another one.
+# State directories that must not be on an overlay file system, because they hold other overlays' upper directories.
 STATES = ("flota", "docker", "containerd")
 IMAGE = (
     "mkdir -p /tmp/root/bin && cp /bin/busybox /tmp/root/bin && ln -sf busybox /tmp/root/bin/sh && "
@@ -60,7 +60,7 @@ Address={address}/24
 Gateway={gateway}
 IPv6AcceptRA=no
 """
-# As in docs/getting-started/install.md.
+# The installation command of docs/getting-started/install.md, pointed at the test repository.
 URL = f"http://{SUBNET}.1:8000"
 INSTALL = f"wget -nv -O- {URL}/install.sh | sh -s"
 # The parent of the machines' control groups.
@@ -95,7 +95,7 @@ class Machine:
         self._is_stopping = False
 
     def boot(self) -> float:
-        """Boot it; returns the seconds until systemd has started everything."""
+        """Boot the machine, and return the seconds until systemd has started everything."""
         self._is_stopping = False
         groups = [root / f"flotavm-{self.name}" for root in CGROUPS]
         for group in groups:
@@ -139,7 +139,7 @@ class Machine:
         return subprocess.run([*self.enter(), *show], capture_output=True, text=True).stdout
 
     def begin_off(self) -> None:
-        """Start a shutdown as `reboot` does; then call `boot`."""
+        """Start a shutdown as `reboot` does. The machine stays off until `boot` is called."""
         if not self._is_stopping:
             self.inside("systemctl", "--no-block", "reboot")
             self._is_stopping = True
@@ -153,11 +153,11 @@ class Machine:
 
     @property
     def is_off(self) -> bool:
-        """A machine that reboots stays off until `boot` is called."""
+        """Whether the machine is off. A machine that reboots stays off until `boot` is called."""
         return self._process is None or self._process.poll() is not None
 
     def wait_until_off(self, limit: float) -> None:
-        """Raises Wrong after `limit` seconds."""
+        """Wait until the machine is off. Raises Wrong after `limit` seconds."""
         assert self._process is not None
         try:
             self._process.wait(limit)
@@ -185,7 +185,7 @@ class Machine:
 
 
 def remove_groups(group: Path) -> bool:
-    """Remove a control group and those below it, which may take a moment after their last process."""
+    """Remove a cgroup and its children. This may fail for a moment after their last process has exited."""
     for below in sorted((path for path in group.rglob("*") if path.is_dir()), reverse=True):
         below.rmdir()
     if group.exists():
@@ -204,7 +204,7 @@ class Client:
 
     @contextmanager
     def present(self, repository: Path) -> Iterator[Self]:
-        """Start the client; it runs until the end."""
+        """Run the client for the duration of the block."""
         run("ip", "netns", "add", self.namespace)
         try:
             for line in (
@@ -256,7 +256,7 @@ class Client:
 
 
 class Machines:
-    """A network, a client and a repository of packages on it, and the machines that are booted there."""
+    """A test network with a client, a package repository, and the machines that are booted on it."""
 
     def __init__(self, packages: Sequence[Path]) -> None:
         self._packages = packages
@@ -286,7 +286,7 @@ class Machines:
             *map(str, packages), env={"HOME": str(self.where)})  # fmt: skip
 
     def boot(self, name: str, base: Path, binds: dict[Path, str] | None = None) -> Machine:
-        """Boot a machine with its own files over the base's; `binds` are mounted in it."""
+        """Boot a machine on an overlay over the root file system `base`, with `binds` mounted in it."""
         self._count += 1
         address = f"{SUBNET}.{10 + self._count}"
         tree = self._stack.enter_context(disk(name, address, base, self.where))
@@ -298,7 +298,7 @@ class Machines:
 
 @contextmanager
 def _alone() -> Iterator[None]:
-    """Only one network of machines exists at a time: remove the remains of a killed run."""
+    """Hold the lock that allows only one test network at a time, and remove the remains of a killed run."""
     with (CACHE / "lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -324,24 +324,24 @@ def _bridge() -> Iterator[None]:
 
 @contextmanager
 def disk(name: str, address: str, base: Path, where: Path) -> Iterator[Path]:
-    """An overlay of a machine's own files over the base's, and separate directories for state."""
+    """Mount a machine's root as an overlay over `base`, and create its separate state directories."""
     upper, work, merged = (where / name / part for part in ("upper", "work", "merged"))
     for folder in (upper, work, merged, *(where / name / state for state in STATES)):
         folder.mkdir(parents=True)
     run("mount", "-t", "overlay", "overlay", "-o", f"lowerdir={base},upperdir={upper},workdir={work}", str(merged))
     try:
         (merged / "etc/hostname").write_text(f"{name}\n")
-        # As Debian's installer does; sudo would wait for DNS each time.
+        # Add the hostname as Debian's installer does. Otherwise sudo would wait for DNS each time.
         with (merged / "etc/hosts").open("a") as hosts:
             hosts.write(f"127.0.1.1 {name}\n")
-        # Only this repository is reachable: the machine already has the Debian packages that flota needs.
+        # Only the test repository is reachable. The machine already has the Debian packages that flota needs.
         for sources in [merged / "etc/apt/sources.list", *(merged / "etc/apt/sources.list.d").iterdir()]:
             sources.unlink(missing_ok=True)
         network = merged / "etc/systemd/network/10-host0.network"
         network.write_text(NETWORK.format(address=address, gateway=Client.address))
         run("chroot", str(merged), "systemctl", "enable", "--quiet", "systemd-networkd")
         if not has_sys_resource():
-            # crun raises a limit for cgroup v2's device rules that root may not raise here; runc does without.
+            # Use runc. crun raises a resource limit for cgroup v2 device rules, which root may not do here.
             (merged / "usr/bin/crun").unlink(missing_ok=True)
         yield merged
     finally:
@@ -379,7 +379,7 @@ class Typing:
 
 
 def asked(*machines: Machine) -> list[str]:
-    """Where the service answers."""
+    """Return the test service's URL on each machine."""
     return [f"http://{machine.address}:8080/busybox" for machine in machines]
 
 

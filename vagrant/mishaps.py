@@ -1,5 +1,4 @@
-"""The story of vm-test in which adding, upgrading and removing machines meets users' roles, bad packages and the loss
-of the leader."""
+"""The vm-test scenario that adds, upgrades and removes machines despite role limits, bad packages and leader loss."""
 
 import re
 import subprocess
@@ -11,7 +10,7 @@ from machines import NODES, Machine, Machines, Typing
 
 
 def bad_packages(folder: Path) -> None:
-    """broken.deb fails after it is unpacked; conflicting.deb would have apt remove wget."""
+    """Build two packages: broken.deb fails after it is unpacked, and conflicting.deb would make apt remove wget."""
     tree = folder / "tree"
     folder.mkdir(mode=0o755)
     run("dpkg-deb", "--raw-extract", str(package()), str(tree))
@@ -25,7 +24,7 @@ def bad_packages(folder: Path) -> None:
 
 
 def while_leader_fails(typed: Typing, laptop: Machine, managers: list[Machine], line: str, cue: str) -> None:
-    """The command must succeed, though the leader loses power when it prints `cue`, and boots again."""
+    """Run a command, and power-cycle the leader when it prints `cue`. Raises Wrong unless the command succeeds."""
     as_ann = ("su", "-", "ann", "-c")
     wait(
         "all are Ready",
@@ -49,7 +48,7 @@ def while_leader_fails(typed: Typing, laptop: Machine, managers: list[Machine], 
 
 
 def mishaps(typed: Typing, machines: Machines) -> None:
-    """Three managers, and a worker to which everything happens."""
+    """Run the scenario with three managers, and a worker that is added, upgraded and removed."""
     later, next_file = files_of(NEXT)
     bad_packages(machines.where / "bad")
     laptop, key = laptop_with_key(machines, later | {machines.where / "bad": "/bad"})

@@ -1,8 +1,7 @@
-"""The test `neighbours` of machine-test: flota on a Debian machine with Docker, ufw and nftables.service; and the test
-`firewalld`, on one with firewalld.
+"""The machine-test tests `neighbours` (Docker, ufw and nftables.service next to flota) and `firewalld`.
 
-The machine joins a swarm, follows the advice of `flota doctor`, and serves a published port during reloads of all three
-and a planned reboot. The other machine has none of them.
+A machine with that software joins a swarm and follows the advice of `flota doctor`. It must keep serving a published
+port across firewall reloads and a planned reboot. The swarm's other machine has none of that software.
 """
 
 from collections.abc import Iterable
@@ -12,7 +11,7 @@ from debian import Transcript, Wrong, debian_tree, package
 from machines import IMAGE, INSTALL, Machine, Machines, Typing, reboot, runs
 
 PACKAGES = ("docker.io", "iptables", "ufw")
-# A common configuration: only named traffic is forwarded.
+# A common configuration, which forwards only explicitly allowed traffic.
 RULES = """#!/usr/sbin/nft -f
 flush ruleset
 table inet filter {
@@ -24,7 +23,7 @@ table inet filter {
 	}
 }
 """
-# Seconds until flota has restored the rules that a reload removed.
+# The timeout in seconds for flota to restore the rules that a reload removed.
 SOON = 30
 RELOADS = (
     "systemctl reload nftables",
@@ -158,7 +157,7 @@ def is_served(machines: Machines, plain: Machine, full: Machine) -> bool:
     ).split()  # fmt: skip
     if not listed or not all(machines.client.reaches(f"http://{one.address}:8080/busybox") for one in (plain, full)):
         return False
-    # Its own timeout option (-T) crashes Debian's static busybox.
+    # Avoid wget's own timeout option (-T), which crashes Debian's static busybox.
     ask = f"busybox timeout 2 busybox wget -q -O /dev/null http://{machines.client.address}/busybox"
     full.inside("flota", "exec", listed[0], *ask.split())
     return True

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Make a Debian 12 (or newer) machine a node of a flota swarm, by flota's package. Run it again at any time: it does
-# what is missing.
+# Install flota's package on a Debian 12 (or newer) machine, and make the machine a swarm node. The script is idempotent:
+# it performs only the missing steps.
 #
 #   provision.sh                                      install flota and start its daemon
-#   provision.sh --init [--advertise-addr ADDRESS]    … and begin a swarm
+#   provision.sh --init [--advertise-addr ADDRESS]    … and create a swarm
 #   provision.sh --join HOST[:PORT] --token TOKEN [--advertise-addr ADDRESS]
-#                                                     … and join one (the token says as what)
+#                                                     … and join one (the token determines the role)
 #   --tokens DIRECTORY   with --init: write worker and manager tokens there; with --join: read them from there
-#                        (--role worker|manager says which)
-#   --deb FILE           the package; default: that of these sources as they are now, made in build/ if it is not there
-#   --build              only make that package, and print its path
-#   --files              put everything in its place and start nothing: for making a machine's image, in its chroot
+#                        (--role worker|manager selects the token)
+#   --deb FILE           the package to install; default: a package of the current sources, built in build/ if missing
+#   --build              only build that package, and print its path
+#   --files              install the files but start nothing, for building a machine image in a chroot
 #
 # Needs root. From another computer, `flota node add` does the same for several machines (swarm.sh).
 set -euo pipefail
@@ -52,7 +52,7 @@ fi
 [ -z "$build" ] || { echo "$deb"; exit; }
 [ -f "$deb" ] || fail "--deb $deb: there is no such file"
 
-# Two packages of one version may differ: what is installed is known by what it was made from.
+# Two packages with the same version may differ, so identify the installed package by its digest.
 digest=$(sha256sum "$deb" | cut -c1-64)
 if [ "$(cat /var/lib/flota/installed-from 2>/dev/null)" != "$digest" ] || ! command -v flota >/dev/null; then
   say "installing $(basename "$deb")"

@@ -1,4 +1,4 @@
-"""The story of vm-test in which the leader reboots five machines in turn, with their own `systemctl reboot`."""
+"""The vm-test scenario in which the leader reboots five machines in turn, through their own `systemctl reboot`."""
 
 import re
 import subprocess
@@ -7,9 +7,9 @@ from adding import expect, laptop_with_key, with_user
 from debian import Wrong, debian_tree, wait
 from machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked, runs
 
-# In the order of their reboots: the laptop's commands go to m1.
+# The machines in reboot order. m1 is last, because the laptop's commands go to it.
 NAMES = ("w1", "w2", "m2", "m3", "m1")
-# The leader is killed in each step of these machines.
+# The leader is killed during each reboot step of these machines.
 DISTURBED = ("w1", "m2")
 DATABASE = (
     "flota service create --quiet --name db --constraint node.hostname==w1 --mount source=db,target=/data --init "
@@ -21,12 +21,12 @@ SLOW_DPKG = (
     "-o 'DPkg::Pre-Invoke::=while [ -e /run/installing ]; do sleep 1; done' /var/lib/flota/upgrade/packages/*.deb"
 )
 BOOT_ID = ("cat", "/proc/sys/kernel/random/boot_id")
-# Seconds for each part of a machine's turn.
+# The timeout in seconds for each step of a machine's reboot.
 TURN = 300
 
 
 def reboots(typed: Typing, machines: Machines) -> None:
-    """Three managers and two workers require a reboot; requests come in all the time."""
+    """Reboot three managers and two workers under continuous requests."""
     laptop, key = laptop_with_key(machines)
     bookworm, trixie = debian_tree("bookworm"), debian_tree("trixie", suite="trixie")
     all_ = [machines.boot(name, trixie if name.endswith("2") else bookworm) for name in NAMES]
@@ -73,7 +73,7 @@ def _reboot_in_turn(typed: Typing, machines: Machines, laptop: Machine, all_: li
         expect(output.read_text(), text)
 
     def kill_leader(machine: Machine, step: str) -> None:
-        """The leader's process dies, and its daemon starts it again. Its machine keeps serving."""
+        """Kill the leader's process during `step`. Its daemon restarts it, and its machine keeps serving."""
         until_said(f"{machine.name}: {step}")
         [name] = re.findall(r"^(\w+) .* Leader$", all_[-1].inside("sh", "-c", NODES), re.MULTILINE)
         all_[NAMES.index(name)].inside("sh", "-c", "read pid rest </run/flota/manager.pid; kill -KILL $pid")
@@ -85,7 +85,8 @@ def _reboot_in_turn(typed: Typing, machines: Machines, laptop: Machine, all_: li
     try:
         for number, machine in enumerate(all_):
             is_disturbed = machine.name in DISTURBED
-            # As a load balancer would. The next machine's turn begins before the command has printed this one's end.
+            # Skip the rebooting machine, as a load balancer would. Skip the next one too, because its reboot begins
+            # before the command reports that this one is finished.
             with machines.client.asking(typed.transcript, asked(*all_[:number], *all_[number + 2 :])):
                 if is_disturbed:
                     kill_leader(machine, f"checking: packages are being installed on {machine.name}")

@@ -1,4 +1,4 @@
-"""The story of vm-test in which a worker loses power during an upgrade, and then loses its only manager."""
+"""The vm-test scenario in which a worker loses power during an upgrade, and then loses its only manager."""
 
 import re
 import subprocess
@@ -11,7 +11,7 @@ PACKAGE = "dpkg-query --show --showformat='${Version} ${Status}' flota"
 
 
 def recovery(typed: Typing, machines: Machines) -> None:
-    """A manager, and a worker with a service."""
+    """Run the scenario with one manager and one worker that runs a service."""
     laptop, key = laptop_with_key(machines)
     manager, worker = (machines.boot(name, debian_tree("bookworm")) for name in ("m1", "w1"))
     typed(laptop, f"flota node add --init {with_user(manager, key)} {with_user(worker, key)}", user="ann")

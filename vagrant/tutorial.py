@@ -1,7 +1,8 @@
-"""The story of vm-test that runs docs/getting-started/tutorial.md as it is written.
+"""The vm-test scenario that runs docs/getting-started/tutorial.md as written.
 
-Blocks marked `sh` are run line by line; a line that ends with `# prints: TEXT` must print that. A block that follows a
-file's name is that file. No registry is in reach, so the tutorial's image is made of Debian's PostgreSQL and busybox.
+Blocks marked `sh` are run line by line, and a line that ends with `# prints: TEXT` must print TEXT. A block that
+follows a file name is that file's content. No registry is reachable, so the tutorial's image is built from Debian's
+PostgreSQL and busybox.
 """
 
 import re
@@ -12,7 +13,7 @@ from debian import ROOT, debian_tree, run
 from documents import steps
 from machines import Machine, Machines, Typing
 
-# What the tutorial needs of the official image's entrypoint.
+# The part of the official PostgreSQL image's entrypoint that the tutorial needs.
 ENTRYPOINT = """
 export PGDATA=/var/lib/postgresql/data
 [ -e $PGDATA/PG_VERSION ] || { echo "$POSTGRES_PASSWORD" | initdb --no-locale --no-sync --pwfile=/dev/stdin || exit
@@ -31,12 +32,12 @@ ENTRYPOINT ["sh", "/entrypoint"]
 
 
 def write(machine: Machine, path: str, text: str) -> None:
-    """A file in the machine."""
+    """Write a file in the machine."""
     machine.inside("sh", "-c", 'mkdir -p "${0%/*}" && printf %s "$1" >"$0"', path, text)
 
 
 def tutorial(typed: Typing, machines: Machines) -> None:
-    """Every command of the tutorial, by a user of a laptop."""
+    """Run every command of the tutorial as a user on a laptop."""
     ask = "from tests.storm.image import archive; print(archive())"
     images = Path(run("env", "-C", str(ROOT), str(ROOT / ".venv/bin/python"), "-c", ask).split()[-1])
     laptop, key = laptop_with_key(machines)
@@ -56,7 +57,7 @@ def tutorial(typed: Typing, machines: Machines) -> None:
             write(laptop, f"/home/ann/{name}", text)
             continue
         line, _, wanted = text.partition("# prints: ")
-        # Each line has a shell of its own.
+        # Each line runs in a new shell, so carry variable assignments over.
         if assigned := re.match(r"(\w+)=", line):
             value = typed(laptop, f"{line}; echo ${assigned[1]}", user="ann").strip()
             variables += f"{assigned[1]}={value}; "

@@ -1,7 +1,7 @@
-"""Finds the tasks of this node that do not listen where a route or a published port sends connections.
+"""Finds the local tasks that do not listen on the target port of a route or a published port.
 
-The kernel lists each task's listening sockets, so programs see no connection. Every node checks its own tasks, whether
-or not it runs the reverse proxy.
+The check reads each task's listening sockets from the kernel, so programs see no connection. Every node checks its own
+tasks, whether or not it runs the reverse proxy.
 """
 
 import asyncio
@@ -21,11 +21,11 @@ from flota.v1.types_pb2 import PortConfig
 
 _log = structlog.get_logger("overlay")
 
-# Seconds between rounds, and the number of consecutive failed checks after which a task is reported.
+# Seconds between check cycles, and the number of consecutive failed checks after which a task is reported.
 INTERVAL, _MAX_FAILURES = 5.0, 3
-# Tasks in one round: those that are new or have failed a check, and the others.
+# The maximum number of tasks per check cycle: new or failing tasks, and all other tasks.
 _MAX_URGENT, _MAX_ROUTINE = 16, 8
-# This many consecutive ports are a range, such as that of passive FTP, which a program opens on demand.
+# This many consecutive ports count as a range. Programs such as passive FTP servers open such ports on demand.
 _MIN_RANGE = 3
 
 
@@ -38,7 +38,7 @@ class _Expected(NamedTuple):
 
 
 class ListenerCheck:
-    """Owned by one Network. The results map a task's id to its first port without a listener."""
+    """Owned by one Network. `closed_routed` and `closed_published` map a task ID to its first port with no listener."""
 
     def __init__(self, run_directory: Path, wanted: DesiredState, threads: NamespaceThreads) -> None:
         self._run_directory = run_directory
@@ -76,7 +76,7 @@ class ListenerCheck:
             self._record(task_id, *await self._closed_ports(tasks[task_id]))
 
     async def _closed_ports(self, task: Task) -> tuple[int, int]:
-        """The first routed and the first published port without a listener; 0 if there is none, or if it is unknown."""
+        """Return the first routed port and the first published port that have no listener. 0 means none or unknown."""
         expected = self._expected(task)
         if not (expected.routed or expected.published):
             return 0, 0
@@ -97,7 +97,7 @@ class ListenerCheck:
         in_mesh = [port for service in services for port in service.ports if not _is_in_host_mode(port)]
         in_host_mode = list(filter(_is_in_host_mode, task.endpoint.ports))
         published = {one.target_port for one in in_mesh + in_host_mode if one.protocol == PortConfig.PROTOCOL_TCP}
-        # Ports in host mode may lead to any network of the task, all others lead to the ingress network.
+        # Host-mode ports may target any of the task's networks. All other ports target the ingress network.
         networks = (one for one in task.networks if in_host_mode or one.network_id in ingress)
         return _Expected(
             {port for service in services for port in service.routed_ports},
@@ -120,7 +120,7 @@ def _is_in_host_mode(port: PortConfig) -> bool:
 
 
 def _first_closed(ports: Iterable[int], listeners: Iterable[Listener], addresses: Collection[str]) -> int:
-    """The lowest of `ports` that accepts connections at none of `addresses`; 0 if there is none."""
+    """Return the lowest of `ports` that has no listener on any of `addresses`, or 0."""
     reached = {one.port for one in listeners if one.address == ANY_ADDRESS or one.address in addresses}
     return min(set(ports) - reached, default=0)
 

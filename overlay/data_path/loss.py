@@ -1,7 +1,7 @@
 """Decides from the results of consecutive probes whether a path loses traffic. Pure.
 
-One lost probe only makes a path suspect. It loses traffic if nearly all of the following bursts lose a packet too, so
-the short outages of a restart or an update, and the occasional loss of a wide-area link, are not reported.
+One lost probe only makes a path suspect. The path counts as lossy if nearly all of the following bursts lose a packet
+too. Short outages during a restart or an update, and occasional loss on a WAN link, are therefore not reported.
 """
 
 from collections import deque
@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 # A path is lossy once _BAD_BURSTS of the last _WINDOW bursts have lost a packet.
 _WINDOW, _BAD_BURSTS = 6, 5
-# It has recovered after this many bursts in a row without a loss.
+# A path has recovered after this many consecutive bursts without loss.
 _CLEAN_BURSTS = 3
 
 
 class Burst(NamedTuple):
-    """The result of probes that were sent together. `small_passes` is None without an additional small one."""
+    """The result of probes that were sent together. `small_passes` is None if the burst had no extra small probe."""
 
     sent: int
     lost: int

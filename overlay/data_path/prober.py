@@ -5,11 +5,11 @@ Two kinds of full-size probes together cover the path of a request, for both IP 
     paths      ICMP echoes to tasks of other nodes. On the ingress network they start in its namespace, like
                connections from published ports and the reverse proxy; on other networks, in a task of this node.
     balancers  TCP SYNs to a published port or the reverse proxy of this node, and ICMP echoes to a virtual address. One
-               probe is sent for each task behind the balancer, so its round robin continues where it was.
+               probe is sent per backend task, so the balancer's round robin ends up in the same position.
 
 Only kernels answer: programs see no probe, and the reverse proxy sees no request. A sample of constant size is probed
-every INTERVAL (sampling.py). What loses a probe is a suspect, and gets bursts until it recovers (loss.py). Never
-changes where traffic goes: that is the job of overlay/liveness.
+every INTERVAL (sampling.py). A path or balancer that loses a probe becomes a suspect, and gets bursts of probes until
+it recovers (loss.py). This module never reroutes traffic; overlay/liveness does.
 """
 
 import asyncio
@@ -77,7 +77,7 @@ class _Target(NamedTuple):
 
 @dataclass
 class _SuspectPath:
-    """The task whose probe was lost stands for its node until it is no longer ready."""
+    """A suspect path to a node. It is probed through the task that lost a probe, for as long as that task is ready."""
 
     target: _Target
     history: LossHistory = field(default_factory=LossHistory)
@@ -120,7 +120,7 @@ class DataPathProber:
                 is_due = began >= next_sample
                 if is_due:
                     next_sample = began + INTERVAL
-                # Without a session the node does not learn which tasks have ended.
+                # Without a session the node does not learn which tasks have stopped.
                 if has_session():
                     await self._probe(with_sample=is_due)
                     self._report()
@@ -158,10 +158,10 @@ class DataPathProber:
             elif result is not None:
                 raise result
 
-    # What to probe.
+    # Choosing targets.
 
     def _sources(self) -> dict[str, str]:
-        """The networks that can be probed, each with the local task that sends; "" for the ingress network."""
+        """Map each network that can be probed to the local task that sends the probes ("" for the ingress network)."""
         sources = dict.fromkeys(self._wanted.ingress(), "")
         for task in self._wanted.tasks.values():
             for network_id in {one.network_id for one in task.networks} - sources.keys():
@@ -198,8 +198,8 @@ class DataPathProber:
 
         in_use = {network_id: self._versions(network_id) for network_id in sources}
         for number, peer in enumerate(self._sampler.tasks(paths, networks)):
-            # Both versions share the tunnel between two nodes, so a fault of IPv6 alone is that of one node, and that
-            # node finds it with any sample.
+            # Both IP versions share the tunnel between two nodes. An IPv6-only fault is therefore local to one node,
+            # which detects it with any sample.
             wanted = in_use.get(peer.network_id, ())[: 2 if number < MIN_PATHS else 1]
             if peer.node_id not in self._paths and self._answers(peer):
                 yield from (_Target(peer, version) for version in wanted if _address(peer, version))
@@ -229,7 +229,7 @@ class DataPathProber:
                 yield _Balancer(*ids, version_of(address), address=address.partition("/")[0])
 
     def _backends(self, balancer: _Balancer) -> int:
-        """How many probes a balancer gets: one for each task behind it, and 0 if it cannot be probed."""
+        """Return the number of probes for a balancer: one per backend task, or 0 if it cannot be probed."""
         network_id, service_id, version, port, address = balancer
         if not service_id:
             return int(port in self._wanted.inner_ports and self._publisher.is_inner(network_id, ("tcp", port)))
@@ -248,7 +248,8 @@ class DataPathProber:
             if peer.network_id not in sources or version not in self._versions(peer.network_id):
                 del self._paths[node_id]
             elif not self._answers(peer):
-                # A reported loss outlasts an update of the service. An unconfirmed one may be due to that update.
+                # Keep a confirmed loss across a service update. Drop an unconfirmed loss, which the update may have
+                # caused.
                 other = self._remote_tasks(peer.network_id).get(node_id) if suspect.history.is_lossy else None
                 if other is not None and _address(other, version):
                     suspect.target = _Target(other, version)
@@ -265,7 +266,7 @@ class DataPathProber:
     # Sending.
 
     def _probe_sizes(self, network: Network) -> dict[int, int]:
-        """By IP version. A node answers an IPv4 packet that it would have to fragment with an ICMP error."""
+        """Return the probe size by IP version. IPv4 probes avoid fragmentation, which would cause an ICMP error."""
         return {4: unfragmented_mtu(network, self._wanted.underlay), 6: network_mtu(network, self._wanted.underlay)}
 
     async def _probe_network(
@@ -311,12 +312,12 @@ class DataPathProber:
         for balancer, positions in zip(balancers, of_balancers, strict=True):
             answered = accepted.get(balancer.version, set(positions)) if balancer.port else echoed
             self._record_balancer(balancer, Burst(len(positions), len(set(positions) - answered)))
-        # A restart often repairs a balancer, whose condition was then carried over from the previous worker.
+        # Clear conditions carried over from the previous worker, because a restart often repairs a balancer.
         for balancer in balancers if not self._balancers else ():
             conditions.clear(Code.BALANCER_LOSS, self._balancer_name(balancer))
 
     def _new_flow(self, address: str) -> Echo:
-        """A request that conntrack treats as a new connection. Only those pass the rules for NAT and return routes."""
+        """Return an echo that is a new connection to conntrack, so that it passes the NAT and return route rules."""
         return Echo(address, identifier=next(self._identifiers) % 0xFFFF)
 
     # Results.
@@ -343,7 +344,7 @@ class DataPathProber:
 
     def _report(self) -> None:
         paths = {node_id: self._path_cause(one) for node_id, one in self._paths.items() if one.history.is_lossy}
-        # A port that fails for both IP versions is one condition, with the cause of IPv4.
+        # Report a port that fails for both IP versions as one condition, with the IPv4 cause.
         balancers = {
             self._balancer_name(balancer): f"{_share(history, balancer.version)} got no answer"
             for balancer, history in sorted(self._balancers.items(), key=lambda one: -one[0].version)
@@ -378,12 +379,12 @@ def _address(peer: NetworkPeer, version: int) -> str:
 
 
 def _share(history: LossHistory, version: int) -> str:
-    """A random loss may hit an IPv6 probe first, so only a total loss is blamed on the IP version."""
+    """Describe the loss. Mentions IPv6 only for a total loss, because a random loss may hit an IPv6 probe first."""
     share = history.share()
     return f"{share} of the {'IPv6 ' if version == 6 and share == 'all' else ''}probes"
 
 
 def _is_open_tcp_port(port: PortConfig) -> bool:
-    """Whether it is a TCP port of the routing mesh that all addresses of a node lead to."""
+    """Whether the port is a TCP port of the routing mesh that is published on all of a node's addresses."""
     in_mesh = port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and port.protocol == PortConfig.PROTOCOL_TCP
     return in_mesh and not port.host_address and not port.interface

@@ -9,9 +9,9 @@ from flota.v1.dispatcher_pb2 import NetworkPeer
 
 T = TypeVar("T")
 
-# Limits of one sample: nodes; networks that take their turn; and further networks, for nodes that are on none of those.
+# Limits of one sample: nodes, networks in rotation, and extra networks for nodes that are on none of the rotated ones.
 MAX_NODES, MAX_NETWORKS, MAX_EXTRA_NETWORKS = 128, 6, 6
-# A sample with fewer nodes is filled up to this many paths, with the same nodes on other networks.
+# A sample with few nodes is padded to this many paths by probing the same nodes on other networks.
 MIN_PATHS = 24
 
 # One task for each network and node.
@@ -19,17 +19,17 @@ Paths = Mapping[str, Mapping[str, NetworkPeer]]
 
 
 class Sampler:
-    """Nodes are probed in passes, each node once in a pass. Networks take turns."""
+    """Chooses nodes in passes, each node once per pass, and rotates through the networks."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
         self._network_offset = 0
-        # The paths of the current pass, and the nodes that have not had their turn.
+        # The paths of the current pass, and the nodes that the pass has not probed yet.
         self._paths: Paths = {}
         self._waiting: list[str] = []
 
     def networks(self, network_ids: Iterable[str]) -> list[str]:
-        """The next networks in turn."""
+        """Return the next networks in the rotation."""
         ordered = sorted(network_ids)
         start = self._network_offset % len(ordered) if ordered else 0
         self._network_offset = start + MAX_NETWORKS
@@ -40,7 +40,7 @@ class Sampler:
         return self._random.sample(list(items), min(limit, len(items)))
 
     def by_node(self, tasks: Collection[NetworkPeer], services: Set[str]) -> dict[str, NetworkPeer]:
-        """For each node that has tasks of these services, one of them. The choice varies from call to call."""
+        """Pick one task of the given services on each node. The choice varies from call to call."""
         ordered = list(tasks)
         start = self._random.randrange(len(ordered) or 1)
         return {task.node_id: task for task in ordered[start:] + ordered[:start] if task.service_id in services}
@@ -49,7 +49,7 @@ class Sampler:
         """Tasks of the next nodes, preferably on `networks`, in random order. `paths` is called once for each pass."""
         if not self._waiting:
             self._paths = paths()
-            # With a stable order, the time between two turns of a node is never longer than one pass.
+            # A stable order guarantees that at most one pass lies between two probes of a node.
             self._waiting = sorted(set[str]().union(*self._paths.values()))
         nodes, self._waiting = self.some(self._waiting[:MAX_NODES], MAX_NODES), self._waiting[MAX_NODES:]
         used = {one: self._paths[one] for one in networks if one in self._paths}

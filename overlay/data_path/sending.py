@@ -13,7 +13,7 @@ from flota.overlay.kernel.threads import NamespaceThreads
 
 _log = structlog.get_logger("overlay")
 
-# Seconds for an answer.
+# Seconds to wait for an answer.
 TIMEOUT = 2.0
 # Echoes are sent in slices, with a pause in seconds, so that a sample does not fill the queue of a slow link.
 _SLICE, _SLICE_PAUSE = 32, 0.1
@@ -22,7 +22,7 @@ _MARKER = b"path"
 
 
 async def send_echoes(threads: NamespaceThreads, namespace: Path, echoes: Sequence[Echo]) -> set[int]:
-    """The positions of the echoes that are answered. Raises OverlayError, OSError."""
+    """Send the echoes, and return the indexes of the answered ones. Raises OverlayError, OSError."""
     if not echoes:
         return set()
     with closing(EchoBatch(_MARKER, echoes)) as batch:
@@ -34,14 +34,14 @@ async def send_echoes(threads: NamespaceThreads, namespace: Path, echoes: Sequen
 
 
 async def send_syns(threads: NamespaceThreads, address: str, ports: Sequence[int], size: int) -> set[int]:
-    """The positions of the SYNs to this node's `address` that are answered."""
+    """Send SYNs to `ports` at this node's `address`, and return the indexes of the answered ones."""
     if not ports:
         return set()
     with closing(SynBatch(address, ports, size)) as batch:
         try:
             await threads.inside(None, batch.send)
         except OSError as error:
-            # This says nothing about clients' connections, so it does not count as a loss.
+            # A send error says nothing about clients' connections, so it does not count as a loss.
             _log.debug("cannot probe published ports", reason=str(error))
             return set(range(len(ports)))
         await asyncio.sleep(TIMEOUT)

@@ -19,10 +19,10 @@ _INITIAL_TTL = 64
 
 
 class SynBatch:
-    """`send` it on a thread in the node's namespace, wait, read `answered`, and `close` it.
+    """A batch of SYNs. Call `send` on a thread in the node's namespace, wait, then call `answered` and `close`.
 
-    `address` is an address of the node that is both source and destination, `ports` has one entry per SYN, and `size`
-    is that of the IP packets, in bytes.
+    `address` is a node address that is both source and destination. `ports` has one entry per SYN. `size` is the IP
+    packet size in bytes.
     """
 
     def __init__(self, address: str, ports: Sequence[int], size: int) -> None:

@@ -26,9 +26,10 @@ _MAX_REPLIES = 2000
 
 
 class Echo(NamedTuple):
-    """A request to an IP address; `size` is that of the IP packet, in bytes, and 0 means as small as possible.
+    """An echo request to an IP address. `size` is the IP packet size in bytes; 0 means as small as possible.
 
-    Requests with the same `identifier` and address share one conntrack entry, and so one choice of a load balancer.
+    Requests with the same `identifier` and address share one conntrack entry, so a load balancer sends them to the same
+    backend.
     """
 
     address: str
@@ -37,9 +38,9 @@ class Echo(NamedTuple):
 
 
 class EchoBatch:
-    """`send` it on a thread in the namespace, wait, read `answered`, and `close` it.
+    """A batch of echo requests. Call `send` on a thread in the namespace, wait, then call `answered` and `close`.
 
-    The payloads begin with `marker`. NAT may change identifiers, so the payload is what matches a reply to its request.
+    The payloads begin with `marker`. Replies are matched to requests by payload, because NAT may change identifiers.
     """
 
     def __init__(self, marker: bytes, echoes: Sequence[Echo]) -> None:
@@ -49,12 +50,12 @@ class EchoBatch:
         self._sockets: dict[int, socket.socket] = {}
 
     def send(self, limit: int = sys.maxsize) -> None:
-        """Send the next `limit` requests without waiting. Raises OSError if there is no socket."""
+        """Send the next `limit` requests without waiting. Raises OSError if a socket cannot be opened."""
         for echo in self._echoes[self._sent : self._sent + limit]:
             version = version_of(echo.address)
             request = _ICMP_HEADER.pack(_ECHO_REQUEST[version], 0, 0, echo.identifier, self._sent) + self._token
             if version == 4:
-                # Padding with zeros leaves the checksum as it is. The kernel computes that of ICMPv6.
+                # Zero padding does not change the checksum. For ICMPv6 the kernel computes the checksum.
                 request = request[:2] + struct.pack("!H", checksum(request)) + request[4:]
             raw = self._socket(version)
             self._sent += 1
@@ -93,7 +94,7 @@ class Packet(NamedTuple):
 
 
 def queued_packets(raw: socket.socket) -> Iterator[Packet]:
-    """The packets that wait in a non-blocking raw socket. For IPv6 the TTL is 0 without IPV6_RECVHOPLIMIT."""
+    """Yield the packets queued in a non-blocking raw socket. For IPv6 the TTL is 0 unless IPV6_RECVHOPLIMIT is set."""
     has_header = raw.family == socket.AF_INET
     with suppress(BlockingIOError):
         for _ in range(_MAX_REPLIES):

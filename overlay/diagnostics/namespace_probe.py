@@ -1,4 +1,4 @@
-"""Asks the DNS server of the calling thread's namespace, as a task does. Blocking."""
+"""Queries the DNS server of the calling thread's namespace, as a task does. Blocking."""
 
 import ipaddress
 import socket
@@ -6,13 +6,13 @@ import time
 
 from flota.overlay.dns.server import ADDRESS
 
-# Seconds for each question.
+# The timeout of each query, in seconds.
 _LIMIT = 3.0
 
 
 def look_up(name: str) -> tuple[list[str], str]:
-    """The addresses that a name leads to, of both IP versions; and why there is no answer."""
-    # Only diagnostics need it, and it would take memory in every worker.
+    """Resolve a name. Returns its IPv4 and IPv6 addresses, and an error message if the lookup failed."""
+    # Imported lazily: only diagnostics need dnslib, and it would take memory in every worker.
     from dnslib import DNSError, DNSLabelError, DNSRecord
 
     found: list[str] = []
@@ -26,7 +26,7 @@ def look_up(name: str) -> tuple[list[str], str]:
 
 
 def _exchange(question: bytes) -> bytes:
-    """Over TCP, since the addresses may be many. Raises OSError."""
+    """Send a query over TCP, because the answer may contain many addresses. Raises OSError."""
     end, received = time.monotonic() + _LIMIT, b""
     with socket.create_connection((ADDRESS, 53), _LIMIT) as server:
         server.sendall(len(question).to_bytes(2) + question)

@@ -1,6 +1,7 @@
 """Network diagnostics of this node: paths to other nodes, tunnels, remote tasks, DNS names, published ports.
 
-The leader requests it for `network doctor`, which evaluates it (cli/doctor/network.py). Blocking calls run on threads.
+The leader requests the report, and `network doctor` evaluates it (cli/doctor/network.py). Blocking calls run on
+threads.
 """
 
 import asyncio
@@ -46,20 +47,20 @@ from flota.v1.checks_pb2_grpc import NetworkChecksServicer
 from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.objects_pb2 import Task
 
-# How many services' names are looked up, and how many paths are probed at a time.
+# The maximum number of service names to look up, and of concurrent probes.
 _MAX_NAMES = 20
 _THREADS = 32
 _LIMIT = 20.0
-# Seconds after which a node leaves the trial networks, whatever has become of the leader.
+# Seconds after which a node leaves the trial networks, even if the leader has not closed the call.
 _TRIAL_LIMIT = 90.0
 _EXTRA_ATTEMPTS = 2
-# Seconds for which a handshake may be too new for the last probe.
+# A handshake younger than this many seconds may have completed too late for the last probe.
 _JUST_NOW = 3.0
 
 
 @dataclass(frozen=True)
 class View:
-    """What a node's Network knows: `tasks` are those attached here, `port` is VXLAN's."""
+    """A snapshot of the node's Network. `tasks` are the attached tasks, and `port` is the VXLAN port."""
 
     run_directory: Path
     node_id: str
@@ -67,12 +68,12 @@ class View:
     model: Model
     tasks: tuple[Task, ...]
     way_to: WayTo = as_advertised
-    # Networks with IPv6 that have only IPv4 on this node.
+    # Dual-stack networks that have only IPv4 on this node.
     ipv4_only: Set[str] = frozenset()
 
 
 class NetworkChecks(NetworkChecksServicer):
-    """The service of that name, for this node. `avoided`: whether this node avoids a task that does not answer."""
+    """This node's NetworkChecks gRPC service. `avoided` says whether the node avoids a task as unresponsive."""
 
     def __init__(
         self,
@@ -82,7 +83,7 @@ class NetworkChecks(NetworkChecksServicer):
         describe: Callable[[], Awaitable[None]],
         refusals: Callable[[str], Awaitable[ListRefusalsResponse]],
     ) -> None:
-        """`describe` tells managers of the node's present addresses and routes: a remedy may need them."""
+        """`describe` reports the node's current addresses and routes to the managers, which a fix may need."""
         self._describe = describe
         self._refusals = refusals
         self._overlay = overlay
@@ -91,12 +92,12 @@ class NetworkChecks(NetworkChecksServicer):
         self._avoided = avoided
 
     async def CheckNetworks(self, request: CheckNetworksRequest, context: Any) -> AsyncIterator[NetworkReport]:
-        """This node's report."""
+        """Run the diagnostics and yield this node's report."""
         await self._describe()
         yield await Checkup(self._view(), self._avoided).report(request)
 
     async def ListRefusals(self, request: ListRefusalsRequest, context: Any) -> ListRefusalsResponse:
-        """Those of the service's tasks on this node."""
+        """Return the connections that network policies refused for the service's tasks on this node."""
         return await self._refusals(request.service_id)
 
     async def CheckNode(self, request: CheckNodeRequest, context: Any) -> CheckNodeResponse:
@@ -104,7 +105,7 @@ class NetworkChecks(NetworkChecksServicer):
         raise Unsupported("only the leader checks a node")
 
     async def HoldTrial(self, request: HoldTrialRequest, context: Any) -> AsyncIterator[HoldTrialResponse]:
-        """Be on the trial networks until the leader ends the call."""
+        """Join the trial networks until the leader closes the call."""
         view = self._view()
         async with self._on_trial, on_trial_networks(self._overlay, request, view.node_id, view.run_directory) as held:
             yield HoldTrialResponse(networks=held)
@@ -136,7 +137,7 @@ class Checkup:
                 report.paths.extend(paths)
             report.trials.extend(await asyncio.gather(*trials))
             report.ports.extend(await asyncio.gather(*ports))
-            # After the trials, whose tunnels have had their handshakes by now.
+            # Read the tunnels after the trials, which have triggered their handshakes.
             report.tunnels.extend(tunnels_of(await on_thread(read_tunnels, self._view.run_directory), wall_time()))
             report.address_ranges.extend(await on_thread(read_ranges))
         report.ipv4_only_network_ids.extend(sorted(self._view.ipv4_only))
@@ -144,7 +145,7 @@ class Checkup:
         return report
 
     def _try_path(self, asked: CheckedTrial) -> CheckedTrial:
-        """Handshakes that cross spoil each other, and may do so again: as long as they arrive, nothing is blocked."""
+        """Probe a trial path. Retries while WireGuard handshakes arrive, because simultaneous handshakes can fail."""
         directory = self._view.run_directory
         found = try_path(asked, directory)
         for _ in range(_EXTRA_ATTEMPTS if asked.encrypted else 0):
@@ -154,11 +155,11 @@ class Checkup:
         return found
 
     def _checked_tasks(self) -> list[tuple[Task, list[CheckedPath]]]:
-        """A task of each service here, and one on each network, with a task of every other node there to ask."""
+        """Choose local tasks that cover every service and network, each with the remote tasks that it should probe."""
         seen: set[str] = set()
         networks: set[str] = set()
         chosen: list[tuple[Task, list[CheckedPath]]] = []
-        # Other nodes may not know yet a task that is coming, and no longer one that is going.
+        # Prefer ready tasks, because other nodes may not know a task that is starting or stopping.
         for task in sorted(self._view.tasks, key=self._is_ready, reverse=True):
             new = {one.network_id for one in task.networks} - networks
             is_trial = task.id in new
@@ -173,12 +174,12 @@ class Checkup:
         return any(peer is not None and peer.ready for peer in peers)
 
     def _elsewhere(self, network_id: str) -> list[CheckedPath]:
-        """One ready task of each other node on a network, at an address of each IP version."""
+        """Return paths to one ready task per remote node and IP version on a network."""
         found: dict[tuple[str, int], CheckedPath] = {}
         if network_id in self._view.model.local:
             return []
         for peer in self._view.model.peers(network_id):
-            # An avoided task is probed too: the broken path to it is what the checkup has to find.
+            # Probe avoided tasks too, because the diagnostics must find the broken path to them.
             if not (peer.ready or self._avoided((network_id, peer.task_id))) or peer.node_id == self._view.node_id:
                 continue
             for address in (one.partition("/")[0] for one in peer.addresses):
@@ -202,7 +203,7 @@ class Checkup:
 
 
 def poll(node: CheckedNode, ports: Iterable[int]) -> CheckedWay:
-    """Probe the path to a node, and these UDP ports of it. Blocking."""
+    """Probe the path to a node and the given UDP ports on that node. Blocking."""
     way = CheckedWay(node_id=node.id, address=node.address)
     try:
         way.source = source_toward(node.address)
@@ -226,7 +227,7 @@ def try_port(asked: CheckedPort, address: str) -> CheckedPort:
 
 
 def read_tunnels(run_directory: Path) -> str:
-    """`wg show all dump` where this node's tunnels are; "" if it has none. Blocking."""
+    """Return the output of `wg show all dump` in the node's tunnel namespace, or "" without tunnels. Blocking."""
     netns = run_directory / "tunnels" / "netns"
     if not netns.exists():
         return ""
@@ -242,12 +243,12 @@ def _peers_in(dump: str) -> Iterator[list[str]]:
 
 
 def is_shaking_hands(dump: str, now: float) -> bool:
-    """Whether a peer has been heard, and has no session yet or only just."""
+    """Whether some peer has sent data but has no WireGuard session yet, or only a very recent one."""
     return any(int(words[6]) and (not int(words[5]) or now - int(words[5]) < _JUST_NOW) for words in _peers_in(dump))
 
 
 def tunnels_of(dump: str, now: float) -> list[CheckedTunnel]:
-    """The peers in what `wg show all dump` says. A node with two keys is one peer. `now`: seconds since the epoch."""
+    """Parse the peers from `wg show all dump`. A node with two keys is one peer. `now` is in epoch seconds."""
     newest: dict[str, int] = {}
     ports: dict[str, set[int]] = {}
     for words in _peers_in(dump):

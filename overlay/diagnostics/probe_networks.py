@@ -1,7 +1,7 @@
-"""Trial networks: for the length of a check, this node is on one network of each kind with the other nodes.
+"""Trial networks: temporary networks, one of each kind, that all nodes join for the duration of a check.
 
-They take the way of real networks through the overlay, with a namespace in the place of a task. They are internal, so
-their subnet cannot collide, and they are in no store.
+They use the same overlay code as real networks, with an empty namespace in place of a task. They are internal, so their
+subnets cannot collide with others, and they are never stored.
 """
 
 import asyncio
@@ -23,13 +23,14 @@ from flota.v1.checks_pb2 import CheckedTrial, HeldTrial, HoldTrialRequest
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 from flota.v1.objects_pb2 import Task
 
-# Probes of 1.2 s each. WireGuard repeats a handshake after 5.3 s, and the first may come before the peer listens.
+# The number of probes, 1.2 s each. WireGuard retries a handshake after 5.3 s, and its first attempt may arrive before
+# the peer listens.
 _ROUNDS, _ENCRYPTED_ROUNDS = 3, 6
 _SMALL = 64
 
 
 class Overlay(Protocol):
-    """overlay.Network"""
+    """The methods of overlay.Network that trial networks use."""
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None: ...
     async def attach(self, task: Task) -> object: ...
@@ -42,11 +43,12 @@ class Overlay(Protocol):
 async def on_trial_networks(
     overlay: Overlay, request: HoldTrialRequest, node_id: str, run_directory: Path
 ) -> AsyncIterator[list[HeldTrial]]:
-    """Be on these networks meanwhile; gives the MTU of each, or why this node cannot be on it."""
+    """Join the trial networks during the block. Yields each network's MTU, or the error from joining it."""
     changes = [AssignmentChange(network=one) for one in request.networks]
     changes += [AssignmentChange(peer=one) for one in request.peers]
     async with AsyncExitStack() as stack:
-        # Other networks stay for a minute; these would hold WireGuard's ports, which the machine may need itself.
+        # Discard them at once. Unused networks normally stay for a minute, and would occupy WireGuard's ports, which
+        # other software on the machine may need.
         stack.push_async_callback(lambda: to_the_end(overlay.discard([one.id for one in request.networks])))
         overlay.apply(changes, complete=False)
         stack.callback(overlay.apply, [_removal(change) for change in changes], complete=False)
@@ -54,14 +56,14 @@ async def on_trial_networks(
         for peer in own:
             stack.push_async_callback(_detach, overlay, peer.network_id)
         held = [await _attach(overlay, peer, run_directory) for peer in own]
-        # A busy node is never idle; its probes are repeated.
+        # A busy node may never settle. Continuing is safe, because probes are retried.
         with suppress(TimeoutError):
             await asyncio.wait_for(overlay.settled(), 1.0)
         yield held
 
 
 async def _attach(overlay: Overlay, peer: NetworkPeer, run_directory: Path) -> HeldTrial:
-    """The namespace has the id of its network."""
+    """Attach a placeholder task, which has the ID of its trial network, and return the MTU or the error."""
     task = Task(id=peer.network_id)
     task.networks.add(network_id=peer.network_id, addresses=peer.addresses)
     try:
@@ -90,7 +92,7 @@ def _mtu(namespace: Path) -> int:
 
 @contextmanager
 def inside(namespace: Path) -> Iterator[None]:
-    """This thread is in a network namespace meanwhile. Raises OSError."""
+    """Move the calling thread into a network namespace for the duration of the block. Raises OSError."""
     home = open_home()
     try:
         with namespaces.entered(namespace, home):

@@ -25,10 +25,10 @@ _REJECTED = (errno.EHOSTUNREACH, errno.EACCES, errno.ENETUNREACH, errno.EPERM)
 
 @dataclass(frozen=True)
 class _Family:
-    """What differs between the IP versions: the names of socket options, sizes of headers, types of ICMP's messages."""
+    """The constants that differ between IPv4 and IPv6: socket options, header sizes and ICMP message types."""
 
     family: socket.AddressFamily
-    # IP's and ICMP's.
+    # The combined size of the IP and ICMP headers.
     headers: int
     icmp: int
     level: int
@@ -36,7 +36,7 @@ class _Family:
     mtu: int
     asks: int
     answers: int
-    # Whether what arrives begins with the IP header.
+    # Whether received packets begin with the IP header.
     with_header: bool
 
 
@@ -49,7 +49,7 @@ def _family(address: str) -> _Family:
 
 
 def round_trip(address: str, size: int = 64) -> float | None:
-    """Seconds until a packet of `size` bytes that must not be cut is answered, or None."""
+    """Return the round trip time in seconds of an unfragmented packet of `size` bytes, or None without a reply."""
     for _ in range(_ATTEMPTS):
         try:
             took = _echo(address, size)
@@ -71,7 +71,7 @@ def interface_mtu(address: str) -> int:
 
 
 def largest(address: str, limit: int) -> int:
-    """The largest packet, up to `limit` bytes, that is answered; 0 if none is."""
+    """Return the size of the largest packet, up to `limit` bytes, that gets a reply; 0 if none does."""
     passes, fails = 0, limit + 1
     while fails - passes > 1:
         middle = limit if passes == 0 and fails == limit + 1 else max((passes + fails) // 2, 64)
@@ -113,9 +113,9 @@ def rejected(address: str, ports: Iterable[int]) -> list[int]:
 
 
 def accepts(address: str, port: int) -> bool | None:
-    """Whether a TCP port accepts a SYN, or refuses it; None if nothing answers.
+    """Return True if a TCP port accepts a SYN, False if it refuses, and None if nothing answers.
 
-    This kernel resets what is accepted, so the program behind the port sees no connection.
+    The local kernel resets an accepted handshake, so the program behind the port sees no connection.
     """
     family = _family(address).family
     with (
@@ -125,7 +125,7 @@ def accepts(address: str, port: int) -> bool | None:
         way.connect((address, 0))
         source = way.getsockname()[0]
         for _ in range(_ATTEMPTS):
-            # Holds the source port; another one each time, which may lead to another task.
+            # This socket reserves the source port. Each attempt uses a new port, which may reach another task.
             with socket.socket(family, socket.SOCK_STREAM) as holder:
                 holder.bind((source, 0))
                 answer = _syn(way, source, holder.getsockname()[1], address, port)
@@ -155,7 +155,7 @@ def _syn(way: socket.socket, source: str, source_port: int, address: str, port: 
 
 
 def _echo(address: str, size: int) -> float | None:
-    """One ICMP echo."""
+    """Send one ICMP echo, and return its round trip time in seconds, or None."""
     family = _family(address)
     with socket.socket(family.family, socket.SOCK_RAW, family.icmp) as way:
         way.setsockopt(family.level, family.discover, _PROBE)
@@ -163,7 +163,7 @@ def _echo(address: str, size: int) -> float | None:
         payload = bytes(max(0, size - family.headers))
         packet = struct.pack("!BBH4s", family.asks, 0, 0, token) + payload
         if family is _FOUR:
-            # The kernel does that for ICMPv6.
+            # For ICMPv6 the kernel computes the checksum.
             packet = packet[:2] + struct.pack("!H", checksum(packet)) + packet[4:]
         begun = time.monotonic()
         way.sendto(packet, (address, 0))

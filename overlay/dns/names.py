@@ -1,22 +1,21 @@
 """DNS records of one network. Pure; updated peer by peer.
 
-On a network a service `web` of stack `shop` (service name `shop_web`, alias `web`) is found as
+For a service `web` of stack `shop` (service name `shop_web`, alias `web`), the names resolve as follows:
 
     shop_web, web, web.shop           its virtual address, or its ready tasks when it has none (dnsrr)
     tasks.shop_web, tasks.web         its ready tasks
-    shop_web.3, web.3                 the ready task in slot 3; without one, the task that starts there
-    node-3 (the task's hostname)      likewise, among the tasks with that hostname; the names above take precedence
-                                      while they have a ready task
-    shop_web.3.ID (the task's name)   that task, ready or not; a container without a service only while it is ready
-    each of these with .NETWORK       the same, should a name be on several of the asker's networks
+    shop_web.3, web.3                 the ready task in slot 3, or else the starting task in that slot
+    node-3 (the task's hostname)      the ready tasks with that hostname, or else the starting ones; the names above
+                                      take precedence while they have a ready task
+    shop_web.3.ID (the task's name)   that task, ready or not; a standalone container only while it is ready
+    each of these with .NETWORK       the same, for a name that exists on several of the client's networks
 
-SRV records say at which ports: `web` at all its published ones, `_http._tcp.web` at the one named `http` (a port that
-has no name is called by its number), with the ready tasks' own names as targets.
+SRV records give the ports, with the ready tasks' names as targets. `web` lists all published ports, and
+`_http._tcp.web` lists the port named `http`. An unnamed port uses its number as its name.
 
-Several stacks may have one name: `claims` says which, and each query can be limited to some of them (resolver.py).
-
-Names are compared in lower case. A name that is known but has nothing ready behind it has no addresses (an empty
-answer), unlike an unknown name (NXDOMAIN).
+Several stacks may use the same name. `claims` lists them, and a query can be limited to some stacks (resolver.py).
+Names are compared in lower case. A known name without ready tasks gets an empty answer, and an unknown name gets
+NXDOMAIN.
 """
 
 from collections.abc import Container, Iterable, Iterator, Mapping
@@ -28,16 +27,16 @@ from flota.v1.ids import container_id
 from flota.v1.types_pb2 import EndpointSpec, PortConfig
 
 T = TypeVar("T")
-# So many changed peers are taken over at the latest, whether somebody asks for a name or not (some milliseconds).
+# Pending peer changes are applied at this count even without a query. Applying them takes a few milliseconds.
 _MAX_CHANGED = 256
-# The claim of a task to a name that its service has given up.
+# The claim time of a task whose service no longer has the name. It sorts after all real claims.
 _GIVEN_UP = 1 << 64
 # The stacks whose records count; None = all.
 Stacks = Container[str] | None
 
 
 class ServicePort(NamedTuple):
-    """`protocol` as in SRV names: tcp, udp, sctp; `target` is the port that tasks listen on."""
+    """A service's port. `protocol` is tcp, udp or sctp, as in SRV names. `target` is the port that tasks listen on."""
 
     name: str
     protocol: str
@@ -51,26 +50,27 @@ class NameTable:
         self._tasks: dict[str, dict[str, tuple[str, ...]]] = {}
         self._virtual: dict[str, dict[str, tuple[str, ...]]] = {}
         self._reverse: dict[str, dict[str, str]] = {}
-        # Of services, by their names; names of ready tasks, by the names they answer to.
+        # `_ports` holds the ports of each service name. `_ready` holds the names of the ready tasks behind each DNS
+        # name.
         self._ports: dict[str, dict[str, tuple[ServicePort, ...]]] = {}
         self._ready: dict[str, dict[str, str]] = {}
-        # Tasks by their hostnames; those that are starting, by the names of their slots and by their hostnames.
+        # Task addresses by hostname, starting tasks by slot name, and starting tasks by hostname.
         self._hosts: dict[str, dict[str, tuple[str, ...]]] = {}
         self._starting: dict[str, dict[str, tuple[str, ...]]] = {}
         self._starting_hosts: dict[str, dict[str, tuple[str, ...]]] = {}
-        # By their tasks: the peer as it was added, and as it is now. None: there was, or is, none.
+        # Pending changes by task ID: (peer in the tables, current peer). None means that the peer is absent.
         self._changed: dict[str, tuple[NetworkPeer | None, NetworkPeer | None]] = {}
         # The stack and the service of each task and service, by id; and the services' NetworkService.name_claims.
         self._owners: dict[str, tuple[str, str]] = {}
         self._claims: dict[str, Mapping[str, int]] = {}
 
     def claims(self, name: str, *, as_hostname: bool = False) -> Iterator[tuple[int, str]]:
-        """(since when, stack) for each service and task that has a name. A lower number is earlier."""
+        """Yield (claim time, stack) for each service and task that uses a name. A lower number is earlier."""
         self._take_changes()
         tables = (self._hosts,) if as_hostname else (self._virtual, self._tasks)
         keys = ("",) if as_hostname else (name, name.removeprefix("tasks."), name.rpartition(".")[0] or name)
         for stack, service_id in {self._owners[owner] for table in tables for owner in table.get(name, ())}:
-            # Only admins attach containers without a service.
+            # Standalone containers get the earliest claim, because only admins can attach them.
             since = self._claims.get(service_id, {}) if service_id else dict.fromkeys(keys, 0)
             yield next((since[key] for key in keys if key in since), _GIVEN_UP), stack
 
@@ -82,16 +82,16 @@ class NameTable:
         return {owner: value for owner, value in found.items() if self._owners[owner][0] in stacks} or None
 
     def lookup(self, name: str, stacks: Stacks = None) -> tuple[str, ...] | None:
-        """Addresses of a name in lower case; () if nothing is ready behind it, None if the name is unknown."""
+        """Return the addresses of a lower-case name: () if it has no ready task, None if the name is unknown."""
         self._take_changes()
         virtual, tasks = self._of(self._virtual, name, stacks), self._of(self._tasks, name, stacks)
         if tasks is not None and (hosts := self._of(self._starting_hosts, name, stacks)) and not _all(tasks):
-            # A member of a cluster whose hostname is its service's name: nothing is behind the service's address yet.
+            # A starting task has its service's name as hostname, and the service has no ready task yet.
             return _all(hosts)
         if virtual:
             addresses = tuple(sorted({address for of in virtual.values() for address in of}))
             if addresses:
-                # A service that was made before there were virtual addresses of IPv6: the name leads to its tasks.
+                # A service created before IPv6 virtual addresses existed resolves to its tasks' IPv6 addresses.
                 alone = all(":" not in address for address in addresses)
                 return (*addresses, *(one for of in (tasks or {}).values() for one in of if alone and ":" in one))
         if tasks is None:
@@ -99,15 +99,15 @@ class NameTable:
         return _all(tasks) or _all(self._of(self._starting, name, stacks) or {})
 
     def host(self, name: str, stacks: Stacks = None) -> tuple[str, ...] | None:
-        """As `lookup`, for a task's hostname."""
+        """Like `lookup`, but for a task's hostname."""
         self._take_changes()
         tasks = self._of(self._hosts, name, stacks)
         return None if tasks is None else _all(tasks) or _all(self._of(self._starting_hosts, name, stacks) or {})
 
     def service(self, name: str, stacks: Stacks = None) -> list[tuple[str, int]] | None:
-        """(a task's name, the port it listens on) for a name in lower case, or `_PORT._PROTOCOL.NAME`.
+        """Return the SRV targets (task name, port) for a lower-case name or for `_PORT._PROTOCOL.NAME`.
 
-        None if the name is unknown; empty if nothing is ready behind it, or its service publishes no such port.
+        Returns None if the name is unknown, and [] if the service has no ready task or publishes no such port.
         """
         self._take_changes()
         asked, protocol = "", ""
@@ -134,9 +134,9 @@ class NameTable:
         return next(iter(owners.values())) if owners else None
 
     def change_peer(self, old: NetworkPeer | None, new: NetworkPeer | None) -> None:
-        """A peer comes (no `old`), changes or goes (no `new`).
+        """Record that a peer was added (`old` is None), changed, or removed (`new` is None).
 
-        Its names change when somebody asks for one: in a burst most peers change again before.
+        The tables are updated lazily on the next query, because in a burst most peers change again before that.
         """
         peer = old or new
         assert peer is not None
@@ -170,7 +170,7 @@ class NameTable:
             self._reverse.setdefault(address, {})[peer.task_id] = peer.task_name or peer.task_id
 
     def _remove_peer(self, peer: NetworkPeer) -> None:
-        """As it was added."""
+        """Remove a peer's records. `peer` must be the version that was added."""
         self._owners.pop(peer.task_id, None)
         for name, _needs_ready in _peer_names(peer):
             _drop(self._tasks, name, peer.task_id)
@@ -183,7 +183,7 @@ class NameTable:
             _drop(self._reverse, address.partition("/")[0], peer.task_id)
 
     def add_service(self, service: NetworkService) -> None:
-        """Take a service's common address in."""
+        """Add a service's virtual addresses and ports."""
         self._owners[service.service_id] = service.stack, service.service_id
         self._claims[service.service_id] = service.name_claims
         addresses = virtual_addresses(service)
@@ -195,7 +195,7 @@ class NameTable:
             self._reverse.setdefault(address, {})[service.service_id] = service.service_name
 
     def remove_service(self, service: NetworkService) -> None:
-        """Forget a service as it was added."""
+        """Remove a service's records. `service` must be the version that was added."""
         self._owners.pop(service.service_id, None)
         self._claims.pop(service.service_id, None)
         for name in _service_names(service.service_name, service.aliases):
@@ -211,7 +211,7 @@ def _port(config: PortConfig) -> ServicePort:
 
 
 def virtual_addresses(service: NetworkService) -> tuple[str, ...]:
-    """Its common addresses without prefix length, IPv4 first; none with dnsrr."""
+    """Return a service's virtual addresses without prefix length, IPv4 first. A dnsrr service has none."""
     if service.mode == EndpointSpec.MODE_DNSRR:
         return ()
     return tuple(one.partition("/")[0] for one in (service.virtual_ip, service.virtual_ipv6) if one)
@@ -234,14 +234,14 @@ def _names_of(name: str, aliases: tuple[str, ...]) -> frozenset[str]:
 
 
 def _peer_names(peer: NetworkPeer) -> Iterable[tuple[str, bool]]:
-    """(name, whether the task must be ready to answer to it)"""
+    """Yield (name, whether the name resolves only while the task is ready) for each of a task's names."""
     for name in _service_names(peer.service_name, peer.aliases):
         yield name, True
         yield f"tasks.{name}", True
     for name in _slot_names(peer):
         yield name, True
     if peer.task_name:
-        # One without a service has no other name by which it is to be found: that leads to it only while it is there.
+        # Clients find a standalone container by this name, so it must resolve only while the container is ready.
         yield peer.task_name.lower(), not peer.service_id
 
 

@@ -1,7 +1,8 @@
-"""Answers queries for the cluster's own names; others go to an upstream server. Pure but for the shuffle.
+"""Answers queries for the cluster's own names; others go to an upstream server. Pure except for the shuffle.
 
-A container sees the names of the networks it is on. If several stacks have a name there, its own stack answers, or else
-the one that had the name first. Of that stack's records, those on the container's first network count.
+A container sees the names on its own networks. If several stacks use a name there, the container's own stack wins, or
+else the stack that had the name first. The answer comes from the container's first network on which that stack has the
+name.
 """
 
 import ipaddress
@@ -17,7 +18,7 @@ from flota.v1.links import parse_link
 from flota.v1.objects_pb2 import Task
 
 T = TypeVar("T")
-# A container's own names for others: alias → (network, name there).
+# A container's link aliases: alias → (network ID, target name on that network).
 Links = Mapping[str, Sequence[tuple[str, str]]]
 
 # Seconds. Clients that cache must follow a change soon.
@@ -42,7 +43,7 @@ def _records(kind: int, addresses: Iterable[str]) -> list[bytes]:
 
 
 def links_of(task: Task) -> Links:
-    """The links of its networks, in lower case."""
+    """Return the link aliases of all of a task's networks, in lower case."""
     links: dict[str, list[tuple[str, str]]] = {}
     for place in task.networks:
         for name, alias in map(parse_link, place.links):
@@ -68,7 +69,10 @@ class Resolver:
         links: Links | None = None,
         task_id: str = "",
     ) -> bytes | None:
-        """The answer for a task on `networks`, of at most `limit` bytes (None: any); None if it is not ours to give."""
+        """Return the answer for a task on `networks`, or None if the query must go upstream.
+
+        `limit` is the maximum size in bytes; None means unlimited.
+        """
         if question.kind == wire.PTR:
             return self._reverse(question, networks, limit)
         stack = self._stack_of(task_id, networks)
@@ -84,7 +88,7 @@ class Resolver:
         if known is None:
             known = self._known(question.kind, question.name, networks, stack)
         if known is None:
-            # Before the first complete set a missing name may still exist: this is a failure, not NXDOMAIN.
+            # Before the first full assignment an unknown name may still exist, so answer SERVFAIL, not NXDOMAIN.
             if not self._model.complete and "." not in question.name:
                 return wire.reply(question, wire.SERVFAIL)
             return None
@@ -94,14 +98,14 @@ class Resolver:
         return wire.reply(question, wire.NOERROR, known, limit)
 
     def _stack_of(self, task_id: str, networks: Sequence[str]) -> str:
-        # A plain loop, because every query comes here.
+        # A plain loop for speed, because every query runs this code.
         for network_id in networks:
             if (peer := self._model.by_id(network_id)[0].get(task_id)) is not None:
                 return peer.stack
         return ""
 
     def _holders(self, name: str, networks: Sequence[str], own: str) -> set[str]:
-        """The stacks that answer for a name to a task of the stack `own`: several only if none had it first."""
+        """Return the stacks whose records answer a query from stack `own`. Only tied claims give several."""
         places = list(self._places(name, networks))
         services = [claim for table, there in places for claim in table.claims(there)]
         hosts = [claim for table, there in places for claim in table.claims(there, as_hostname=True)]
@@ -111,13 +115,16 @@ class Resolver:
         return {stack for since, stack in services + hosts if since == first}
 
     def _linked(self, question: wire.Question, links: Links, stack: str) -> list[bytes] | None:
-        """The records of the containers that have this name as an alias; None if none of them is there."""
+        """Return the records of the containers that are linked under this alias, or None if none of them exists."""
         found = (self._known(question.kind, name, [network], stack) for network, name in links.get(question.name, ()))
         there = [records for records in found if records is not None]
         return [*dict.fromkeys(record for records in there for record in records)] if there else None
 
     def _known(self, kind: int, name: str, networks: Sequence[str], stack: str) -> list[bytes] | None:
-        """The addresses of a name as records (not to be changed), None if it is not ours; until a name changes."""
+        """Return a name's address records, or None if it is not a cluster name.
+
+        The result is cached until the model changes, so callers must not modify it.
+        """
         if self._revision != self._model.revision or len(self._records) >= _REMEMBERED:
             self._records.clear()
             self._revision = self._model.revision
@@ -128,7 +135,7 @@ class Resolver:
             holders = self._holders(name, networks, stack)
             addresses = self._find(name, networks, NameTable.lookup, holders)
             if addresses is None:
-                # No hostname hides a service, on whichever of the networks that is.
+                # Try hostnames last, so that they never hide a service on any of the networks.
                 addresses = self._find(name, networks, NameTable.host, holders)
             records = None if addresses is None else _records(kind, addresses)
             self._records[key] = records
@@ -141,7 +148,7 @@ class Resolver:
         return next((one for one in found if one is not None), None)
 
     def _places(self, name: str, networks: Sequence[str]) -> Iterator[tuple[NameTable, str]]:
-        """Each network's table with the name, and again without `.NETWORK` if the name ends in that."""
+        """Yield (table, name) for each network, and also the name without its `.NETWORK` suffix if it has one."""
         for network_id in networks:
             table = self._model.names(network_id)
             if table is None:

@@ -1,6 +1,6 @@
 """The DNS server of one task: two sockets in its namespace, served on the worker's event loop.
 
-The sockets are made on the overlay's kernel thread (`open_sockets`, in the namespace) and owned here from then on.
+`open_sockets` creates the sockets on the overlay's kernel thread, inside the namespace. The Server then owns them.
 """
 
 import asyncio
@@ -17,20 +17,20 @@ from flota.overlay.dns.resolver import Links, Resolver
 from flota.overlay.dns.upstream import HostConfiguration, Upstream
 
 ADDRESS = "127.0.0.11"
-# Where it listens; asked at port 53, which balance.base_rules leads here. Above the ports programs are given.
+# The listening port, which is above the ephemeral range. balance.base_rules redirects port 53 to it.
 PORT = 61053
 # Queries read from a socket before other tasks get their turn.
 _BURST = 32
 _IDLE = 10.0
 _CONNECTIONS = 64
-# Pending upstream queries of one task, so that one that floods does not starve the others.
+# The maximum pending upstream queries per task, so that a flooding task does not starve the others.
 _WAITING = 128
 _RECEIVE_BUFFER = 1 << 20
 
 
 @dataclass(frozen=True)
 class Sockets:
-    """`has_uplink`: whether the namespace they are in had an uplink when they were made."""
+    """A DNS server's sockets. `has_uplink` says whether their namespace had an uplink when they were opened."""
 
     datagram: socket.socket
     stream: socket.socket
@@ -42,7 +42,7 @@ class Sockets:
 
 
 def open_sockets(*, has_uplink: bool) -> Sockets:
-    """Bind UDP and TCP in the calling thread's namespace, where lo is up."""
+    """Bind the UDP and TCP sockets in the calling thread's namespace. Its loopback interface must be up."""
     datagram = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     stream = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
@@ -59,10 +59,10 @@ def open_sockets(*, has_uplink: bool) -> Sockets:
 
 
 class Server:
-    """Serves one task. `networks` are the ids of its networks in order, `nameservers` its own upstream servers.
+    """Serves one task. `networks` are the IDs of its networks in order; `nameservers` are its own upstream servers.
 
-    `upstream` asks those from the task's own namespace; without them it asks the host's servers from the node's
-    namespace, and only for tasks that have an uplink themselves: no data may leave an internal network through DNS
+    `upstream` queries `nameservers` from the task's namespace. Without `nameservers`, it queries the host's servers
+    from the node's namespace, but only for a task with an uplink: no data may leave an internal network through DNS
     queries.
     """
 
@@ -91,7 +91,7 @@ class Server:
         self._loop.add_reader(sockets.stream, self._connectable)
 
     def follow(self, networks: Sequence[str], *, has_uplink: bool) -> None:
-        """The task's networks are these from now on."""
+        """Update the task's networks and uplink status."""
         self._networks = networks
         self.has_uplink = has_uplink
 
@@ -125,7 +125,7 @@ class Server:
                 _keep(self._forwards, self._loop.create_task(self._forward(data, question, asker)))
 
     def _send(self, answer: bytes, asker: Any) -> None:
-        # The buffer is full or the client is gone: clients repeat their query.
+        # Ignore a full buffer or a vanished client: clients retry their queries.
         with suppress(OSError):
             self._sockets.datagram.sendto(answer, asker)
 

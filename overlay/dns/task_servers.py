@@ -51,7 +51,7 @@ class TaskServers:
             await self.stop(task_id)
 
     def _opener(self, task_id: str) -> Open:
-        """Opens sockets in a task's namespace, because its own name servers may be on its networks."""
+        """Return a socket factory for a task's namespace, because its name servers may be on its networks."""
 
         async def opened(family: int, kind: int) -> socket.socket:
             namespace = task_namespace(self._run_directory, task_id)

@@ -1,9 +1,9 @@
-"""Forwards queries for other names to the upstream servers of the node, or of the task's own configuration.
+"""Forwards queries for external names to the node's upstream servers, or to the task's own name servers.
 
-If a server does not answer within STAGGER seconds, the next one is queried as well, and the first answer counts. A
-server that timed out is queried last for a while. It is still queried: one lost datagram, or a name whose own servers
-are dead, must not make other names unresolvable. An error (SERVFAIL, REFUSED) counts only if no server has a better
-answer. Answers are cached for their TTL, at most LONGEST seconds.
+If a server does not answer within STAGGER seconds, the next one is queried as well, and the first answer wins. A server
+that timed out is queried last for a while, but never skipped: one lost datagram or one broken domain must not make
+other names unresolvable. An error (SERVFAIL, REFUSED) is returned only if no server has a better answer. Answers are
+cached for their TTL, at most LONGEST seconds.
 """
 
 import asyncio
@@ -20,8 +20,8 @@ from pathlib import Path
 from flota.base.background import cancel
 from flota.overlay.dns import wire
 
-# Seconds: in all, until the next server is asked too, and until a datagram is sent again. Clients wait for five
-# (resolv.conf(5), timeout), and an answer is to come before they ask again.
+# In seconds: the total timeout, the delay before the next server is queried, and the retransmission interval. Clients
+# retry after five seconds (resolv.conf(5), timeout), so the answer must arrive sooner.
 TIMEOUT = 4.5
 STAGGER = 1.5
 _AGAIN = 1.0
@@ -33,23 +33,23 @@ _LARGEST_CACHED = 4096
 _IN_FLIGHT = 512
 _PORT = 53
 
-# Makes a non-blocking socket of a family and type, in the namespace from which queries are sent.
+# Opens a non-blocking socket of a family and type, in the namespace from which queries are sent.
 Open = Callable[[int, int], Awaitable[socket.socket]]
 
 
 def make_socket(family: int, kind: int) -> socket.socket:
-    """In the calling thread's namespace. Raises OSError."""
+    """Open a non-blocking socket in the calling thread's namespace. Raises OSError."""
     return socket.socket(family, kind | socket.SOCK_NONBLOCK)
 
 
 async def open_here(family: int, kind: int) -> socket.socket:
-    """In the process's own namespace."""
+    """Open a non-blocking socket in the process's own namespace."""
     return make_socket(family, kind)
 
 
 @dataclass(frozen=True)
 class HostResolver:
-    """What a resolv.conf says."""
+    """The settings of a resolv.conf."""
 
     nameservers: tuple[str, ...] = ()
     search: tuple[str, ...] = ()
@@ -94,7 +94,7 @@ class HostConfiguration:
 
 
 class Upstream:
-    """Asks other servers, from where `open_socket` makes its sockets. `port` is theirs; `clock` counts seconds."""
+    """Queries upstream servers on `port`. `open_socket` determines the source namespace; `clock` returns seconds."""
 
     def __init__(
         self, open_socket: Open = open_here, port: int = _PORT, clock: Callable[[], float] = time.monotonic
@@ -111,8 +111,8 @@ class Upstream:
         if not servers:
             code = wire.SERVFAIL if "." in question.name else wire.NXDOMAIN
             return wire.reply(question, code)
-        # The section holds name, type and class; names that differ in letter case only are one. What follows it (how
-        # large an answer may be, signatures, a cookie) is between the asker and the server.
+        # The question section holds name, type and class, and names are case-insensitive. The rest of the query (EDNS
+        # size, DNSSEC flag, cookie) affects the answer, so it is part of the cache key too.
         rest = data[12 + len(question.section) :]
         key = (tuple(servers), question.section.lower(), rest, data[3] & 0x10)
         cached = self._cached(key, question)
@@ -128,12 +128,12 @@ class Upstream:
         return answer
 
     def _in_order(self, servers: Sequence[str]) -> list[str]:
-        """Servers that timed out a moment ago come last."""
+        """Sort the servers so that those with a recent timeout come last."""
         now = self._clock()
         return sorted(servers, key=lambda server: self._unreachable_until.get(server, 0) > now)
 
     async def _first_good(self, data: bytes, servers: list[str], stream: bool) -> bytes | None:
-        """The first answer that is no refusal; the first refusal if there is no other; None if there is nothing."""
+        """Return the first answer that is not SERVFAIL or REFUSED, or else the first such error, or else None."""
         loop = asyncio.get_running_loop()
         end = loop.time() + TIMEOUT
         refusal: bytes | None = None
@@ -153,7 +153,7 @@ class Upstream:
             await cancel(*asked)
 
     async def _exchange(self, data: bytes, server: str, stream: bool) -> bytes | None:
-        """A server's answer; None if it fails. One that fails or takes longer than STAGGER is marked as silent."""
+        """Query one server; None on failure. A server that fails or exceeds STAGGER is marked as unreachable."""
         query = struct.pack("!H", secrets.randbits(16)) + data[2:]
         idle_time = asyncio.get_running_loop().call_later(STAGGER, self._is_unreachable, server)
         try:
@@ -170,7 +170,7 @@ class Upstream:
         self._unreachable_until[server] = self._clock() + _QUARANTINE
 
     async def _socket(self, server: str, kind: int) -> socket.socket:
-        """Raises OSError, ValueError (a server that is no address)."""
+        """Open a socket for a server. Raises OSError, or ValueError if `server` is not an IP address."""
         version = ipaddress.ip_address(server).version
         return await self._open(socket.AF_INET if version == 4 else socket.AF_INET6, kind)
 

@@ -1,8 +1,8 @@
-"""DNS messages, as far as answers from our own tables need them. Pure.
+"""A minimal DNS codec for answering queries from flota's own tables. Pure.
 
-A question is read and an answer written without building objects for every record: one node answers thousands a
-second. Of other servers' answers only the TTLs are read, and compression pointers are not followed: they can form an
-endless loop. Formats: RFC 1035, RFC 6891.
+One node answers thousands of queries per second, so the codec builds no objects for records. In upstream answers it
+reads only the TTLs. It does not follow compression pointers, which can form an endless loop. Formats: RFC 1035, RFC
+6891.
 """
 
 import ipaddress
@@ -26,9 +26,10 @@ _FIXED = struct.Struct("!HHIH")
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """One question. `name` is in lower case without the last dot; `section` its bytes as they came (letter case kept).
+    """A parsed query.
 
-    `limit` is the size in bytes an answer over UDP may have; `edns` whether the asker speaks EDNS.
+    `name` is in lower case, without the trailing dot. `section` is the raw question section, with its original letter
+    case. `limit` is the maximum size of a UDP answer in bytes. `edns` says whether the client supports EDNS.
     """
 
     id: int
@@ -82,7 +83,7 @@ def parse(data: bytes) -> Question:
 
 
 def reply(question: Question, code: int = NOERROR, records: Sequence[bytes] = (), limit: int | None = None) -> bytes:
-    """An answer of ours. Records that do not fit into `limit` bytes are left out, and the answer says so (TC)."""
+    """Build an answer. Records that do not fit into `limit` bytes are omitted, and the TC flag is set."""
     extra = b"\x00\x00\x29" + struct.pack("!HIH", _LARGEST_UDP, 0, 0) if question.edns else b""
     flags = _QR | _AA | _RA | (question.flags & _RD) | code
     count = len(records)
@@ -100,14 +101,14 @@ def reply(question: Question, code: int = NOERROR, records: Sequence[bytes] = ()
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """Where in an answer times to live stand, and the seconds for which all of it holds; 0: it is not to be kept."""
+    """The offsets of an answer's TTL fields, and the seconds for which it may be cached (0: do not cache)."""
 
     places: tuple[int, ...]
     life: int
 
 
 def times(answer: bytes, question: Question) -> Times:
-    """Of another server's answer. Looks at no byte twice. Raises ValueError for what is no answer to `question`."""
+    """Find the TTLs of an upstream answer in one pass. Raises ValueError if it is not a valid answer to `question`."""
     _, flags, questions, answers, authorities, _ = _HEADER.unpack_from(answer)
     end = 12 + len(question.section)
     if questions != 1 or answer[12:end].lower() != question.section.lower():
@@ -123,7 +124,7 @@ def times(answer: bytes, question: Question) -> Times:
             if end > len(answer):
                 raise ValueError("a record without its end")
             if kind == SOA and not answers and number >= answers:
-                # How long the name does not exist (RFC 2308).
+                # The SOA minimum limits how long a negative answer is cached (RFC 2308).
                 lives.append(int.from_bytes(answer[end - 4 : end], "big"))
     except (IndexError, struct.error):
         raise ValueError("a record without its end") from None
@@ -132,7 +133,7 @@ def times(answer: bytes, question: Question) -> Times:
 
 
 def aged(answer: bytes, found: Times, seconds: int, question: Question) -> bytes:
-    """An answer that was kept so long, to `question`: its number, and the letters as they were asked for (0x20)."""
+    """Adapt a cached answer: reduce its TTLs by `seconds`, and use the query's ID and letter case (DNS 0x20)."""
     result = bytearray(answer)
     result[:2] = question.id.to_bytes(2, "big")
     result[12 : 12 + len(question.section)] = question.section
@@ -153,31 +154,31 @@ def _after_name(data: bytes, at: int) -> int:
 
 
 def address_record(address: str, ttl: int) -> bytes:
-    """A or AAAA for the name in the question (a pointer to it). `ttl` in seconds."""
+    """Build an A or AAAA record whose name is a pointer to the question. `ttl` is in seconds."""
     packed = ipaddress.ip_address(address).packed
     return b"\xc0\x0c" + _FIXED.pack(A if len(packed) == 4 else AAAA, IN, ttl, len(packed)) + packed
 
 
 def name_record(name: str, ttl: int) -> bytes:
-    """PTR for the name in the question. Labels longer than 63 bytes are cut."""
+    """Build a PTR record for the question's name. Labels are truncated to 63 bytes."""
     encoded = encode_name(name)
     return b"\xc0\x0c" + _FIXED.pack(PTR, IN, ttl, len(encoded)) + encoded
 
 
 def service_record(target: str, port: int, ttl: int) -> bytes:
-    """SRV for the name in the question: one of several that are alike. Labels longer than 63 bytes are cut."""
+    """Build an SRV record for the question's name, with fixed priority and weight. Labels are truncated to 63 bytes."""
     data = struct.pack("!HHH", 0, 1, port) + encode_name(target)
     return b"\xc0\x0c" + _FIXED.pack(SRV, IN, ttl, len(data)) + data
 
 
 def encode_name(name: str) -> bytes:
-    """A name in DNS's form, not compressed."""
+    """Encode a name in DNS wire format, without compression."""
     labels = [label.encode("latin-1", "replace")[:63] for label in name.split(".") if label]
     return b"".join(bytes((len(label),)) + label for label in labels) + b"\x00"
 
 
 def reverse_address(name: str) -> str | None:
-    """The address a reverse name asks for: "5.1.0.10.in-addr.arpa" → "10.0.1.5"; None if it is no such name."""
+    """Convert a reverse lookup name to its address ("5.1.0.10.in-addr.arpa" → "10.0.1.5"); None for other names."""
     try:
         if name.endswith(".in-addr.arpa"):
             return str(ipaddress.IPv4Address(".".join(reversed(name[: -len(".in-addr.arpa")].split(".")))))

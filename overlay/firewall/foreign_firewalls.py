@@ -1,17 +1,18 @@
 """Exceptions for flota's networks in other firewalls of the node.
 
-A packet that one table accepts can still be dropped by another. Docker and ufw drop by default what is forwarded
-(iptables' FORWARD, IPv4 and IPv6, in nf_tables or in the older tables beside it), firewalld what comes from interfaces
-it does not know. There, and only there, packets to and from networks are let through: by a chain of ours in FORWARD, by
-the zone `trusted`.
+A packet that one table accepts can still be dropped by another. Docker and ufw drop forwarded packets by default, in
+iptables' FORWARD chain (IPv4 and IPv6, nf_tables or legacy). firewalld drops packets from unknown interfaces. Only
+where such a firewall exists, flota lets its networks' packets through: with its own chain in FORWARD, or with
+firewalld's zone `trusted`.
 
-An administrator's rules in DOCKER-USER and of `ufw route` come first, and Docker's own rules decide about traffic to
-its containers. `repair` restores what a reload has removed.
+An administrator's rules in DOCKER-USER and from `ufw route` come first, and Docker's rules still decide about traffic
+to Docker's containers. `repair` restores exceptions that a firewall reload has removed.
 
-While the node has tunnels to other nodes, a second chain in INPUT lets in what comes through them for flota's own
-ports: rules for the other nodes' addresses do not match it, and a machine behind a router has no such rules at all.
+While the node has tunnels to other nodes, a second chain in INPUT accepts tunnelled traffic to flota's own ports. An
+administrator's rules for the other nodes' addresses do not match that traffic, and a machine behind a router has no
+such rules.
 
-Blocking, for seconds if firewalld is busy: call it on a thread in the node's namespace that nothing else waits for.
+Blocks, for seconds if firewalld is busy. Call it in the node's namespace, on a thread that nothing else waits for.
 """
 
 import re
@@ -36,20 +37,20 @@ _REFUSAL_TTL = 150.0
 
 CHAIN = "FLOTA-FORWARD"
 _INPUT_CHAIN = "FLOTA-INPUT"
-# Where administrators have their say: ours comes after it.
+# Chains for the administrator's own rules. flota's chain comes after them.
 _THEIRS = ("DOCKER-USER", "ufw-before-forward", "ufw6-before-forward", "ufw-before-input", "ufw6-before-input")
-# What leads to containers of Docker is for its own chain to judge.
+# Matches Docker's bridges. Traffic to them is left to Docker's own chain.
 _GUARDED = re.compile(r"^-A .*(?<!!) -o (\S+) .*-j DOCKER$", re.MULTILINE)
 _LIMIT = 20.0
 _ZONE = ("--zone=trusted", f"--{{}}-interface={UPLINK_PREFIX}+")
 
 
 class Tables(NamedTuple):
-    """One of the four places where FORWARD may be: the programs that speak to it, the kernel's list of tables."""
+    """One of the four iptables variants that may have a FORWARD chain, with its list and restore programs."""
 
     list: str
     restore: str
-    # nf_tables: the family; else the file that names tables.
+    # nf_tables variants set `family`. Legacy variants set `names`, the /proc file that lists their tables.
     family: str
     names: str
 
@@ -63,8 +64,9 @@ _PLACES = (
 
 
 def rules_to_add(listing: str) -> str:
-    """Commands for iptables-restore that let networks' packets through, as `iptables -S` shows the filter table; "" if
-    no firewall blocks them, or the exception exists. Pure.
+    """Return iptables-restore commands that let the networks' packets through. Pure.
+
+    `listing` is the output of `iptables -S`. Returns "" if no firewall blocks the packets, or if the exception exists.
     """
     return _to_add(listing, "FORWARD", CHAIN, _rules(listing))
 
@@ -75,7 +77,7 @@ def rules_to_remove(listing: str) -> str:
 
 
 def tunnel_rules(listing: str, vxlan_port: int) -> str:
-    """Commands that let in what comes through tunnels between nodes; without a port those that undo it. Pure."""
+    """Return commands that accept traffic from tunnels between nodes, or that undo this if `vxlan_port` is 0. Pure."""
     if not vxlan_port:
         return _to_remove(listing, "INPUT", _INPUT_CHAIN)
     ports = (("udp", str(vxlan_port)), ("udp", f"{PORTS[0]}:{PORTS[1]}"), ("tcp", TRANSFER_PORTS.replace("-", ":")))
@@ -114,7 +116,7 @@ def _to_remove(listing: str, hook: str, chain: str) -> str:
 
 
 def _rules(listing: str) -> list[str]:
-    """As `iptables -S` prints them."""
+    """Return the rules of flota's chain, formatted as `iptables -S` prints them."""
     guarded = sorted(set(_GUARDED.findall(listing)))
     return [
         f"-A {CHAIN} -o {UPLINK_PREFIX}+ -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT",
@@ -132,7 +134,7 @@ class FirewallExceptions:
 
     def __init__(self, vxlan_port: Callable[[], int]) -> None:
         self._vxlan_port = vxlan_port
-        # Whether there are networks that need it.
+        # Whether any network needs the exceptions.
         self.is_wanted = False
         self._lock = threading.Lock()
 
@@ -149,7 +151,7 @@ class FirewallExceptions:
             self._change_firewalld("add")
 
     def repair_legacy(self) -> None:
-        """The same for the legacy tables, for whose changes the kernel sends no notification."""
+        """Like `repair`, but only for the legacy tables, whose changes cause no kernel notification."""
         with self._lock:
             for place, listing in _listings(legacy=True) if self.is_wanted else ():
                 self._add(place, listing)
@@ -159,7 +161,7 @@ class FirewallExceptions:
         self._restore(place, tunnel_rules(listing, self._vxlan_port() if has_tunnels() else 0))
 
     def end(self) -> None:
-        """Take it away."""
+        """Remove all exceptions."""
         self.is_wanted = False
         with self._lock:
             for place, listing in _listings():
@@ -185,7 +187,7 @@ class FirewallExceptions:
 
 
 def _listings(*, legacy: bool = False) -> Iterator[tuple[Tables, str]]:
-    """The filter tables that there are; looking at one that is not there would make it."""
+    """Yield each existing filter table with its listing. Listing a missing table would create it."""
     tables = "" if legacy else libnftables.load("list tables")
     for place in _PLACES:
         if place.names:
@@ -200,7 +202,7 @@ def _listings(*, legacy: bool = False) -> Iterator[tuple[Tables, str]]:
 
 
 def _firewalld() -> str | None:
-    """Which interfaces firewalld knows, if it is there and decides in nf_tables."""
+    """Return firewalld's chain of known interfaces, or None unless firewalld runs with the nftables backend."""
     try:
         return libnftables.load("list chain inet firewalld filter_FORWARD_ZONES")
     except KernelRefused:

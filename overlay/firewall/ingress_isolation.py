@@ -1,9 +1,9 @@
 """The nftables rules that keep tasks from reaching each other over the ingress network. Pure.
 
-All services with a route or a published port are on that network, whichever stack they belong to. It may carry only
-connections that come from a published port or the reverse proxy, and their replies.
+All services with a route or a published port share that network, regardless of their stack. It must carry only
+connections from a published port or the reverse proxy, and their replies.
 
-The rules go by bridge port, not by address. They therefore cover both IP versions, subnets that are added or retired
+The rules match bridge ports, not addresses. They therefore cover both IP versions, subnets that are added or retired
 later, and forged source addresses.
 """
 
@@ -15,11 +15,11 @@ _FROM_TASK = 1
 
 
 def rules() -> str:
-    """The rules for the ingress network's namespace. Loading them again replaces them.
+    """Return the rules for the ingress network's namespace. Loading them again replaces them.
 
-    A task has two paths to another one: across the bridge, and through the gateway. On the first, only ICMP echo to
-    other nodes passes, which `network doctor` needs. The second is also the path of replies to other nodes: those pass
-    because `rules.network_rules` has replaced their mark with that of the entry node.
+    A task could reach another task across the bridge or through the gateway. The bridge passes only ICMP echoes to
+    other nodes, which `network doctor` needs. The gateway drops packets with the task mark. Replies to other nodes
+    still pass, because `rules.network_rules` has replaced their mark with the entry node's mark.
     """
     return f"""
 table bridge {_TABLE} {{}}

@@ -1,10 +1,10 @@
 """The node's own namespace: nftables rules, IP forwarding, exceptions in other firewalls, a route to ::1.
 
-They are made for the first network with an uplink and removed after the last one. Other programs may remove parts of
-them: an administrator who reloads nftables (Debian's file begins with `flush ruleset`), systemd-networkd when it
-starts, Docker, firewalld. `repair` restores what is missing. segment.py manages networks' own links.
+These are set up for the first network with an uplink, and removed after the last one. Other software may remove parts
+of them: a reload of nftables (Debian's file begins with `flush ruleset`), systemd-networkd at start-up, Docker, or
+firewalld. `repair` restores the missing parts. segment.py manages the networks' own links.
 
-Blocking: belongs on the overlay's kernel thread.
+Blocking: call it on the overlay's kernel thread.
 """
 
 from collections.abc import Mapping, Set
@@ -32,7 +32,7 @@ class NodeNamespace:
         self._underlay = underlay
         self._router = Router(run_directory)
         self.firewall_exceptions = FirewallExceptions(lambda: underlay.port)
-        # VXLAN identifiers of networks here, and the endpoints that may send frames for them.
+        # The VXLAN identifiers of this node's networks, and the VTEPs that may send frames for them.
         self._known: tuple[Set[int], Set[str]] = (frozenset(), frozenset())
         self._lookalikes: Set[str] | None = None
         # Our rules as the kernel lists them.
@@ -48,13 +48,13 @@ class NodeNamespace:
         self.is_ready = self.firewall_exceptions.is_wanted = True
 
     def forward_ipv6(self) -> None:
-        """A network has IPv6. Raises KernelRefused."""
+        """Enable IPv6 forwarding, for a network that has IPv6. Raises KernelRefused."""
         self._router.forward(6)
 
     def remove(self) -> None:
-        """Remove all of it, unless the node has tunnels to other nodes; idempotent. Raises KernelRefused."""
+        """Undo `make`, unless the node has tunnels to other nodes. Idempotent. Raises KernelRefused."""
         if has_tunnels():
-            # The rules close the node's ports to them, and a relay forwards.
+            # Tunnels need the rules, which close the node's ports to them. A relay node also needs forwarding.
             return
         self.is_ready = False
         libnftables.load(firewall.remove_table() + firewall.remove_table(firewall.ALLOW_LISTS))
@@ -65,7 +65,7 @@ class NodeNamespace:
         self._router.end()
 
     def admit(self, identifiers: Set[int], peers: Set[str]) -> None:
-        """Let frames for these networks in from these VXLAN endpoints only. Raises KernelRefused."""
+        """Accept VXLAN frames with these identifiers only from `peers`. Raises KernelRefused."""
         lookalikes = self._underlay.lookalikes
         if (self._known, self._lookalikes) != ((identifiers, peers), lookalikes):
             self._known, self._lookalikes = (identifiers, peers), lookalikes
@@ -74,19 +74,18 @@ class NodeNamespace:
                 self._listing = _listed()
 
     def repair(self, node: RouteSocket, links: Mapping[str, Interface]) -> None:
-        """Restore missing settings and routing rules: very cheap. Raises KernelRefused.
+        """Restore missing settings and routing rules. Very cheap. Raises KernelRefused.
 
-        `node` is a socket in the node's namespace, `links` the interfaces there.
+        `node` is a socket in the node's namespace, and `links` are that namespace's interfaces.
         """
         self._router.repair(links)
         if self._underlay.has_ipv6:
             node.send([loopback_rule()])
 
     def repair_rules(self) -> bool:
-        """The same for nftables rules, after a change of any. Returns whether ours were loaded again: their maps are
-        empty then.
+        """Restore flota's nftables rules after any ruleset change. Raises KernelRefused.
 
-        Raises KernelRefused.
+        Returns whether the rules were reloaded, which leaves their maps empty.
         """
         self._router.repair_rules()
         if _listed() == self._listing:
@@ -106,7 +105,7 @@ class NodeNamespace:
 
 
 def _listed() -> str:
-    """Our table but for what is in its maps, which come and go; "" if it is not there."""
+    """Return the listing of flota's table without the changing map elements, or "" if the table is missing."""
     try:
         return firewall.without_maps(libnftables.load("list table inet flota"))
     except KernelRefused:

@@ -1,11 +1,11 @@
 """IP forwarding of the node, limited to flota's networks.
 
-Networks need it (`ip_forward`, and IPv6's `forwarding`). Where it was off before, turning it on must not make a router
-of a machine with two networks: a table drops packets between the machine's own interfaces, for as long as the node
-forwards because of flota. Interfaces that other programs make afterwards (docker0, virbr0, a VPN's) are exempt: those
+Networks need `ip_forward` and IPv6's `forwarding`. If forwarding was off, enabling it must not turn a machine with two
+networks into a router. While forwarding is on because of flota, a table therefore drops packets between the machine's
+own interfaces. Interfaces that other programs create later (docker0, virbr0, a VPN's) are exempt, because those
 programs want forwarding.
 
-RUN/forwarding stores what was turned on, for the next worker. Blocking: call it on the overlay's kernel thread.
+RUN/forwarding records what flota enabled, for the next worker. Blocking: call it on the overlay's kernel thread.
 """
 
 import json
@@ -33,10 +33,10 @@ class Router:
         # IP versions that are forwarded because of flota, and the interfaces between which packets are dropped.
         self._versions: set[int] = set()
         self._outside: set[str] = set()
-        # All that were there when it began.
+        # The interfaces that existed when flota enabled forwarding.
         self._before: set[str] = set()
         self._wanted: set[int] = set()
-        # Interfaces that were looked at.
+        # The interfaces that `repair` has already checked.
         self._checked: set[str] = set()
         with suppress(FileNotFoundError, ValueError):
             kept = json.loads(self._file.read_text())
@@ -51,7 +51,7 @@ class Router:
         if not self._versions:
             self._before = set(links)
         self._versions.add(version)
-        # Through these the machine is on its own networks.
+        # These interfaces connect the machine to its own networks.
         self._outside |= {name for name, link in links.items() if link.flags & _RUNNING or _is_own_interface(name)}
         self._load_gate()
         if version == 6:
@@ -59,7 +59,7 @@ class Router:
         namespaces.set_sysctl(_SETTINGS[version], "1")
 
     def repair(self, links: Mapping[str, Interface]) -> None:
-        """Restore what other programs removed, and cover the machine's new interfaces. Raises KernelRefused."""
+        """Restore settings that other programs removed, and gate the machine's new interfaces. Raises KernelRefused."""
         for version in self._wanted:
             self.forward(version)
         new = links.keys() - self._checked
@@ -70,12 +70,12 @@ class Router:
             self._load_gate()
 
     def repair_rules(self) -> None:
-        """The same for the rules."""
+        """Reload the table that limits forwarding, if it is missing."""
         if self._versions and firewall.GATE not in libnftables.load("list tables inet"):
             self._load_gate()
 
     def end(self) -> None:
-        """Networks no longer need it: restore the previous setting, unless other programs rely on forwarding now."""
+        """Restore the previous forwarding settings, unless other programs now rely on forwarding."""
         self._wanted.clear()
         if not self._versions or _links().keys() - self._outside - self._before:
             return
@@ -94,14 +94,14 @@ class Router:
 
 
 def _links() -> dict[str, Interface]:
-    """Interfaces of the node but for lo and networks' uplinks."""
+    """Return the node's interfaces, except lo and the networks' uplinks."""
     with RouteSocket() as routes:
         links = routes.interfaces()
     return {name: link for name, link in links.items() if name != "lo" and not name.startswith(firewall.UPLINK_PREFIX)}
 
 
 def _is_own_interface(name: str) -> bool:
-    """Whether an interface is a device, a VLAN or a bond."""
+    """Whether an interface is a physical device, a VLAN or a bond."""
     interface = _INTERFACES / name
     try:
         return (interface / "device").exists() or bool(_OWN_KINDS.search((interface / "uevent").read_text()))

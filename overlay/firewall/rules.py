@@ -1,8 +1,8 @@
 """The nftables rules of the node and of networks, as text for libnftables.load.
 
-Our tables are named `flota`, and rules of others are never touched: `inet flota` in the node's namespace, `inet flota`
-in each network's, `ip flota` in each task's (load_balancing/rules.py). The rules here never change while a table lives;
-what does are maps, filled by ingress/rules.py, and sets. Loading them again over themselves is harmless.
+flota's tables are `inet flota` in the node's namespace, `inet flota` in each network's namespace, and `ip flota` in
+each task's namespace (load_balancing/rules.py). Other programs' rules are never touched. The rules here are static:
+only sets and maps change, and ingress/rules.py fills the maps. Loading the rules again is harmless.
 """
 
 import re
@@ -13,11 +13,11 @@ from flota.overlay.vxlan.marks import zone_of
 from flota.overlay.wireguard.keys import PORTS
 from flota.v1.node_reach import PROBE_RANGE, TUNNEL_RANGES
 
-# How names of networks' uplinks begin (addresses.uplink_name).
+# The name prefix of the networks' uplinks (addresses.uplink_name).
 UPLINK_PREFIX = "fl-"
-# The device of tunnels between nodes: named like an uplink, so that other firewalls have the same exceptions for it.
+# The name prefix of tunnel devices between nodes. It matches UPLINK_PREFIX, so the same firewall exceptions apply.
 WAN_PREFIX = "fl-wg_"
-# TCP ports at which nodes give each other images and volumes.
+# The TCP ports on which nodes transfer images and volumes to each other.
 TRANSFER_PORTS = "7946-7961"
 GATE = "flota-gate"
 # The table of ingress/allow_lists.py.
@@ -28,23 +28,27 @@ _MAP = re.compile(r"^\tmap (\w+) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
 
 
 def node_rules(port: int = 4789, listening: str = "") -> str:
-    """For the node's namespace. `fl-*` are uplinks (addresses.uplink_name). `local` and `local6` have ports that are
-    reached by one address of the node only.
+    """Return the rules for the node's namespace.
 
-    VXLAN (UDP `port`) accepts frames from any sender: those for our networks (`identifiers`, 12 bytes after the
-    beginning of UDP's header) are let in from `peers` only. Others, such as Docker's swarm, may have networks on that
-    port, too. No task may send to that port: masqueraded, its frames would pass for this node's. Only replies may, to
-    a client that is no node.
+    `fl-*` matches the uplinks (addresses.uplink_name). The maps `local` and `local6` hold ports that are published on a
+    single node address.
 
-    Networks never reach each other through the node, but a task may use a published port. What comes from 127.0.0.1,
-    or from another network's uplink, gets the uplink's address: replies to any other address could not return.
+    VXLAN (UDP `port`) accepts frames from any sender, so frames for flota's networks are accepted only from `peers`.
+    The network is matched by `identifiers`, at byte 12 of the UDP packet, because other software such as Docker Swarm
+    may use the same port. Tasks must not send to that port: after masquerading, their frames would look like this
+    node's. The exception is a reply to a client that is not a node.
 
-    The tunnels between nodes carry networks, images and volumes, and open no other port of the node. `listening` is
-    the address at which the node serves the last two, if not at all of its addresses. What is meant for the tunnels
-    never leaves by another way, and VXLAN with their addresses comes in by no other. VXLAN is masqueraded into them,
-    which spoils its UDP checksum while the inner one is left to a device: the receiver clears it, as WireGuard vouches
-    for the packet. (IPv6 must have one: wan/links.py.) Some clouds give machines addresses in the tunnels' range: those
-    of other nodes are `lookalikes`, and this node's own is masqueraded like any other.
+    Networks never reach each other through the node, but a task may use a published port. Packets from 127.0.0.1 or
+    from another network's uplink get the uplink's address, because replies to any other address could not return.
+
+    The tunnels between nodes carry networks, images and volumes, and expose no other port of the node. `listening` is
+    the address on which the node serves images and volumes, or "" for all addresses. Traffic for the tunnels never
+    leaves through another interface, and VXLAN from tunnel addresses never enters through another interface.
+
+    VXLAN is masqueraded into the tunnels. That corrupts its UDP checksum when the inner checksum is offloaded, so the
+    receiver clears the checksum; WireGuard already authenticates the packet. (IPv6 requires a checksum: see
+    wan/links.py.) Some clouds assign machine addresses within the tunnels' range. Other nodes' addresses in that range
+    are in the set `lookalikes`, and this node's own is masqueraded like any other.
     """
     wan = f'"{WAN_PREFIX}*"'
     family = "ip6" if ":" in listening else "ip"
@@ -144,7 +148,7 @@ table inet flota {{
 
 
 def known_peers(identifiers: Iterable[int], peers: Iterable[str]) -> str:
-    """Let frames for networks with these VXLAN identifiers in from these addresses, and from no others."""
+    """Return commands that accept frames with these VXLAN identifiers only from `peers`."""
     addresses = sorted(peers)
     elements = {
         "identifiers": [f"{identifier:#x}" for identifier in sorted(identifiers)],
@@ -157,7 +161,7 @@ def known_peers(identifiers: Iterable[int], peers: Iterable[str]) -> str:
 
 
 def lookalikes(addresses: Iterable[str] | None) -> str:
-    """Let VXLAN pass to and from these real addresses in the tunnels' range. None leaves them as they are."""
+    """Return commands that allow VXLAN for these real node addresses in the tunnels' range. None changes nothing."""
     if addresses is None:
         return ""
     row = ", ".join(sorted(addresses))
@@ -165,12 +169,12 @@ def lookalikes(addresses: Iterable[str] | None) -> str:
 
 
 def without_maps(listing: str) -> str:
-    """What a listing of a table shows, but for what is in its maps."""
+    """Strip the contents of all maps from a table listing."""
     return _MAP.sub(r"\tmap \1", listing)
 
 
 def gate_rules(versions: Iterable[int], outside: Iterable[str]) -> str:
-    """Nothing of these IP versions passes from one of the interfaces `outside` to one of them (router.py)."""
+    """Return rules that block forwarding between the `outside` interfaces, for these IP versions (router.py)."""
     protocols = ", ".join(f"ipv{version}" for version in sorted(versions))
     interfaces = ", ".join(f'"{name}"' for name in sorted(outside))
     elements = f"elements = {{ {interfaces} }}" if interfaces else ""
@@ -186,10 +190,10 @@ table inet {GATE} {{
 
 
 def mark_removal() -> str:
-    """For a network's namespace: clears the marks of `network_rules` after routing.
+    """Return rules for a network's namespace that clear the marks of `network_rules` after routing.
 
-    The node's own routing rules would otherwise apply them to the VXLAN packet, and VPNs have rules for marks:
-    Tailscale keeps those with 0x08 as their second byte out of its tunnel.
+    Otherwise the node's own routing rules would see the marks on the VXLAN packet. VPNs have such rules: Tailscale
+    keeps packets whose mark has 0x08 as its second byte out of its tunnel.
     """
     return f"""
 table inet flota {{ {MARK_REMOVAL} {{ type filter hook postrouting priority mangle; policy accept; }}; }}
@@ -199,12 +203,14 @@ add rule inet flota routed meta mark set 0
 
 
 def network_rules() -> str:
-    """For a network's namespace: what leaves it does so under the address of its end of the uplink.
+    """Return the rules for a network's namespace. Outgoing packets are masqueraded with the uplink's address.
 
-    `entries` are the nodes through which connections may come in over VXLAN (ingress network): the node's MAC gives
-    the connection a mark, and replies are routed by it (segment.py). Each is also a zone of connection tracking, for
-    the uplink only: a client may use one source port through several nodes, and where such connections meet at one
-    task the kernel then sees that they are two, and gives the second another port.
+    On the ingress network, connections may arrive over VXLAN from other nodes. The map `entries` marks such a
+    connection by the entry node's MAC, and replies are routed by that mark (segment.py).
+
+    Each entry node also has its own conntrack zone, for the original direction only. A client may use the same source
+    port through several nodes. If those connections reach the same task, the zones let the kernel tell them apart and
+    give the second one another port.
     """
     rules = """
 table inet flota {
@@ -240,10 +246,11 @@ table inet flota {
 
 
 def inner_rules(near: str, near_ipv6: str = "") -> str:
-    """For the ingress network's namespace: connections that a program there makes to tasks.
+    """Return rules for connections from programs in the ingress network's namespace to tasks.
 
-    They get the address of the node's end of the uplink (`near`). The namespace's own (INNER_ADDRESS, the gateway)
-    are in every other node's namespace, too: tasks there would answer their own node. Only probes use IPv6.
+    The source becomes `near`, the address of the node's end of the uplink. The namespace's own addresses
+    (INNER_ADDRESS, the gateway) exist on every node, so remote tasks would send their replies to their own node. Only
+    probes use IPv6.
     """
     probes = f'oifname "br0" icmpv6 type echo-request fib saddr type local snat ip6 to {near_ipv6}' if near_ipv6 else ""
     return f"""{remove_table("flota-inner")}
@@ -258,7 +265,7 @@ table inet flota-inner {{
 
 
 def entries(marks: dict[str, int]) -> str:
-    """Make the nodes' MACs and their marks be `marks`."""
+    """Return commands that replace the entry nodes' marks and zones with `marks` (MAC → mark)."""
     lines = ["flush map inet flota entries", "flush map inet flota zones"]
     if marks:
         elements = ", ".join(f"{mac} : {mark:#x}" for mac, mark in sorted(marks.items()))
@@ -271,7 +278,7 @@ def entries(marks: dict[str, int]) -> str:
 
 
 def segment_size_rules(mtu: int) -> str:
-    """For a network's namespace: TCP between nodes sends packets of at most `mtu` bytes. 0 removes the limit."""
+    """Return rules for a network's namespace that clamp the TCP MSS between nodes to `mtu`. 0 removes the clamp."""
     removal = f"{SEGMENT_SIZES} {{}}\ndelete {SEGMENT_SIZES}\n"
     if not mtu:
         return removal
@@ -288,18 +295,16 @@ def segment_size_rules(mtu: int) -> str:
 
 
 def remove_table(name: str = "flota") -> str:
-    """Removes a table of ours, if it is there."""
+    """Return commands that remove one of flota's tables if it exists."""
     return f"table inet {name} {{}}\ndelete table inet {name}\n"
 
 
 def closing_rules() -> str:
-    """For the namespace of a task that was told to stop: a new connection to a port that its program has closed is
-    dropped instead of refused.
+    """Return rules for a stopping task's namespace that drop, instead of refuse, connections to closed ports.
 
-    New connections no longer go to this task, but a SYN may still be on its way, or be retransmitted by a client that
-    had no answer within a second. When it is dropped, the client retransmits it, and it goes to another task, because
-    the conntrack entry for this one is deleted. (A refusal of a connection is the one reset that has the sequence
-    number 0: RFC 9293, 3.10.7.1.)
+    New connections no longer go to the task, but a SYN may still be in flight or be retransmitted after a second. If
+    the SYN is dropped, the client retransmits it and reaches another task, because this task's conntrack entry is
+    deleted. A refusal is recognized as the only reset with sequence number 0 (RFC 9293, 3.10.7.1).
     """
     return """
 table inet flota-closing {

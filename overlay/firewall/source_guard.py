@@ -1,10 +1,10 @@
 """Binds each bridge port of a network to the MAC and the addresses of its task.
 
-Tasks have NET_RAW, and some have NET_ADMIN, so the rules are in the network's namespace, which no task can change. They
-are on the port's ingress hook: the bridge learns MACs from link-local frames without passing them to its own hooks.
+Tasks have NET_RAW, and some have NET_ADMIN, so the rules live in the network's namespace, which no task can change. The
+rules use the port's ingress hook, because the bridge learns MACs from link-local frames that never reach its own hooks.
 
-A task with NET_ADMIN is a router: an admin may have given it that to forward for others, or to hold further addresses.
-It may also send other tasks packets from addresses that the network gives to no task.
+A task with NET_ADMIN counts as a router, because an admin may have granted the capability for forwarding or for extra
+addresses. A router may also send to other tasks from addresses that the network never assigns to a task.
 
 Blocking: call SourceGuard's methods on the overlay's kernel thread, in the network's namespace.
 """
@@ -25,7 +25,8 @@ from flota.v1.objects_pb2 import Network
 from flota.v1.packed_addresses import packed_address
 
 _NO_DETOUR = "flota-no-detour"
-# Receivers take what has the gateway's MAC for traffic of published ports (policy/rules.py).
+# Keep tasks from reaching each other through the gateway. Receivers treat frames with the gateway's MAC as traffic from
+# published ports (policy/rules.py).
 _NO_DETOUR_RULES = f"""
 table inet {_NO_DETOUR} {{
     chain forward {{
@@ -44,7 +45,7 @@ _ACCEPT, _DROP = nft.verdict(accept=True), nft.verdict(accept=False)
 
 
 class _Port(NamedTuple):
-    # With prefix length.
+    # The task's addresses, with prefix length.
     addresses: Sequence[str]
     is_router: bool
 
@@ -55,7 +56,7 @@ def is_supported(home: int) -> bool:
         with namespaces.unnamed(home):
             nf_tables.commit([nft.new_table(nft.NETDEV), nft.new_ingress_chain("lo")])
     except (KernelRefused, OSError) as error:
-        # Any other failure may pass, and must not switch the checks off.
+        # Any other failure may be temporary, and must not disable the checks.
         return error.errno not in (errno.EOPNOTSUPP, errno.EAFNOSUPPORT, errno.ENOENT)
     return True
 
@@ -64,10 +65,10 @@ class SourceGuard:
     """The rules of one network's namespace: a chain for each port, in the table `netdev flota`."""
 
     def __init__(self, *, supported: bool) -> None:
-        """Unless the kernel `is_supported`, tasks run unchecked."""
+        """If the kernel lacks support (see `is_supported`), tasks run unchecked."""
         self._supported = supported
         self._ports: dict[str, _Port] = {}
-        # The further rules of routers, as of the last `repair`.
+        # The extra rules for routers, as of the last `repair`.
         self._routing: Sequence[bytes] = ()
         self._chains: set[str] = set()
 
@@ -88,7 +89,7 @@ class SourceGuard:
         self._ports[name] = port
 
     def release(self, task_id: str) -> None:
-        """Forget a port. `repair` removes its chain: after each removal, the kernel would delay the next task."""
+        """Forget a port. `repair` removes its chain later, because each removal would delay the next task's start."""
         self._ports.pop(port_name(task_id), None)
 
     def repair(self, network: Network) -> None:
@@ -101,7 +102,7 @@ class SourceGuard:
             if name not in self._chains or (one.is_router and routing != self._routing):
                 self._load(name, one, routing)
         self._routing = routing
-        # The ingress network routes between nodes, and has rules of its own against detours.
+        # The ingress network routes between nodes, and has its own isolation rules.
         if not network.spec.ingress and f"table inet {_NO_DETOUR}\n" not in tables:
             libnftables.load(_NO_DETOUR_RULES)
         for port in self._chains - self._ports.keys():
@@ -109,7 +110,7 @@ class SourceGuard:
         self._chains = set(self._ports)
 
     def _load(self, name: str, port: _Port, routing: Sequence[bytes]) -> None:
-        """As netlink messages: libnftables reads the rules of all ports before each load, which slows task starts."""
+        """Load a port's rules through netlink. libnftables would first read all rules, which slows task starts."""
         if name in self._chains:
             chain = [nft.flush_chain(nft.NETDEV, name)]
         else:
@@ -141,18 +142,18 @@ def _port_rules(addresses: Sequence[str]) -> list[bytes]:
             rules.append(_NEIGHBOUR_ADVERTISEMENT + nft.network_field_is(8, address) + target + _ACCEPT)
         rules += [kind + _DROP for kind in (_ROUTER_ADVERTISEMENT, _NEIGHBOUR_ADVERTISEMENT, _REDIRECT)]
         rules += [_IPV6 + nft.network_field_is(8, address) + _ACCEPT for address in ipv6]
-    # ARP has the sender's MAC and address next to each other.
+    # In an ARP packet, the sender's MAC and address are adjacent.
     rules += [_ARP + nft.network_field_is(8, mac + address) + _ACCEPT for address in ipv4]
     return rules
 
 
 def _router_rules(network: Network) -> Iterator[bytes]:
-    """Accept sources outside the network's subnets, and its auxiliary addresses. They follow `_port_rules`."""
+    """Yield rules that accept auxiliary addresses and sources outside the network. They go after `_port_rules`."""
     auxiliary = [address for ipam in network.ipam for address in ipam.reserved.values()]
     subnets = [*(ipam.subnet for ipam in network.ipam), *network.retired.in_use, "fe80::/10"]
     yield from (match + _ACCEPT for match in _sent_from(auxiliary))
     yield from (match + _DROP for match in _sent_from(subnets))
-    # Beyond the gateway, addresses are those of other networks' tasks and of machines.
+    # Drop such packets to the gateway, where they could impersonate machines or other networks' tasks.
     yield nft.link_field_is(0, NODE_MAC_PREFIX) + _DROP
     yield from (kind + _ACCEPT for kind in (_IPV4, _ARP))
     if network.spec.ipv6_enabled:

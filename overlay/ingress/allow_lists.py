@@ -1,7 +1,7 @@
 """The nftables rules that limit published ports to the clients of their `allow` lists. Pure.
 
-They are in the node's namespace, before any translation: only there can the node's own programs be told from its tasks.
-The table exists only while some port has a list.
+The rules run in the node's namespace before NAT, which is the only place where the node's own programs can be
+distinguished from its tasks. The table exists only while some port has an allow list.
 """
 
 from collections.abc import Iterable, Mapping
@@ -16,7 +16,7 @@ AllowLists = Mapping[NodePort, tuple[str, ...]]
 
 
 def rules(lists: AllowLists) -> str:
-    """Commands that replace the table. Every packet is checked, so a shorter list also ends open connections."""
+    """Return commands that replace the table. Every packet is checked, so a new list also cuts open connections."""
     if not lists:
         return remove_table(TABLE)
     groups: dict[tuple[str, str, tuple[str, ...]], list[int]] = {}

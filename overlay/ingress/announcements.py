@@ -17,11 +17,11 @@ _ADVERTISEMENT, _OVERRIDE, _LINK_ADDRESS = 136, 0x20000000, 2
 
 
 def announce(address: str, interface: str) -> None:
-    """`address` (with or without prefix length) is now at `interface`, of the thread's namespace. Raises OSError."""
+    """Announce `address` (prefix length optional) on an interface of the calling thread's namespace. Raises OSError."""
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as link:
         link.bind((interface, 0))
         mac = link.getsockname()[4]
-        # Others, such as tunnels, have no neighbours to tell.
+        # Interfaces without a MAC, such as tunnels, have no neighbours to notify.
         if len(mac) == 6:
             ip = ip_interface(address).ip
             link.send(_arp(ip, mac) if isinstance(ip, IPv4Address) else _advertisement(ip, mac))
@@ -43,7 +43,7 @@ def _advertisement(ip: IPv6Address, mac: bytes) -> bytes:
 
 
 def _checksum(data: bytes) -> int:
-    """Of the internet protocols (RFC 1071); an even number of bytes."""
+    """Return the Internet checksum (RFC 1071). `data` must have an even length."""
     total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
     while total > 0xFFFF:
         total = (total & 0xFFFF) + (total >> 16)

@@ -1,8 +1,8 @@
-"""Adds and removes floating addresses on this node's own interfaces. Never decides which.
+"""Adds and removes floating addresses on this node's own interfaces. The caller decides which addresses to hold.
 
-An address is added to the interface in its subnet, as a /32 or /128, so that the node does not use it as a source
-address. Its lifetime is a few seconds: if this process hangs or dies, the kernel removes it. The kernel also stores
-which addresses are floating ones. Blocking, for a few milliseconds: call it from a thread.
+An address is added to the interface in its subnet as a /32 or /128, so that the node does not use it as a source
+address. Its lifetime is a few seconds, so the kernel removes it if this process hangs or dies. The kernel also records
+which addresses are floating. Blocks for a few milliseconds: call it from a thread.
 """
 
 from collections.abc import Iterable
@@ -13,9 +13,9 @@ from flota.overlay.kernel.links import family
 from flota.overlay.kernel.netlink import Message, RouteSocket
 from flota.overlay.kernel.rtnetlink import Answer
 
-# Ours among those that programs put on interfaces (IFA_PROTO).
+# The IFA_PROTO value that marks flota's floating addresses.
 _OURS = 0xF1
-# Seconds, as long as a lease, with which it is renewed. The kernel may take a little longer.
+# An address's lifetime in seconds. It matches the lease that renews it. The kernel may take a little longer.
 _LIFETIME = 1
 _NODAD = 0x02
 _LOOPBACK = 0x8
@@ -24,15 +24,15 @@ _PAIR = 2
 
 
 def subnets() -> list[str]:
-    """Those that this node's interfaces are in. Raises KernelRefused, OSError."""
+    """Return the subnets of this node's interfaces. Raises KernelRefused, OSError."""
     with RouteSocket() as kernel:
         return sorted({str(ip_interface(text).network) for text, _ in _own(kernel)})
 
 
 def hold(addresses: Iterable[str]) -> dict[str, str]:
-    """Have exactly these, with prefix length, for the next seconds: address → interface, where there is one.
+    """Add or renew these floating addresses (with prefix length), and remove all others.
 
-    Raises KernelRefused, OSError.
+    Returns address → interface for the addresses that match a local subnet. Raises KernelRefused, OSError.
     """
     with RouteSocket() as kernel:
         names = {index: name for name, index in kernel.links().items()}
@@ -56,7 +56,7 @@ def hold(addresses: Iterable[str]) -> dict[str, str]:
 
 
 def _own(kernel: RouteSocket) -> list[tuple[str, int]]:
-    """The node's own addresses with prefix length, and the index of their interface; not those of links for two."""
+    """Return the node's own addresses (with prefix length) and interface indexes, except on point-to-point subnets."""
     loops = {one.index for one in kernel.interfaces().values() if one.flags & _LOOPBACK}
     found = [
         (f"{_address(entry)}/{entry.fields['prefixlen']}", entry.fields["index"])
@@ -83,6 +83,6 @@ def _message(kind: int, ip: str, index: int) -> Message:
         index=index,
         prefixlen=ip_interface(ip).network.prefixlen,
         flags=_NODAD if ":" in ip else 0,
-        # Valid, but not preferred: no connection of the node begins at it.
+        # The address is valid but deprecated, so the node never uses it as a source address.
         attributes=[("IFA_LOCAL", ip), ("IFA_ADDRESS", ip), ("IFA_CACHEINFO", (0, _LIFETIME)), ("IFA_PROTO", _OURS)],
     )

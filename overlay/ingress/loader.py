@@ -1,7 +1,7 @@
-"""Loads the rules of ingress/rules.py: ports of the node, and of the networks behind them.
+"""Loads the published port rules of ingress/rules.py into the node's namespace and the networks' namespaces.
 
-Ports in host mode belong to tasks of this node: a task holds its ports from `hold_ports` to `release_ports`, and when
-two hold one (the next task of a slot is made while the last one still runs), the older one answers.
+A host-mode port belongs to a local task from `hold_ports` until `release_ports`. Two tasks hold the same port when a
+slot's replacement task is created while the old task still runs. The older task then receives the traffic.
 """
 
 import asyncio
@@ -29,16 +29,17 @@ from flota.overlay.vxlan.segments import Uplink, Uplinks
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 
-# Ports given to host-mode tasks that ask for none; those of the mesh are below.
+# The range for host-mode ports that specify no number. The routing mesh uses lower ports.
 _FIRST, _LAST = 49153, 65535
 _SOCKETS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 
 
 @dataclass
 class _Loaded:
-    """What a network's namespace has. `seen` are addresses that connections may have been sent to.
+    """The rules that are loaded in a network's namespace.
 
-    `made` is Uplinks': a namespace that was made again has nothing.
+    `made` is the namespace's generation from Uplinks; a recreated namespace has no rules. `seen` holds the addresses
+    that connections may have been sent to.
     """
 
     made: int
@@ -48,7 +49,7 @@ class _Loaded:
 
 @dataclass(frozen=True)
 class _Held:
-    """A task's port. `addresses` are (network, address), in the order of the task's networks."""
+    """A host-mode port that a task holds. `addresses` are (network ID, address), in the task's network order."""
 
     task_id: str
     addresses: tuple[tuple[str, str], ...]
@@ -56,7 +57,7 @@ class _Held:
     allow: tuple[str, ...]
 
     def leads_to(self, mesh: Mapping[str, Ports], ways: Uplinks) -> dict[str, Target]:
-        """The network through which the task answers (see attachments.plan), if it is here; by each IP version."""
+        """Return the port's targets on the networks that carry the task's default routes (see attachments.plan)."""
         found: dict[str, tuple[str, ...]] = {}
         for version in (4, 6):
             able = [(network_id, address) for network_id, address in self.addresses
@@ -68,7 +69,7 @@ class _Held:
 
 
 class Publisher:
-    """The published ports of one node. `listening` says whether a program of the node has a port."""
+    """The published ports of one node. `listening` says whether a program on the node listens on a port."""
 
     def __init__(
         self,
@@ -88,15 +89,15 @@ class Publisher:
         self._allowed: allow_lists.AllowLists | None = {}
         self._networks: dict[str, _Loaded] = {}
         self._held: dict[NodePort, list[_Held]] = {}
-        # Ports that tasks have given back, and that may still be in the rules.
+        # Ports that tasks have released but that may still be in the rules.
         self._released: set[NodePort] = set()
-        # What ports of one address are called in their network's namespace.
+        # For each port that is published on a single address, its number in the network's namespace.
         self._inner: dict[NodePort, int] = {}
-        # Addresses of the interfaces that ports of the mesh name.
+        # The addresses of the interfaces to which routing mesh ports are bound.
         self._interfaces: dict[str, tuple[str, ...]] = {}
 
     def is_idle(self) -> bool:
-        """Nothing is published."""
+        """Whether nothing is published."""
         return not self._held and not self._node and self._allowed == {}
 
     def backends(self, network_id: str, port: Port) -> tuple[str, ...]:
@@ -110,9 +111,9 @@ class Publisher:
         return loaded is not None and loaded.ports.get(port) == Target((), 0) and port not in self._held
 
     def hold_ports(self, task: Task, reached: Set[int]) -> list[PortConfig]:
-        """Take the task's host-mode ports; those that were not chosen are now. Raises PortTaken, and takes none then.
+        """Reserve the task's host-mode ports, and choose missing port numbers. Raises PortTaken and reserves nothing.
 
-        `reached` are the IP versions by which the task can be reached from outside through its networks.
+        `reached` holds the IP versions over which the task is reachable from outside through its networks.
         """
         held: list[PortConfig] = []
         try:
@@ -125,11 +126,12 @@ class Publisher:
                 chosen.published_port = self._chosen_port(config)
                 chosen.ClearField("last_published_port")
                 if chosen in held:
-                    # Said twice: for all addresses of IPv4, and of IPv6.
+                    # The port is listed twice: for all IPv4 addresses, and for all IPv6 addresses.
                     continue
                 port, overlapping = port_of(chosen), self._overlapping(_key(chosen))
                 if not task.service_id and (overlapping or (port in self._node and port not in self._released)):
-                    # Of two tasks of a service one takes over from the other; this one would wait for ever.
+                    # A service's task may share the port with the task that it replaces. A standalone container would
+                    # wait forever.
                     raise PortTaken(chosen.published_port, "port is already allocated")
                 if not overlapping and self._is_taken(port, chosen.host_address):
                     raise PortTaken(chosen.published_port, "a program of this node listens there")
@@ -141,13 +143,13 @@ class Publisher:
         return held
 
     def _overlapping(self, key: NodePort) -> bool:
-        """Whether a task holds a port at an address that `key` covers, too."""
+        """Whether a task holds the same port on an address that overlaps with `key`."""
         if key in self._held:
             return True
         return any(one[:2] == key[:2] and 2 in (len(one), len(key)) for one in self._held)
 
     def hold_again(self, task: Task) -> None:
-        """After a restart: a task still has the ports it was given."""
+        """Reserve a task's existing ports again after a worker restart."""
         for config in task.endpoint.ports:
             self._hold(task, config)
 
@@ -156,7 +158,7 @@ class Publisher:
         self._held.setdefault(_key(config), []).append(held)
 
     def follow(self, task: Task) -> None:
-        """The task is on other networks now: its ports lead through those."""
+        """Point the task's ports at its current networks."""
         addresses = _addresses(task)
         for port, holders in self._held.items():
             self._held[port] = [replace(one, addresses=addresses) if one.task_id == task.id else one for one in holders]
@@ -165,7 +167,7 @@ class Publisher:
         return in_use_at(port, at) if at else self._listening(port)
 
     def release_ports(self, task_id: str) -> None:
-        """Give the task's host-mode ports back."""
+        """Release the task's host-mode ports."""
         for port, holders in list(self._held.items()):
             self._held[port] = [one for one in holders if one.task_id != task_id]
             if not self._held[port]:
@@ -173,7 +175,7 @@ class Publisher:
                 self._released.add(port)
 
     async def adopt(self, ways: Uplinks) -> None:
-        """Read what an earlier process loaded into the node's namespace and these networks'."""
+        """Read the rules that a previous worker loaded into the node's namespace and the networks' namespaces."""
         async with self._lock:
             if not ways.networks:
                 return
@@ -188,10 +190,9 @@ class Publisher:
                 self._networks[network_id] = loaded
 
     async def reread_rules(self) -> bool:
-        """Read the node's rules again after a change by another program; returns whether they differ from what was
-        loaded.
+        """Reread the node's rules after another program changed the ruleset.
 
-        The next update corrects it.
+        Returns whether they differ from the loaded rules. The next `update` corrects the difference.
         """
         async with self._lock:
             try:
@@ -210,14 +211,14 @@ class Publisher:
         return f"table inet {allow_lists.TABLE}\n" in tables
 
     async def addresses_changed(self) -> bool:
-        """Whether an interface that ports name has other addresses than at the last update."""
+        """Whether an interface with published ports has changed its addresses since the last update."""
         known = self._interfaces
         return bool(known) and await self._threads.inside(None, lambda: _addresses_of(known)) != known
 
     async def update(self, mesh: Mapping[str, Ports], ways: Uplinks, alive: Set[str]) -> None:
-        """Publish `mesh` (ingress network → its ports) and the held ports, through the networks that `ways` has.
+        """Publish `mesh` (ingress network → its ports) and the host-mode ports, through the uplinks in `ways`.
 
-        Connections to addresses that are no longer `alive` are ended. Raises OverlayError; the next call goes on.
+        Drops connections to addresses that are not in `alive`. Raises OverlayError; the next call resumes the work.
         """
         async with self._lock:
             named = {target.interface for ports in mesh.values() for target in ports.values() if target.interface}
@@ -242,7 +243,7 @@ class Publisher:
             if self._node_made != ways.made:
                 self._node, self._node_made = {}, ways.made
                 self._allowed = None if self._allowed else self._allowed
-            # A port has its list before it opens, and until it has closed.
+            # Load a port's allow list before the port opens, and keep it until the port has closed.
             allowed = self._wanted_allow_lists(mesh, ways)
             if self._allowed is not None or allowed:
                 await self._load_allow_lists({**(self._allowed or {}), **allowed})
@@ -273,12 +274,12 @@ class Publisher:
             self._allowed = lists
 
     async def withdraw(self, mesh: Mapping[str, Ports]) -> bool:
-        """Have ports lead to no task that is not in `mesh`; False if that has to wait for an `update`.
+        """Remove the backends that are no longer in `mesh`. Returns False if a full `update` is needed.
 
         Raises OverlayError.
         """
         async with self._lock:
-            # Ports in host mode lead to a task for as long as it holds them.
+            # A host-mode port keeps its backend for as long as the task holds the port.
             held = {port[:2] for port in self._held if len(port) == 2}
             held |= {(port[0], number) for port, number in self._inner.items()}
             for network_id, loaded in self._networks.items():
@@ -294,11 +295,11 @@ class Publisher:
     def _add_local(
         self, wanted: dict[str, Ports], node: dict[NodePort, tuple[str, ...]], mesh: Mapping[str, Ports], ways: Uplinks
     ) -> None:
-        """Ports of one address. Their numbers in the networks' namespaces stay as long as no other port needs them."""
+        """Add the ports that are bound to one address. Each keeps its inner number unless another port needs it."""
         taken = {port for ports in wanted.values() for port in ports}
         known, self._inner = self._inner, {}
         local = [(port, holders[0]) for port, holders in self._held.items() if len(port) == 3]
-        # Those that have a number keep it before others choose theirs.
+        # Ports that already have an inner number go first, so that they keep it.
         for port, holder in sorted(local, key=lambda one: one[0] not in known):
             kind, version = port[0], version_of(port[2])
             numbers = chain((known.get(port, port[1]), port[1]), range(_LAST, 0, -1))
@@ -323,7 +324,7 @@ class Publisher:
             try:
                 await self._load(namespace, rules, opened, frozenset(way_in.addresses))
             except KernelRefused:
-                # Another program changed it: the next update loads everything again.
+                # Another program changed the table. The next update reloads everything.
                 del self._networks[network_id]
                 raise
         loaded.ports = dict(ports)
@@ -350,7 +351,7 @@ class Publisher:
         await self._threads.inside(namespace, there)
 
     def _chosen_port(self, config: PortConfig) -> int:
-        """The port that is asked for, the first free one of a range, or any; it may still be taken."""
+        """Return the requested port, the first free port of a range, or any free port. It may still be in use."""
         if not config.published_port:
             return self._free_port(config)
         one = copy.deepcopy(config)
@@ -374,7 +375,7 @@ class Publisher:
 
 
 def _at_addresses(ports: Iterable[PortConfig], reached: Set[int]) -> Iterator[PortConfig]:
-    """The ports in host mode; one of an interface is one of each address that it has now. Raises PortTaken."""
+    """Yield the host-mode ports, expanding an interface into its current addresses. Raises PortTaken."""
     for config in ports:
         if config.publish_mode != PortConfig.PUBLISH_MODE_HOST:
             continue
@@ -392,7 +393,7 @@ def _at_addresses(ports: Iterable[PortConfig], reached: Set[int]) -> Iterator[Po
 
 
 def _addresses_of(interfaces: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """What each has in this thread's namespace, but for addresses that mean something on their link only."""
+    """Return each interface's addresses in the calling thread's namespace, except link-local ones."""
     with RouteSocket() as routes:
         links, holders = routes.links(), routes.holders()
     return {
@@ -408,19 +409,19 @@ def _key(config: PortConfig) -> NodePort:
 
 
 def _addresses(task: Task) -> tuple[tuple[str, str], ...]:
-    """(network, address) of the task, in the order of its networks."""
+    """Return the task's (network ID, address) pairs, in the order of its networks."""
     return tuple((one.network_id, address.partition("/")[0]) for one in task.networks for address in one.addresses)
 
 
 def _way(ways: Uplinks, network_id: str, version: int) -> str | None:
-    """The address by which the node's namespace reaches a network, if it does by that IP version."""
+    """Return the uplink address through which the node reaches a network over an IP version, or None."""
     way_in = ways.networks.get(network_id)
     by = way_in.addresses if way_in is not None else ()
     return next((address for address in by if version_of(address) == version), None)
 
 
 def in_use(port: Port) -> bool:
-    """Whether a program of this node has a port."""
+    """Whether a program on this node has bound a port."""
     kind = _SOCKETS.get(port[0])
     return kind is not None and any(
         _is_bound(family, kind, (address, port[1]))
@@ -429,7 +430,7 @@ def in_use(port: Port) -> bool:
 
 
 def in_use_at(port: Port, address: str) -> bool:
-    """Whether a program of this node has a port at one of its addresses. Raises PortTaken: it is none of its."""
+    """Whether a program on this node has bound a port on `address`. Raises PortTaken if the address is not local."""
     kind = _SOCKETS.get(port[0])
     family = socket.AF_INET if version_of(address) == 4 else socket.AF_INET6
     if kind is None:
@@ -451,7 +452,7 @@ def _is_bound(family: int, kind: int, address: tuple[str, int]) -> bool:
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             probe.bind(address)
     except OSError as error:
-        # A kernel without IPv6 has no listeners there.
+        # A kernel without IPv6 has no IPv6 listeners.
         if error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
             return False
         if error.errno == errno.EADDRINUSE:

@@ -69,7 +69,7 @@ class Ingress:
         return found
 
     async def forward_ports(self, ports: Iterable[int]) -> IngressNamespace | None:
-        """Forward these TCP ports of the node, and no others, to the namespace. Returns and raises as `namespace`."""
+        """Forward exactly these TCP ports of the node to the namespace. Result and errors are those of `namespace`."""
         if self._wanted.inner_ports != (wanted := set(ports)):
             self._wanted.inner_ports = wanted
             self._reconciler.touch(self._wanted.ingress())

@@ -1,8 +1,8 @@
-"""Proxies connections of published ports that begin with a PROXY header to the program in the task's namespace.
+"""Adds a PROXY protocol header to the connections of published ports, and relays them to the task's program.
 
-Both sockets are in the task's namespace: the client's address is known there (published-ports.md), and the proxy
-connects to the program at the address that the client used. The worker passes the bytes on in a separate thread with
-its own event loop, so that a busy port does not delay the rest of it. These connections end with the worker.
+Both sockets are in the task's namespace, where the client's address is known (published-ports.md). The proxy connects
+to the program at the address that the client used. The worker relays the data on a separate thread with its own event
+loop, so that a busy port does not delay other work. These connections close when the worker exits.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ _log = structlog.get_logger("overlay")
 T = TypeVar("T")
 
 _BACKLOG = 1024
-# Bytes that are read at a time, and that may wait to be written before reading pauses.
+# The read size, and the buffer size at which reading pauses, in bytes.
 _CHUNK = 1 << 16
 
 
@@ -39,30 +39,30 @@ class Stream(NamedTuple):
 
 
 class Proxies:
-    """Those of one node's tasks. The thread lives from the first such port to `stop`."""
+    """The PROXY protocol listeners of one node's tasks. Their thread runs from the first listener until `stop`."""
 
     def __init__(self, run_directory: Path, home: int) -> None:
         self._run_directory = run_directory
         self._home = home
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        # On the thread: a task's listeners, and its connections.
+        # Listeners and connections by task ID. Only the proxy thread modifies them.
         self._listeners: dict[str, list[asyncio.Server]] = {}
         self._connections: dict[str, set[asyncio.Task[None]]] = {}
 
     async def add(self, task: Task) -> None:
-        """Listen beside the programs of a task that has its namespace. Raises OSError."""
+        """Open a task's listeners in its namespace, which must exist. Raises OSError."""
         targets = targets_of(task.endpoint.spec.ports)
         if targets:
             await self._call(self._open(task.id, targets))
 
     async def remove(self, task_id: str) -> None:
-        """End the task's listeners and connections."""
+        """Close the task's listeners and connections."""
         if self._loop is not None:
             await self._call(self._close(task_id))
 
     async def stop(self) -> None:
-        """End all of them, and the thread."""
+        """Close all listeners and connections, and stop the thread."""
         loop, thread = self._loop, self._thread
         if loop is None or thread is None:
             return
@@ -74,7 +74,7 @@ class Proxies:
         self._loop = self._thread = None
 
     async def _call(self, there: Coroutine[Any, Any, T]) -> T:
-        """Run on the thread, and wait."""
+        """Run a coroutine on the proxy thread, and wait for its result."""
         if self._loop is None:
             self._loop = asyncio.new_event_loop()
             self._thread = threading.Thread(target=self._loop.run_forever, name="overlay-proxies", daemon=True)
@@ -112,8 +112,8 @@ class Proxies:
         try:
             await self._pass_on(task_id, target, Stream(reader, writer))
         except OSError as error:
-            # The program does not listen (any longer), or one side closed: the client sees the same as without the
-            # proxy.
+            # The program is not listening, or one side closed the connection. The client sees the same failure as
+            # without the proxy.
             _log.debug("a proxied connection failed", task=task_id, port=target.port, reason=str(error))
         finally:
             connections.discard(this)
@@ -133,21 +133,21 @@ class Proxies:
 
 
 def _listen(port: int) -> socket.socket:
-    """For both IP versions, or for IPv4 if the kernel has no other."""
+    """Open a dual-stack listener, or an IPv4 listener if the kernel has no IPv6."""
     with_ipv6 = namespaces.has_ipv6()
     family = socket.AF_INET6 if with_ipv6 else socket.AF_INET
     return socket.create_server(("", port), family=family, backlog=_BACKLOG, dualstack_ipv6=with_ipv6)
 
 
 async def relay(client: Stream, program: Stream, opening: bytes) -> None:
-    """Send `opening` to the program, then copy in both directions, and pass on each side's EOF. Always closes both.
+    """Send `opening` to the program, then copy data and EOF in both directions. Always closes both streams.
 
-    Returns when both have ended and all is written. Raises OSError when a side disconnected before.
+    Returns when both sides have sent EOF and all data is written. Raises OSError if a side disconnects earlier.
     """
     try:
         program.writer.write(opening)
         await asyncio.gather(_pump(client.reader, program.writer), _pump(program.reader, client.writer))
-        # The client may have to read the last of it yet.
+        # Close gracefully, because the client may not have read all data yet.
         client.writer.close()
         await client.writer.wait_closed()
     except BaseException:
@@ -158,7 +158,7 @@ async def relay(client: Stream, program: Stream, opening: bytes) -> None:
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Copy until EOF, and pass that on."""
+    """Copy data until EOF, then forward the EOF."""
     while data := await reader.read(_CHUNK):
         writer.write(data)
         await writer.drain()

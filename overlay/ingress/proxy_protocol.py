@@ -1,7 +1,7 @@
-"""The PROXY protocol's header, version 1 or 2 (HAProxy's doc/proxy-protocol.txt), and where it is added. Pure.
+"""The PROXY protocol header, version 1 or 2 (HAProxy's doc/proxy-protocol.txt), and its listener ports. Pure.
 
-A published port that asks for it does not lead to the program's port but to one beside it in the task's own namespace,
-on which the worker listens (proxies.py).
+A published port with the PROXY protocol does not lead to the program's port. It leads to a separate port in the task's
+namespace, on which the worker listens (proxies.py).
 """
 
 import ipaddress
@@ -14,7 +14,7 @@ from flota.v1.types_pb2 import PortConfig
 _SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 _VERSION_2_PROXY = 0x21
 _TCP = {4: 0x11, 6: 0x21}
-# Listeners are on the topmost ports: above those that programs are given (32768 to 60999) and the DNS server's.
+# Listeners use the highest ports, above the ephemeral range (32768 to 60999) and the DNS server's port.
 _FIRST, _COUNT = 61440, 4096
 
 # (IP address, port)
@@ -30,7 +30,7 @@ class Target(NamedTuple):
 
 
 def listener(target_port: int) -> int:
-    """The port in the task's namespace beside the one its program listens on."""
+    """Return the port on which the worker listens, in the task's namespace, for a program's port."""
     return _FIRST + target_port % _COUNT
 
 
@@ -40,17 +40,17 @@ def leads_to(config: PortConfig) -> int:
 
 
 def proxied(ports: Iterable[PortConfig]) -> list[PortConfig]:
-    """Those whose connections are to begin with a header."""
+    """Return the ports that use the PROXY protocol."""
     return [port for port in ports if port.proxy_protocol]
 
 
 def targets_of(ports: Iterable[PortConfig]) -> list[Target]:
-    """Where those lead to, each once."""
+    """Return the distinct targets of the ports that use the PROXY protocol."""
     return sorted({Target(port.target_port, port.proxy_protocol) for port in proxied(ports)})
 
 
 def header(version: Version, client: End, server: End) -> bytes:
-    """The header for a connection of `client` to `server`, of one IP version; IPv4 may be written as IPv6."""
+    """Build the header for a connection. Both addresses have the same IP version; IPv4-mapped ones count as IPv4."""
     source, target = _address(client[0]), _address(server[0])
     if version == PortConfig.PROXY_PROTOCOL_V1:
         return f"PROXY TCP{source.version} {source} {target} {client[1]} {server[1]}\r\n".encode()

@@ -1,12 +1,13 @@
 """Published ports: the tasks behind each port of the node, and the nftables maps for them. Pure.
 
-A packet for a port of the node takes two DNAT steps, and both keep its source address:
-in the node's namespace (`published`, and `published6` for IPv6: protocol, port → the network's end of its uplink), and
-in the network's own namespace (a chain per port: in turn to one of the ready tasks, at the port they listen on). For
-the ingress network these may be tasks of any node; ports in host mode lead to the one task they belong to.
+A packet for a published port passes two DNAT steps, which both keep its source address:
+1. In the node's namespace, the maps `published` and `published6` send it to the network's end of the uplink.
+2. In the network's namespace, a chain per port sends it round robin to the target port of a ready task.
 
-A port that is published at one address of the node (`local`, `local6`) has a separate number in the network's
-namespace: others may have the same port at other addresses of the node, for other tasks of that network.
+On the ingress network, that task may run on any node. A host-mode port leads only to the task that holds it.
+
+A port that is published on a single node address (maps `local`, `local6`) gets a separate inner number in the network's
+namespace, because other tasks of that network may use the same port on other node addresses.
 """
 
 import re
@@ -25,7 +26,7 @@ from flota.v1.types_pb2 import Balance, PortConfig
 
 # (protocol, port)
 Port = tuple[str, int]
-# As the node has it: with the one of its addresses that leads there, if not all do.
+# (protocol, port), plus the node address if the port is published on only one address.
 NodePort = tuple[str, int] | tuple[str, int, str]
 
 P = TypeVar("P", Port, NodePort)
@@ -33,22 +34,23 @@ P = TypeVar("P", Port, NodePort)
 _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", PortConfig.PROTOCOL_SCTP: "sctp"}
 
 
-# Every node has to come to the same slot.
+# The hash seed is fixed, so that all nodes choose the same slot for a client.
 _SEED = 1
 
 
 @dataclass(frozen=True)
 class Target:
-    """What stands behind a port: addresses of ready tasks, of either IP version, and the port they listen on.
+    """The backends of a port: the IPv4 and IPv6 addresses of ready tasks, and the port that they listen on.
 
-    `at` has the addresses of a node that lead there; empty if all do. With `sticky` a client has one task.
+    `at` lists the node addresses on which the port is published; empty means all. With `sticky`, a client always
+    reaches the same task.
     """
 
     addresses: tuple[str, ...]
     port: int
     at: tuple[str, ...] = ()
     sticky: bool = False
-    # Likewise the interface whose addresses lead there.
+    # The interface on whose addresses the port is published; empty means all.
     interface: str = ""
     # The networks of the clients that may connect (allow_lists.py); empty if all may.
     allow: tuple[str, ...] = ()
@@ -62,8 +64,9 @@ def port_of(config: PortConfig) -> Port:
 
 
 def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], node_id: str = "") -> Ports:
-    """Ports of an ingress network, as the node `node_id` has them. One without a ready task is there too: it is refused
-    rather than unanswered.
+    """Return an ingress network's ports as seen from node `node_id`.
+
+    A port without a ready task is included, so that connections are refused instead of timing out.
     """
     services = list(services)
     near = {each.service_id for each in services if each.balance == Balance.BALANCE_SAME_NODE}
@@ -86,13 +89,13 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
 
 
 def _host_addresses(service: NetworkService, config: PortConfig) -> tuple[str, ...]:
-    """Return the addresses on which a port is published. It has one entry for each IP version."""
+    """Return the addresses on which a port is published. The service lists the port once per IP version."""
     same = (one for one in service.ports if one.publish_mode == config.publish_mode and port_of(one) == port_of(config))
     return tuple(one.host_address for one in same if one.host_address) if config.host_address else ()
 
 
 def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], random: Random) -> str:
-    """Commands for a network's namespace that lead from `old` to `new`; "" if there is nothing to do."""
+    """Return the commands that change a network's namespace from `old` to `new`, or "" if they are equal."""
     lines: list[str] = []
     for protocol, port in sorted(old.keys() - new.keys()):
         chain = f"pub_{protocol}_{port}"
@@ -118,9 +121,10 @@ def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], rando
 
 
 def without(old: Mapping[Port, Target], wanted: Mapping[Port, Target]) -> Ports | None:
-    """`old` without the tasks that are no longer wanted: nothing has to be ready for that.
+    """Return `old` without the tasks that are no longer wanted. Such a change needs no preparation.
 
-    None if that is not enough: no task would be left although others are about to be ready, or a port is unknown.
+    Returns None if a full update is needed: a port was removed or changed, or it would be left without backends
+    although new ones are wanted.
     """
     rest: Ports = {}
     for port, target in old.items():
@@ -134,8 +138,10 @@ def without(old: Mapping[Port, Target], wanted: Mapping[Port, Target]) -> Ports 
 
 
 def node_change(old: Mapping[NodePort, tuple[str, ...]], new: Mapping[NodePort, tuple[str, ...]]) -> str:
-    """Commands for the node's namespace; values are the addresses of networks' ends of their uplinks, one of each IP
-    version by which the port is reached. Those of a port of one address say the port there, too: `inner`.
+    """Return the commands that change the node's maps from `old` to `new`.
+
+    The values are the network's uplink addresses, one per IP version. For a port on a single address, the value also
+    holds the inner port number (see `inner`).
     """
     before, after = _elements(old), _elements(new)
     lines = [f"delete element inet flota {at} {{ {port} }}" for at, port, _ in sorted(before - after)]
@@ -146,10 +152,10 @@ def node_change(old: Mapping[NodePort, tuple[str, ...]], new: Mapping[NodePort, 
 def mesh_in_node(
     ports: Ports, ways: tuple[str, ...], interfaces: Mapping[str, tuple[str, ...]] | None = None
 ) -> dict[NodePort, tuple[str, ...]]:
-    """An ingress network's ports as the node has them; `ways` are the network's ends of its uplink, and `interfaces`
-    says which addresses those have that ports name.
+    """Return the node's map entries for an ingress network's ports.
 
-    One at an address that the node does not have is there, too: nothing comes for it.
+    `ways` are the network's uplink addresses. `interfaces` has the addresses of the interfaces to which ports are
+    bound. A port on an address that the node lacks is included too, and receives no traffic.
     """
     found: dict[NodePort, tuple[str, ...]] = {}
     for port, target in ports.items():
@@ -163,17 +169,17 @@ def mesh_in_node(
 
 
 def inner(way: str, number: int) -> str:
-    """Where a port of one address leads to: a network's end of its uplink, and the port's number there."""
+    """Format the map value for a port on a single address: the uplink address and the inner port number."""
     return f"{way} . {number}"
 
 
 def inner_number(leads_to: str) -> int:
-    """The number of `inner`."""
+    """Extract the port number from a value that `inner` has formatted."""
     return int(leads_to.rpartition(" . ")[2])
 
 
 def _elements(node: Mapping[NodePort, tuple[str, ...]]) -> set[tuple[str, str, str]]:
-    """(map, key, address)"""
+    """Return the map elements as (map name, key, address)."""
     return {
         (_map_of(port, address), " . ".join(map(str, port)), address)
         for port, addresses in node.items()
@@ -190,7 +196,7 @@ def _map_of(port: NodePort, address: str) -> str:
 def opened_datagram_ports(
     old: Mapping[P, Target | tuple[str, ...]], new: Mapping[P, Target | tuple[str, ...]]
 ) -> set[tuple[int, int]]:
-    """(IP protocol, port) of datagram ports that lead somewhere only since now. (TCP clients reconnect anyway.)"""
+    """Return (IP protocol, port) for UDP ports that have just gained a target. TCP clients reconnect anyway."""
     return {
         (socket.IPPROTO_UDP, port[1])
         for port, leads_to in new.items()
@@ -203,19 +209,19 @@ def _is_open(leads_to: Target | tuple[str, ...]) -> bool:
 
 
 def network_loaded(listing: str) -> Ports:
-    """Ports that a listing of a network's table shows, with a target that equals none."""
+    """Parse the ports from a network's table listing. Their placeholder target never matches, which forces a reload."""
     found = re.findall(r"chain pub_(tcp|udp|sctp)_(\d+) ", listing)
     return {(protocol, int(port)): Target(("?",), 0) for protocol, port in found}
 
 
 def addresses_loaded(listing: str) -> set[str]:
-    """Addresses of tasks that a listing of a network's table shows."""
+    """Parse the task addresses from a network's table listing."""
     pattern = r"(\d+(?:\.\d+){3})(?: \.|:)|\[([0-9a-f:]+)\]:|: ([0-9a-f]*:[0-9a-f:]+) \."
     return {"".join(found) for found in re.findall(pattern, listing)}
 
 
 def node_loaded(listing: str) -> dict[NodePort, tuple[str, ...]]:
-    """Ports that a listing of the node's table shows."""
+    """Parse the published ports from the node's table listing."""
     result: dict[NodePort, tuple[str, ...]] = {}
     pattern = r"(tcp|udp|sctp) \. (\d+)(?: \. ([0-9a-f.:]+))? : ([0-9a-f.:]+(?: \. \d+)?)"
     for protocol, number, at, way in re.findall(pattern, listing):

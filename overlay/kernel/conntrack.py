@@ -1,8 +1,8 @@
-"""Removes stale conntrack entries: of tasks that are gone, and of ports that were not published yet.
+"""Removes stale conntrack entries, for removed tasks and for ports that have just been published.
 
-Conntrack would keep sending packets of an old connection to an address that no task has any more. A busy node has very
+Conntrack would keep sending an old connection's packets to an address that no task has any more. A busy node has very
 many entries, so the kernel's list is read as a stream, and only the needed attributes are decoded
-(linux/netfilter/nfnetlink_conntrack.h). Blocking: call it on a thread that is in the namespace in question.
+(linux/netfilter/nfnetlink_conntrack.h). Blocking: call it on a thread in the target namespace.
 """
 
 import errno
@@ -30,7 +30,7 @@ _ORIGINAL, _REPLY = 1, 2  # CTA_TUPLE_…
 _ID, _ZONE = 12, 18  # CTA_ID, CTA_ZONE
 _ADDRESSES, _PROTOCOL = 1, 2  # CTA_TUPLE_IP, CTA_TUPLE_PROTO
 _BUFFER = 256 * 1024
-# Of the namespace that the reading thread is in.
+# The number of conntrack entries in the reading thread's namespace.
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 
@@ -44,10 +44,10 @@ class _Way(NamedTuple):
 
 
 class _Connection(NamedTuple):
-    """`key` names the entry in a delete request: its reply direction, id and zone, as the kernel encoded them.
+    """A conntrack entry. `key` identifies it in a delete request: the raw reply tuple, ID and zone.
 
-    Never the original direction: between listing and deleting, a client may use its source port again, for a connection
-    to another task.
+    The key omits the original tuple, because between listing and deleting, a client may reuse its source port for a
+    connection to another task.
     """
 
     original: _Way
@@ -58,15 +58,15 @@ class _Connection(NamedTuple):
 def end_connections(addresses: Set[str]) -> None:
     """Delete NAT entries of these tasks: the client's next packet goes to a live task, which resets the connection."""
     gone = {ipaddress.ip_address(address).packed for address in addresses}
-    # With NAT, replies come from another address than the client's packets went to.
+    # With NAT, the reply's source differs from the original destination.
     _forget(lambda one: one.reply.source in gone and one.original.destination != one.reply.source)
 
 
 def end_untranslated(ports: Set[tuple[int, int]], addresses: Set[str] = frozenset()) -> None:
-    """Delete entries without NAT for these (IP protocol, port), at `addresses` (none: any of this namespace).
+    """Delete the entries without NAT for these (IP protocol, port) pairs on `addresses` (default: all local ones).
 
-    A client that sends datagrams continuously from one port has such an entry from before the port was published, and
-    would never reach a task.
+    A client that keeps sending datagrams from one port has such an entry from before the port was published, and would
+    never reach a task.
     """
     only = {ipaddress.ip_address(address).packed for address in addresses}
     is_ours = only.__contains__ if only else cache(_is_local)
@@ -99,12 +99,12 @@ def _forget(meant: Callable[[_Connection], bool]) -> None:
         for one in [one for one in _connections(kernel) if meant(one)]:
             family = socket.AF_INET if len(one.original.source) == 4 else socket.AF_INET6
             kernel.send(_request(_DELETE, _ACKNOWLEDGE, family, one.key))
-            # One that has ended by itself meanwhile is fine.
+            # The entry may have expired in the meantime.
             _check(kernel.recv(_BUFFER), errno.ENOENT)
 
 
 def _any() -> bool:
-    """Whether the namespace has connections. Even an empty list takes 10 ms: all namespaces share one table."""
+    """Whether the namespace has entries. Listing takes 10 ms even without any, because namespaces share one table."""
     try:
         return int(_COUNT.read_text()) > 0
     except FileNotFoundError:
@@ -170,7 +170,7 @@ def _way(data: bytes, start: int, end: int) -> _Way:
 
 
 def _attributes(data: bytes, start: int, end: int) -> Iterator[tuple[int, int, int]]:
-    """(kind, where its value begins, where it ends)."""
+    """Yield (kind, start, end) for each netlink attribute's value."""
     while start + _ATTRIBUTE.size <= end:
         length, kind = _ATTRIBUTE.unpack_from(data, start)
         yield kind & _KIND, start + _ATTRIBUTE.size, start + length

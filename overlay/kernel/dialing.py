@@ -1,4 +1,4 @@
-"""TCP connections that begin inside a network namespace, as if a program there had made them."""
+"""Opens TCP connections from inside a network namespace, as a program in that namespace would."""
 
 import asyncio
 import socket
@@ -8,15 +8,15 @@ from flota.overlay.kernel import namespaces
 
 
 async def connect(namespace: Path | None, home: int, address: str, port: int) -> socket.socket:
-    """A connected, non-blocking socket of a kept namespace, or of the node's (None); the caller closes it.
+    """Return a connected, non-blocking socket in `namespace` (None: the node's). The caller closes it.
 
-    Raises OSError. It has no timeout of its own.
+    Raises OSError. Has no timeout.
     """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     if namespace is None:
         connection = socket.socket(family)
     else:
-        # A socket stays in the namespace where it was created. Nothing awaits here, so the loop's thread may enter.
+        # A socket stays in the namespace where it was created. Entering on the loop's thread is safe: nothing awaits.
         with namespaces.entered(namespace, home):
             connection = socket.socket(family)
     try:

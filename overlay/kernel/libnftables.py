@@ -1,9 +1,10 @@
-"""libnftables, the library behind `nft`: one copy of it for each concurrent load.
+"""Runs nft commands through libnftables, with a separate copy of the library for each concurrent load.
 
-The library keeps the generation of the ruleset it reads in a static variable. Two threads in two namespaces take each
-other's generation for a change of the ruleset and read it again and again: with eight threads a load of some
-milliseconds takes seconds. The dynamic loader treats a copy of the file in memory as another library, with separate
-variables. Does not interpret the commands. Blocking: call it on a thread that is in the namespace in question.
+The library keeps the ruleset's generation in a static variable. Threads in different namespaces mistake each other's
+generation for a ruleset change and reread the ruleset repeatedly: with eight threads, a load takes seconds instead of
+milliseconds. The dynamic loader treats an in-memory copy of the file as another library, with separate variables.
+
+This module does not interpret the commands. Blocking: call it on a thread in the target namespace.
 """
 
 import ctypes
@@ -22,7 +23,7 @@ _NAME = "libnftables.so.1"
 
 
 class _Address(ctypes.Structure):
-    """As dladdr(3) fills it."""
+    """The struct Dl_info of dladdr(3)."""
 
     _fields_ = (
         ("file", ctypes.c_char_p),
@@ -33,7 +34,7 @@ class _Address(ctypes.Structure):
 
 
 def _place(library: ctypes.CDLL) -> _Address:
-    """The file and the address that a library was loaded from and to."""
+    """Return a loaded library's file name and base address."""
     function = ctypes.cast(library.nft_ctx_new, ctypes.c_void_p)
     found = _Address()
     if not ctypes.CDLL(None).dladdr(function, ctypes.byref(found)):
@@ -59,7 +60,7 @@ def _copy() -> ctypes.CDLL:
     except BaseException:
         os.close(descriptor)
         raise
-    # Otherwise it stays open: the loader takes two files of one name for one library.
+    # The descriptor stays open, because the loader would treat a reused /proc/self/fd path as the same library.
     library.nft_ctx_new.restype = ctypes.c_void_p
     library.nft_ctx_new.argtypes = [ctypes.c_uint32]
     library.nft_ctx_free.argtypes = [ctypes.c_void_p]
@@ -73,9 +74,9 @@ def _copy() -> ctypes.CDLL:
     return library
 
 
-# Copies that no thread uses at the moment; the last one that was used is used again.
+# The idle copies of the library. The most recently used one is reused first.
 _idle: list[ctypes.CDLL] = []
-# How many will be idle in a moment; with so many of them, loads wait for one rather than make another (a megabyte).
+# The number of copies that are closing a context. At MAX_CLOSING, loads wait instead of creating a copy (1 MB each).
 _closing = 0
 _changed = threading.Condition()
 
@@ -97,7 +98,7 @@ def _give_back(library: ctypes.CDLL) -> None:
 
 @contextmanager
 def _library() -> Iterator[ctypes.CDLL]:
-    """A copy that no other thread uses meanwhile."""
+    """Borrow a copy of the library for exclusive use."""
     library = _take()
     try:
         yield library
@@ -115,9 +116,9 @@ def _close(library: ctypes.CDLL, context: int) -> None:
 
 
 def load(commands: str) -> str:
-    """Run nft commands in the calling thread's namespace, all or none, and return what they print.
+    """Run nft commands atomically in the calling thread's namespace, and return their output.
 
-    They are in force when it returns. Raises KernelRefused.
+    The changes are in effect on return. Raises KernelRefused.
     """
     global _closing
     library = _take()

@@ -9,19 +9,20 @@ from flota.overlay.kernel import netlink
 from flota.overlay.kernel.netlink import Message
 
 UP = 1
-# For both ends of a veth pair. Else the kernel makes queues for every processor, and removes all but one again while it
-# holds its lock of all links (drivers/net/veth.c, veth_init_queues).
+# Set on both ends of a veth pair. Otherwise the kernel creates a queue per CPU, and then removes all but one while it
+# holds the global link lock (drivers/net/veth.c, veth_init_queues).
 ONE_QUEUE = (("IFLA_NUM_TX_QUEUES", 1), ("IFLA_NUM_RX_QUEUES", 1))
 _MAIN_TABLE = 254
 STATIC_ROUTE, _UNICAST, _ONLINK = 4, 1, 4  # RTPROT_STATIC, RTN_UNICAST, RTNH_F_ONLINK
 _LINK = 253  # RT_SCOPE_LINK
 _TO_TABLE = 1  # FR_ACT_TO_TBL
 _LOCAL = 2  # RTN_LOCAL
-# In the node's namespace: where answers to ::1 are looked for that did not come from lo. No mark's number.
+# In the node's namespace: the table and rule priority for replies to ::1 that did not arrive on lo. The table number
+# never collides with a mark.
 _LOOPBACK_TABLE, _LOOPBACK_PLACE = 0xF107A, 30000
-# In a task's namespace: where answers go that are not for the neighbours they seem to be for.
+# In a task's namespace: the table and rule priority that send replies to LAN clients through the gateway.
 _WAY_BACK_TABLE, _WAY_BACK_PLACE = 0xF10BA, 30002
-# In a network's namespace: the place of all rules for marks. Without one the kernel takes each of them twice.
+# In a network's namespace: the priority of all mark rules. Without a fixed priority, the kernel accepts duplicates.
 _MARK_PLACE = 30001
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 
@@ -30,7 +31,7 @@ _RULE: dict[str, Any] = {
     "family": socket.AF_INET6,
     "dst_len": 128,
     "action": _TO_TABLE,
-    # With a place of its own: the kernel would take a second one with another place.
+    # Without a fixed priority, the kernel would accept a duplicate of the rule.
     "attributes": [("FRA_DST", "::1"), ("FRA_PRIORITY", _LOOPBACK_PLACE), ("FRA_TABLE", _LOOPBACK_TABLE)],
 }
 
@@ -40,12 +41,12 @@ def family(address: str) -> int:
 
 
 def kind(name: str, data: list[Any]) -> tuple[str, Any]:
-    """The attribute that says what a new link is."""
+    """Return the attribute that sets a new link's type."""
     return "IFLA_LINKINFO", [("IFLA_INFO_KIND", name), ("IFLA_INFO_DATA", data)]
 
 
 def veth(peer: list[Any]) -> tuple[str, Any]:
-    """A pair of links; `peer` are the attributes of the other one. (It cannot be made up at once: set it up later.)"""
+    """Return the attribute for a veth pair. `peer` describes the other end, which can only be set up later."""
     return kind("veth", [("VETH_INFO_PEER", peer)])
 
 
@@ -59,7 +60,7 @@ def link_up(index: int, name: str) -> Message:
 
 
 def link_change(index: int, what: str, attributes: list[Any]) -> Message:
-    """Other settings for a link that exists."""
+    """Change attributes of an existing link."""
     return netlink.message(netlink.RTM_NEWLINK, 0, what, index=index, attributes=attributes)
 
 
@@ -68,19 +69,19 @@ def link_mtu(index: int, mtu: int) -> Message:
 
 
 def link_name(index: int, name: str) -> Message:
-    """Another name for a link that is down."""
+    """Rename a link, which must be down."""
     return netlink.message(netlink.RTM_NEWLINK, 0, f"the name {name}", index=index, attributes=[("IFLA_IFNAME", name)])
 
 
 def link_down(name: str) -> Message:
-    """Fine if there is no such link."""
+    """Set a link down. A missing link is not an error."""
     named = [("IFLA_IFNAME", name)]
     gone = (errno.ENODEV,)
     return netlink.message(netlink.RTM_NEWLINK, 0, f"{name} down", flags=0, change=UP, attributes=named, ignore=gone)
 
 
 def link_removal(name: str) -> Message:
-    """Fine if there is no such link."""
+    """Remove a link. A missing link is not an error."""
     return netlink.remove(netlink.RTM_DELLINK, f"removal of {name}", attributes=[("IFLA_IFNAME", name)])
 
 
@@ -101,7 +102,7 @@ def address_on(index: int, address: str, name: str) -> Message:
 
 
 def default_route(index: int, gateway: str, *, table: int = _MAIN_TABLE, onlink: bool = False) -> Message:
-    """The default route through `gateway` on the link behind `index`; `onlink`: no subnet of the link has it."""
+    """Set the default route through `gateway` on link `index`. Use `onlink` if the gateway is outside its subnets."""
     return netlink.replace(
         netlink.RTM_NEWROUTE,
         f"default route through {gateway}",
@@ -117,7 +118,7 @@ def default_route(index: int, gateway: str, *, table: int = _MAIN_TABLE, onlink:
 
 
 def table_removal(table: int, version: int) -> Message:
-    """Of a routing table that has only a default route. Fine if there is none."""
+    """Remove a routing table that has only a default route. A missing table is not an error."""
     return netlink.remove(
         netlink.RTM_DELROUTE,
         f"removal of routing table {table}",
@@ -129,7 +130,7 @@ def table_removal(table: int, version: int) -> Message:
 
 
 def prefix_route(index: int, prefix: str, source: str = "") -> Message:
-    """The route to `prefix` through the link behind `index`, for packets that get the address `source`."""
+    """Set the route to `prefix` through link `index`, with the preferred source address `source`."""
     network, _, length = prefix.partition("/")
     return netlink.replace(
         netlink.RTM_NEWROUTE,
@@ -145,7 +146,7 @@ def prefix_route(index: int, prefix: str, source: str = "") -> Message:
 
 
 def route_removal(index: int, prefix: str) -> Message:
-    """Of the route to `prefix` on the link behind `index`, whoever added it. Fine if there is none."""
+    """Remove the route to `prefix` on link `index`, regardless of who added it. A missing route is not an error."""
     network, _, length = prefix.partition("/")
     return netlink.remove(
         netlink.RTM_DELROUTE,
@@ -159,7 +160,7 @@ def route_removal(index: int, prefix: str) -> Message:
 
 
 def address_removal(index: int, address: str) -> Message:
-    """Take `address` (with prefix length, else a single one) off an interface. Fine if it is not there."""
+    """Remove `address` (prefix length optional) from an interface. A missing address is not an error."""
     plain = address.partition("/")[0]
     return netlink.remove(
         netlink.RTM_DELADDR,
@@ -172,7 +173,7 @@ def address_removal(index: int, address: str) -> Message:
 
 
 def way_back_rule(source: str) -> Message:
-    """Packets from `source` are routed as `way_back` says, if it says anything of where they go."""
+    """Add a rule that looks up packets from `source` in the table of `way_back` routes first."""
     return netlink.message(
         netlink.RTM_NEWRULE,
         netlink.CREATE,
@@ -186,7 +187,7 @@ def way_back_rule(source: str) -> Message:
 
 
 def way_back(index: int, prefix: str, gateway: str) -> Message:
-    """The route to `prefix` through `gateway` on the link behind `index`, for packets that have such a rule."""
+    """Add a route to `prefix` through `gateway` on link `index`, for packets that match a `way_back_rule`."""
     network, _, length = prefix.partition("/")
     return netlink.replace(
         netlink.RTM_NEWROUTE,
@@ -202,9 +203,9 @@ def way_back(index: int, prefix: str, gateway: str) -> Message:
 
 
 def loopback_rule() -> Message:
-    """Packets for ::1 that the table `local` refuses, as they did not come from lo, are looked for in one of ours.
+    """Add a rule that routes packets for ::1 with flota's table, because `local` refuses them unless they came from lo.
 
-    The kernel has such a switch for 127.0.0.1 (route_localnet), and none for ::1.
+    The kernel has a switch for 127.0.0.1 (route_localnet), but none for ::1.
     """
     return netlink.message(netlink.RTM_NEWRULE, netlink.CREATE, "routing rule for ::1", ignore=(errno.EEXIST,), **_RULE)
 
@@ -214,7 +215,7 @@ def loopback_rule_removal() -> Message:
 
 
 def loopback_route(index: int, number: int) -> Message:
-    """::1 may be reached through the link behind `index`; `number` is the link's own, so that many may have one."""
+    """Make ::1 reachable through link `index`. `number` gives each link's route a distinct metric."""
     return netlink.message(
         netlink.RTM_NEWROUTE,
         netlink.CREATE,
@@ -236,7 +237,7 @@ def loopback_route(index: int, number: int) -> Message:
 
 
 def mark_rule(mark: int, version: int) -> Message:
-    """Packets of an IP version with `mark` are routed by the table of the same number."""
+    """Add a rule that routes packets with `mark` by the table of the same number."""
     return netlink.message(
         netlink.RTM_NEWRULE,
         netlink.CREATE,

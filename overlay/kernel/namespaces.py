@@ -1,8 +1,8 @@
 """Network namespaces: create, bind-mount, enter and release them.
 
-A namespace lives as long as something refers to it: a bind mount of its /proc entry (what `keep` makes), a process,
-a socket. Entering changes the calling *thread* only, so call everything here on the overlay's kernel thread, never on
-the event loop's.
+A namespace lives as long as a process, a socket or a bind mount of its /proc entry (see `created`) refers to it.
+Entering a namespace affects only the calling *thread*, so call these functions on the overlay's kernel thread, never on
+the event loop's thread.
 """
 
 import ctypes
@@ -21,7 +21,7 @@ _MS_BIND = 4096
 _MNT_DETACH = 2
 # A route's flag: the destination is an address of this machine.
 _RTF_LOCAL = 0x80000000
-# Of the namespace that the thread is in.
+# These paths refer to the calling thread's namespace.
 _NET = Path("/proc/sys/net")
 _IPV6 = _NET / "ipv6/conf"
 _ROUTES = Path("/proc/thread-self/net/route")
@@ -49,7 +49,7 @@ def enter(descriptor: int) -> None:
 
 @contextmanager
 def entered(namespace: Path, home: int) -> Iterator[None]:
-    """Enter `namespace` (a kept one) for the body, then return to `home`."""
+    """Enter the bind-mounted `namespace` for the duration of the block, then return to `home`."""
     descriptor = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
     try:
         enter(descriptor)
@@ -63,7 +63,7 @@ def entered(namespace: Path, home: int) -> Iterator[None]:
 
 @contextmanager
 def unnamed(home: int) -> Iterator[None]:
-    """Create a namespace, enter it for the body, then return to `home`. It ends unless the body keeps it."""
+    """Enter a new namespace for the block, then return to `home`. It is destroyed unless still referenced."""
     _check(_libc.unshare(_CLONE_NEWNET), "unshare")
     try:
         yield
@@ -73,10 +73,10 @@ def unnamed(home: int) -> Iterator[None]:
 
 @contextmanager
 def created(path: Path, home: int, users: Path | None = None, made: int | None = None) -> Iterator[None]:
-    """Create a namespace kept at `path`, enter it for the body, then return to `home`. Undone if the body fails.
+    """Create a namespace mounted at `path`, enter it for the block, then return to `home`. Undone if the block fails.
 
-    It belongs to the user namespace `users`, if there is one: capabilities held there apply to this namespace. `made`
-    is a descriptor of one that is there already, and has no path yet.
+    If the user namespace `users` exists, it owns the new namespace, so its capabilities apply there. `made` is the
+    descriptor of an existing, unmounted namespace to use instead of a new one.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o444))
@@ -98,7 +98,10 @@ def created(path: Path, home: int, users: Path | None = None, made: int | None =
 
 
 def _enter_new(users: Path) -> None:
-    """A child process creates it: a process with threads cannot enter a user namespace. Raises OSError."""
+    """Enter a new network namespace that the user namespace `users` owns. Raises OSError.
+
+    A child process creates it, because a multi-threaded process cannot enter a user namespace.
+    """
     command = ["nsenter", f"--user={users}", "unshare", "--net", "sh", "-c", "echo; read _"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -113,7 +116,7 @@ def _enter_new(users: Path) -> None:
 
 
 def forget(path: Path) -> None:
-    """Remove the bind mount; the namespace ends with its last user. No error if it is not there."""
+    """Remove a namespace's bind mount, if it exists. The namespace is destroyed with its last reference."""
     if not path.exists():
         return
     while _libc.umount2(os.fsencode(path), _MNT_DETACH) == 0:
@@ -122,7 +125,7 @@ def forget(path: Path) -> None:
 
 
 def is_mounted(path: Path) -> bool:
-    """Whether `path` really is a namespace (a plain file stays behind when its machine crashed)."""
+    """Whether `path` is a mounted namespace. After a machine crash, only a plain file remains."""
     return os.path.ismount(path) or _is_namespace(path)
 
 
@@ -134,7 +137,7 @@ def _is_namespace(path: Path) -> bool:
 
 
 def has_ipv6() -> bool:
-    """Whether the kernel speaks IPv6 at all."""
+    """Whether the kernel supports IPv6."""
     return _IPV6.is_dir()
 
 
@@ -147,20 +150,20 @@ def has_global_ipv6_address(ignored_prefix: str) -> bool:
 
 def has_default_route() -> bool:
     """Whether the calling thread's namespace has a default route, of either IP version."""
-    # proc(5) has the columns: interface, destination, …, mask; and destination, its length, …, interface.
+    # The columns are in proc(5). IPv4: interface, destination, …, mask. IPv6: destination, prefix length, …, interface.
     for words in map(str.split, _ROUTES.read_text().splitlines()[1:]):
         if words[1] == words[7] == "00000000":
             return True
     routes = _ROUTES_IPV6.read_text().splitlines() if _ROUTES_IPV6.exists() else []
-    # (The kernel's own, which refuses, is on lo.)
+    # Skip the kernel's own reject route, which is on lo.
     return any(set(words[0]) == {"0"} and words[1] == "00" and words[-1] != "lo" for words in map(str.split, routes))
 
 
 def keep_router_advertisements() -> None:
-    """Have interfaces of the calling thread's namespace accept router advertisements even when it forwards IPv6.
+    """Make the interfaces of the calling thread's namespace accept router advertisements while it forwards IPv6.
 
-    A forwarding kernel ignores them by default, and the machine may have its address and default route from them:
-    accept_ra 1 becomes 2. Later interfaces take the value of `default`.
+    A forwarding kernel ignores advertisements by default, but the machine may get its address and default route from
+    them. So accept_ra is raised from 1 to 2. Interfaces that are created later inherit the value of `default`.
     """
     for interface in _IPV6.iterdir() if _IPV6.is_dir() else ():
         listens = interface / "accept_ra"
@@ -175,10 +178,10 @@ def sysctl(name: str) -> str:
 
 
 def wait_for_routes(addresses: Iterable[str]) -> None:
-    """Wait until packets to these IPv6 addresses (with prefix length) reach programs of the thread's namespace.
+    """Wait until the calling thread's namespace has local routes for these IPv6 addresses (with prefix length).
 
-    The kernel puts an address on its interface at once, but makes the route to it later, from a queue: on a busy
-    machine so late that a connection is lost. (IPv4 has no such gap.) Blocks, for two seconds at most.
+    The kernel adds an address immediately but creates its route asynchronously. On a busy machine, that delay can lose
+    a connection. IPv4 has no such delay. Blocks for at most two seconds.
     """
     missing = {ip_interface(address).ip.packed.hex() for address in addresses if ":" in address}
     end = time.monotonic() + 2
@@ -192,7 +195,7 @@ def wait_for_routes(addresses: Iterable[str]) -> None:
 
 
 def set_sysctl(name: str, value: str) -> None:
-    """Write net.`name` of the namespace the calling thread is in. Absent ones (no IPv6, say) are left out."""
+    """Set the sysctl net.`name` in the calling thread's namespace. Ignores a missing sysctl, as without IPv6."""
     try:
         file = os.open(f"{_NET}/{name.replace('.', '/')}", os.O_WRONLY | os.O_CLOEXEC)
     except FileNotFoundError:

@@ -1,8 +1,8 @@
-"""A route netlink socket that sends many messages at once.
+"""A route netlink socket that sends messages in batches.
 
-rtnetlink encodes the messages; this module only carries them: a thousand forwarding entries are a few system calls. A
-socket stays in the namespace in which it was opened, even if its thread enters another. Blocking: call it on the
-overlay's kernel thread. It never decides what to send.
+rtnetlink.py encodes the messages, and this module only transports them. A thousand forwarding entries take a few system
+calls. A socket stays in the namespace in which it was opened, even if its thread enters another. Blocking: call it on
+the overlay's kernel thread.
 """
 
 import errno
@@ -70,17 +70,17 @@ __all__ = [
 CREATE = NLM_F_CREATE | NLM_F_EXCL
 
 _ERROR = struct.Struct("=i")
-# A whole answer to a request: the header, errno (0: done), and the request's header.
+# The layout of an acknowledgement: the header, errno (0 on success), and the request's header.
 _ANSWER = struct.Struct("=IHHIIi16x")
 _GONE = (errno.ENOENT, errno.ENODEV, errno.ESRCH, errno.EADDRNOTAVAIL)
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
-# As many bytes as go out before answers are read: refusals (up to one per message) must fit into the receive buffer.
+# Bytes to send before reading responses. The errors, up to one per message, must fit into the receive buffer.
 _CHUNK = 32 * 1024
 _RECEIVE_BUFFER = 4 * 1024 * 1024
 _SO_RCVBUFFORCE = 33
 # struct timeval: ten seconds.
 _TIMEOUT = struct.pack("ll", 10, 0)
-# Where a header has its flags.
+# The format and offset of the flags in a message header.
 _FLAGS, _FLAGS_AT = struct.Struct("=H"), 6
 _SOL_NETLINK, _NETLINK_CAP_ACK = 270, 10
 
@@ -99,9 +99,9 @@ class Message:
 def message(
     kind: int, how: int, what: str, *, attributes: Iterable[Attribute], ignore: tuple[int, ...] = (), **fields: Any
 ) -> Message:
-    """Encode a request of `kind` (RTM_…); `how`: NLM_F_… flags.
+    """Encode a request of `kind` (RTM_…) with the NLM_F_… flags in `how`.
 
-    `fields` are the fixed part's; `ignore` lists errnos that are no error.
+    `fields` fill the message's fixed part. `ignore` lists the errnos that count as success.
     """
     return Message(encode(kind, NLM_F_REQUEST | how, fields, attributes), what, ignore)
 
@@ -122,7 +122,7 @@ def remove(kind: int, what: str, *, attributes: Iterable[Attribute], **fields: A
 
 
 def put_neighbour(what: str, family: int, index: int, state: int, mac: str, address: str, table: int = 0) -> Message:
-    """A request to create or replace an entry of an interface's neighbour table, or of forwarding (AF_BRIDGE)."""
+    """A request to create or replace a neighbour entry, or a forwarding entry if `family` is AF_BRIDGE."""
     flags = NLM_F_REQUEST | NLM_F_CREATE | NLM_F_REPLACE
     return Message(neighbour(RTM_NEWNEIGH, flags, family, index, state, table, mac, address), what, ())
 
@@ -130,14 +130,14 @@ def put_neighbour(what: str, family: int, index: int, state: int, mac: str, addr
 def drop_neighbour(
     what: str, family: int, index: int, state: int = 0, mac: str = "", address: str = "", table: int = 0
 ) -> Message:
-    """A request to remove such an entry; no error if it does not exist."""
+    """A request to remove a neighbour or forwarding entry; no error if it does not exist."""
     data = neighbour(RTM_DELNEIGH, NLM_F_REQUEST, family, index, state, table, mac, address)
     return Message(data, what, _GONE)
 
 
 @dataclass(frozen=True)
 class Interface:
-    """One of a namespace; `flags` are IFF_…, `group` a number that programs may give devices.
+    """A network interface. `flags` are IFF_… bits, and `group` is the device group that programs may set.
 
     `peer` is the index of a veth's other end, in that end's namespace.
     """
@@ -151,13 +151,13 @@ class Interface:
 
 
 class RouteSocket:
-    """NETLINK_ROUTE in the namespace the calling thread is in now."""
+    """A NETLINK_ROUTE socket in the namespace of the thread that creates it."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
         self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
         self._socket.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)  # answers without a copy of the request
-        # Not `settimeout`, with which Python polls before each call.
+        # Avoid `settimeout`, which makes Python poll before each call.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEOUT)
         self._socket.bind((0, 0))
         self._sequence = 0
@@ -172,7 +172,7 @@ class RouteSocket:
         self.close()
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Send in order and wait until all are done. All are tried; raises KernelRefused for the first refusal."""
+        """Send the messages in order and wait for them. Tries all, then raises KernelRefused for the first error."""
         refusal: KernelRefused | None = None
         for chunk in _chunks(messages):
             refused = self._send_chunk(chunk)
@@ -186,14 +186,14 @@ class RouteSocket:
             self._sequence += 1
             struct.pack_into("=I", one.data, 8, self._sequence)
         data = bytearray().join([one.data for one in chunk])
-        # The kernel works in order and reports refusals unasked (netlink(7)): only the last request needs an answer.
+        # The kernel works in order and always reports errors (netlink(7)), so only the last request needs an ACK.
         flags_at = len(data) - len(chunk[-1].data) + _FLAGS_AT
         _FLAGS.pack_into(data, flags_at, _FLAGS.unpack_from(data, flags_at)[0] | NLM_F_ACK)
         self._socket.send(data)
         refusal = None
         answered = 0
         while answered != self._sequence:
-            # The kernel sends each answer by itself.
+            # The kernel sends each response as a separate datagram.
             answer = self._socket.recv(_ANSWER.size)
             if len(answer) < _ANSWER.size:
                 continue
@@ -225,16 +225,16 @@ class RouteSocket:
         return {name: link.index for name, link in self.interfaces().items()}
 
     def link(self, name: str) -> int | None:
-        """Index of one interface, or None; one small answer instead of a dump."""
+        """Return one interface's index, or None. Cheaper than listing all interfaces."""
         found = self._ask_for_link(name)
         return int(struct.unpack_from("=i", found, HEADER.size + 4)[0]) if found else None
 
     def vxlan_identifier(self, name: str) -> int:
-        """What identifies the network of a VXLAN device; 0 if there is none of that name."""
+        """Return a VXLAN device's VNI, or 0 if there is no such device."""
         return vxlan_identifier(self._ask_for_link(name))
 
     def _ask_for_link(self, name: str) -> bytes:
-        """The whole message about it; empty if there is none."""
+        """Return the kernel's raw message about a link, or b"" if the link does not exist."""
         request = encode(RTM_GETLINK, NLM_F_REQUEST, {}, [("IFLA_IFNAME", name)])
         self._sequence += 1
         struct.pack_into("=I", request, 8, self._sequence)
@@ -251,14 +251,14 @@ class RouteSocket:
         return [str(one.attributes.get("IFA_LOCAL") or one.attributes.get("IFA_ADDRESS")) for one in entries]
 
     def holders(self) -> dict[str, int]:
-        """Which interface has which address (without prefix length): address → index."""
+        """Map each address (without prefix length) to the index of its interface."""
         return {
             str(entry.attributes.get("IFA_LOCAL") or entry.attributes.get("IFA_ADDRESS")): entry.fields["index"]
             for entry in self._dump(RTM_GETADDR)
         }
 
     def address_entries(self) -> list[Answer]:
-        """All addresses of the namespace, with what the kernel says of them."""
+        """Return the kernel's entries for all addresses of the namespace."""
         return list(self._dump(RTM_GETADDR))
 
     def mtu_of_address(self, address: str) -> int | None:
@@ -267,12 +267,12 @@ class RouteSocket:
         return next((link.mtu for link in self.interfaces().values() if link.index == index), None)
 
     def routes(self, family: int) -> Iterator[Answer]:
-        """The routes of all tables. Until they are read to the end, the socket takes no other request."""
+        """Yield the routes of all tables. The socket accepts no other request until the iterator is exhausted."""
         # A kernel without IPv6 answers with the routes of all families.
         return (route for route in self._dump(RTM_GETROUTE, family) if route.fields["family"] == family)
 
     def marks(self) -> set[int]:
-        """Marks that routing rules look for."""
+        """Return the marks that the IPv4 routing rules match."""
         found = (rule.attributes.get("FRA_FWMARK", 0) for rule in self._dump(RTM_GETRULE, socket.AF_INET))
         return {mark for mark in found if mark}
 

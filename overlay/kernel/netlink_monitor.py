@@ -1,7 +1,7 @@
 """Netlink notifications about changed nftables rules, links, addresses or routing rules in the node's namespace.
 
-They also come for the worker's own changes: they only trigger a check. On the event loop, which wakes once for each
-change of the ruleset, however many rules it had.
+The worker's own changes cause notifications too, which is harmless because a notification only triggers a check. Runs
+on the event loop, which wakes once per ruleset change regardless of the number of rules.
 """
 
 import asyncio
@@ -15,8 +15,8 @@ from contextlib import suppress
 
 _NETFILTER = 12  # NETLINK_NETFILTER
 _NFTABLES = 7  # NFNLGRP_NFTABLES
-_NEW_GENERATION = 10 << 8 | 15  # NFNL_SUBSYS_NFTABLES, NFT_MSG_NEWGEN: the last one of each change
-# RTNLGRP_LINK, _IPV4_IFADDR, _IPV4_RULE, _IPV6_IFADDR, _IPV6_RULE. Not routes: a router may have a million of them.
+_NEW_GENERATION = 10 << 8 | 15  # NFNL_SUBSYS_NFTABLES, NFT_MSG_NEWGEN: the last message of each change
+# RTNLGRP_LINK, _IPV4_IFADDR, _IPV4_RULE, _IPV6_IFADDR, _IPV6_RULE. Routes are omitted: a router may have a million.
 _ROUTE_GROUPS = (1, 5, 8, 9, 19)
 _SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
 _SO_ATTACH_FILTER = 26
@@ -24,7 +24,7 @@ _LARGEST = 65536
 
 
 class NetlinkMonitor:
-    """Calls `on_rules` and `on_rest` after changes, until `close`. Raises OSError."""
+    """Calls `on_rules` after nftables changes and `on_rest` after other changes, until `close`. Raises OSError."""
 
     def __init__(self, on_rules: Callable[[], None], on_rest: Callable[[], None]) -> None:
         self._sockets = [_opened(_NETFILTER, (_NFTABLES,)), _opened(socket.NETLINK_ROUTE, _ROUTE_GROUPS)]
@@ -33,7 +33,7 @@ class NetlinkMonitor:
             asyncio.get_running_loop().add_reader(one, self._read, one, tell)
 
     def close(self) -> None:
-        """No calls from now on."""
+        """Stop calling the callbacks."""
         for one in self._sockets:
             asyncio.get_running_loop().remove_reader(one)
             one.close()
@@ -66,8 +66,8 @@ def _opened(protocol: int, groups: tuple[int, ...]) -> socket.socket:
 
 
 def _attach_filter(listener: socket.socket, kind: int) -> None:
-    """Have the kernel pass on messages of one kind only: bytes 4 and 5 of each (linux/filter.h)."""
-    # It reads them as the network's order has them.
+    """Attach a BPF filter that passes only messages whose type (bytes 4 and 5) is `kind` (linux/filter.h)."""
+    # BPF loads the two bytes in network byte order.
     seen = int.from_bytes(kind.to_bytes(2, sys.byteorder), "big")
     program = ((0x28, 0, 0, 4), (0x15, 0, 1, seen), (0x06, 0, 0, 0xFFFFFFFF), (0x06, 0, 0, 0))
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *one) for one in program))

@@ -1,8 +1,7 @@
-"""Sends transactions to nf_tables, the kernel's part of nftables; nft_messages encodes them. Blocking: call it on a
-thread that is in the namespace in question.
+"""Sends transactions, which nft_messages.py encodes, to the kernel's nf_tables.
 
-Closing a socket of nf_tables blocks until no reader uses the rules that were replaced (RCU), ten milliseconds and more:
-other threads do that.
+Blocking: call it on a thread in the target namespace. Sockets are closed on background threads, because closing blocks
+for ten milliseconds or more, until no RCU reader uses the replaced rules.
 """
 
 import errno
@@ -22,19 +21,19 @@ _NETLINK_NETFILTER = 12
 _SO_SNDBUFFORCE = 32
 # The header of an answer, and the error in it (0: none).
 _ANSWER = struct.Struct(f"{HEADER.format}i")
-# Sockets that are closed at a time, and that wait for it at most: with more of them, `commit` closes its own.
+# The maximum numbers of sockets being closed and queued for closing. With a full queue, `commit` closes inline.
 MAX_CLOSING, MAX_WAITING = 8, 256
 _places = threading.BoundedSemaphore(MAX_WAITING)
 
 
 @cache
 def closer(user: str) -> ThreadPoolExecutor:
-    """Threads that close one user's sockets in parallel. They end with the process."""
+    """Return the thread pool that closes sockets for `user`. It lasts until the process exits."""
     return ThreadPoolExecutor(MAX_CLOSING, f"{user}-closer", initializer=_go_home)
 
 
 def _go_home() -> None:
-    """Leave the namespace of the thread that started this one: a task's would last as long as this thread."""
+    """Move a new pool thread to the node's namespace. An inherited task namespace would live as long as the thread."""
     home = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         namespaces.enter(home)
@@ -43,14 +42,14 @@ def _go_home() -> None:
 
 
 def commit(messages: Iterable[bytes]) -> None:
-    """Carry out all of them or none; they are in force when it returns. Raises KernelRefused."""
+    """Apply the messages atomically. They are in effect on return. Raises KernelRefused."""
     data = transaction(messages)
     kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_NETFILTER)
     try:
         # A transaction is one packet.
         kernel.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 2 * len(data))
         kernel.send(data)
-        # The kernel has answered before `send` returns: to the last message, and to each that it refuses.
+        # By the time `send` returns, the kernel has answered the last message and every rejected one.
         errors = [-_ANSWER.unpack(answer)[-1] for answer in _received(kernel)]
     finally:
         if _places.acquire(blocking=False):

@@ -1,9 +1,9 @@
-"""nf_tables' netlink messages, as far as the tables in tasks' namespaces and on their ports need them. Pure.
+"""Encodes the nf_tables netlink messages for the tables in tasks' namespaces and on their bridge ports. Pure.
 
-libnftables knows all messages, and takes a millisecond for each load: too long for what happens to every task of a node
-whenever one comes or goes. Numbers and layouts are those of linux/netfilter/nf_tables.h; attributes are named by their
-numbers there (NFTA_…), the first argument of `_attribute`, `_number`, `_name` and `_nest`. The kernel reads attributes
-in network byte order, and what rules compute in the machine's own.
+libnftables supports all messages but takes a millisecond per load. That is too slow for rules that change in every task
+of a node whenever one task starts or stops. Numbers and layouts come from linux/netfilter/nf_tables.h. The first
+argument of `_attribute`, `_number`, `_name` and `_nest` is the attribute's NFTA_… number. Attributes are in network
+byte order, and values that rules compute are in host byte order.
 """
 
 import struct
@@ -27,22 +27,25 @@ _EQUAL, _NOT_EQUAL, _LTE, _GTE = 0, 1, 3, 5  # NFT_CMP_…
 _DROP, _ACCEPT, _GOTO = 0, 1, -4  # NF_DROP, NF_ACCEPT, NFT_GOTO
 _TCP = 6
 _IN_NETWORK_HEADER, _IN_TRANSPORT_HEADER = 1, 2  # NFT_PAYLOAD_…
-# Types of keys and data, for those who list a set.
+# Key and data types, which `nft` needs to list a set.
 _INTEGER, _TO_VERDICT = 4, 0xFFFFFF00
-# A list's length in bytes has 16 bits.
+# Elements per message, limited because a list attribute's length has 16 bits.
 _MAX_ELEMENTS = 1000
-# An element of a row: a list's entry with the key (its place), and with the data (an address) or without.
+# The layouts of a backend map ("row") element: with only the key (a position), or with key and data (an address).
 _PLACE = struct.Struct("=HH HH HH I")
 _PLACE_OF = {4: struct.Struct("=HH HH HH I HH HH 4s"), 6: struct.Struct("=HH HH HH I HH HH 16s")}
 
 _TABLE = "flota"
-# In place of an IP version: the table of rules on devices (NFPROTO_NETDEV).
+# Pass NETDEV instead of an IP version to select the table of per-device rules (NFPROTO_NETDEV).
 NETDEV, _NETDEV_FAMILY = 0, 5
 
 
 class _Version(NamedTuple):
-    """What differs between IPv4 and IPv6: the family, an address's length and its place in the header, its type in
-    listings, the ICMP code for an unreachable host, and the data of a row as `nft` shows it."""
+    """The constants that differ between IPv4 and IPv6.
+
+    They are the family, the address length, the destination's offset in the header, the type for listings, the ICMP
+    code for an unreachable host, and the user data with which `nft` lists a backend map.
+    """
 
     family: int
     length: int
@@ -52,7 +55,7 @@ class _Version(NamedTuple):
     shown: str
 
 
-# What libnftables keeps with a map to list it as `typeof numgen inc mod 65536 : ip daddr` (or `ip6 daddr`).
+# The user data that makes libnftables list a map as `typeof numgen inc mod 65536 : ip daddr` (or `ip6 daddr`).
 _SHOWN_KEYS = "000401000000 010402000000 031a 0004170000000112000400000000010400000100020400000000"
 _VERSIONS = {
     4: _Version(2, 4, 16, 7, 1, f"{_SHOWN_KEYS} 0414 000407000000010c00040c00000001040c000000"),
@@ -85,7 +88,7 @@ def _message(kind: int, version: int, *attributes: bytes, how: int = 0) -> bytes
 
 
 def transaction(messages: Iterable[bytes]) -> bytearray:
-    """All of them, which take effect together; the last one is answered once they have."""
+    """Wrap the messages in one atomic batch. The kernel acknowledges the last message once the batch is applied."""
     first, last = (HEADER.pack(20, kind, _REQUEST, 0, 0) + _FAMILY.pack(0, 0, _SUBSYSTEM) for kind in (_BEGIN, _END))
     together = bytearray(first)
     start = 0
@@ -102,7 +105,7 @@ def new_table(version: int) -> bytes:
 
 
 def new_chain(version: int, name: str, kind: str = "", priority: int = 0) -> bytes:
-    """One that rules go to; with a `kind` one that the machine's own packets pass on their way out."""
+    """Create a regular chain or, with `kind`, a base chain on the output hook."""
     # NF_INET_LOCAL_OUT, and the policy.
     base = (_name(7, kind), _number(5, _ACCEPT), _nest(4, _number(1, 3), _number(2, priority))) if kind else ()
     return _message(_NEWCHAIN, version, _name(1, _TABLE), _name(3, name), *base, how=_CREATE)
@@ -128,7 +131,7 @@ def new_rule(version: int, chain: str, *expressions: bytes) -> bytes:
 
 
 def new_address_set(version: int, name: str, to_verdicts: bool = False) -> bytes:
-    """A set of addresses, or a map that leads from them to chains."""
+    """Create a set of addresses, or a verdict map from addresses to chains."""
     about = _VERSIONS[version]
     verdicts = (_number(6, _TO_VERDICT), _number(7, 0)) if to_verdicts else ()
     keys = (_number(4, about.type), _number(5, about.length))
@@ -137,7 +140,7 @@ def new_address_set(version: int, name: str, to_verdicts: bool = False) -> bytes
 
 
 def new_row(version: int, name: str, number: int = 1, length: int = 0) -> bytes:
-    """A map from places to addresses; with a `length` one that belongs to the rule which names its `number`."""
+    """Create a map from positions to addresses. With `length`, it is anonymous and a rule refers to it by `number`."""
     about = _VERSIONS[version]
     flags = _MAP | (_ANONYMOUS | _CONSTANT if length else 0)
     data = (_number(6, about.type), _number(7, about.length))
@@ -165,7 +168,7 @@ def _elements(
 
 
 def add_to_row(version: int, name: str, tasks: Mapping[int, str], number: int = 0) -> Iterator[bytes]:
-    # With `_nest` and `_attribute` this would take five times as long.
+    # Pack directly, because `_nest` and `_attribute` would take five times as long.
     pack, length = _PLACE_OF[version].pack, _VERSIONS[version].length
     first, key, data = (24 + length, 1 | _NESTED), (12, 1 | _NESTED, 8, 1), (8 + length, 2 | _NESTED, 4 + length, 1)
     listed = [pack(*first, *key, place, *data, packed_address(one)) for place, one in tasks.items()]
@@ -178,7 +181,7 @@ def remove_from_row(version: int, name: str, places: Iterable[int]) -> Iterator[
 
 
 def add_address(version: int, name: str, address: str, chain: str = "") -> Iterator[bytes]:
-    """Add to a set of addresses, or to a map that leads to `chain`."""
+    """Add an address to a set, or to a verdict map with a goto to `chain`."""
     key = _nest(1, _attribute(1, packed_address(address)))
     to_chain = (_nest(2, _nest(2, _number(1, _GOTO), _name(2, chain))),) if chain else ()
     return _elements(_NEWSETELEM, version, name, [_nest(1, key, *to_chain)], _CREATE)

@@ -9,16 +9,16 @@ from flota.overlay.firewall.rules import UPLINK_PREFIX
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.v1.address_ranges import reported
 
-# Of each IP version. A router with the Internet's full table has a million.
+# The most routes to read per IP version. A router with a full Internet table has a million.
 MAX_ROUTES = 10_000
 _UNICAST = 1  # RTN_UNICAST
 
 
 def read_ranges() -> list[str]:
-    """From all routing tables, with the routes' gateways, without flota's own; nothing if the kernel does not tell."""
+    """Return the ranges and gateways from all addresses and routing tables, except flota's; [] on a kernel error."""
     try:
         with RouteSocket() as kernel:
-            # After the addresses: a device of ours that appears meanwhile is known as such.
+            # List the links after the addresses, so that a flota device created in between is still recognized.
             entries = kernel.address_entries()
             ours = {index for name, index in kernel.links().items() if name.startswith(UPLINK_PREFIX)}
         addresses = [
@@ -34,7 +34,7 @@ def read_ranges() -> list[str]:
 
 def _routes(family: int, ours: Container[int]) -> list[str]:
     found = []
-    # A socket of its own: one whose dump was not read to the end takes no other.
+    # Use a dedicated socket, because a socket with an unfinished dump accepts no other request.
     with RouteSocket() as kernel:
         for route in islice(kernel.routes(family), MAX_ROUTES):
             if route.fields["type"] == _UNICAST and route.attributes.get("RTA_OIF", 0) not in ours:

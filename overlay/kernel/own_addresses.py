@@ -5,9 +5,9 @@ import socket
 from flota.overlay.kernel.links import family
 from flota.overlay.kernel.netlink import RouteSocket
 
-# What the Internet carries, whatever a cloud's own network does.
+# The MTU of the Internet, even if a cloud's internal network allows more.
 USUAL_MTU = 1500
-# Stand for any address that only a default route leads to.
+# Documentation addresses that represent any destination behind the default route.
 ELSEWHERE = {4: "198.51.100.1", 6: "2001:db8:ffff::1"}
 
 
@@ -22,7 +22,7 @@ def source_toward(address: str) -> str:
 
 
 def interface_of(address: str) -> tuple[int, bool]:
-    """The MTU for packets that this node sends as `address`, and whether no interface has it (1:1 NAT). Blocking."""
+    """Return the MTU for packets sent from `address`, and whether no interface has the address (1:1 NAT). Blocking."""
     with RouteSocket() as routes:
         if (mtu := routes.mtu_of_address(address)) is not None:
             return mtu, False

@@ -1,7 +1,8 @@
-"""Route netlink's messages, as far as the overlay speaks them: encoded and decoded. Pure.
+"""Encodes and decodes the route netlink messages that the overlay uses. Pure.
 
-A message is a header, a fixed part by its kind, and attributes (linux/rtnetlink.h, if_link.h, if_addr.h, neighbour.h,
-fib_rules.h). pyroute2 knows all of them; importing it takes a tenth of a second and twelve megabytes in every worker.
+A message consists of a header, a fixed part that depends on its kind, and attributes (linux/rtnetlink.h, if_link.h,
+if_addr.h, neighbour.h, fib_rules.h). pyroute2 supports all of them, but importing it costs every worker 0.1 s and 12
+MB.
 """
 
 import ipaddress
@@ -28,7 +29,7 @@ _ATTRIBUTE = struct.Struct("=HH")
 _NUMBER = 0x3FFF  # without the flags of nested attributes
 _NESTED = 0x8000
 
-# (name, value); the value of one that holds others is a list of such.
+# (name, value). The value of a nested attribute is a list of attributes.
 Attribute: TypeAlias = tuple[str, Any]
 
 
@@ -57,7 +58,7 @@ _IP = _Codec(
 
 @dataclass(frozen=True)
 class _Nest:
-    """An attribute that holds others, perhaps after a fixed part of zeros."""
+    """A nested attribute, optionally preceded by `before` zero bytes."""
 
     attributes: "_Table"
     before: int = 0
@@ -99,7 +100,7 @@ _LINK: _Table = {
     "IFLA_NUM_TX_QUEUES": (31, _U32),
     "IFLA_NUM_RX_QUEUES": (32, _U32),
 }
-# The other end of a pair is described as a link is: struct ifinfomsg, then attributes.
+# A veth peer is encoded like a link: struct ifinfomsg, then attributes.
 _INFO: _Table = {
     "IFLA_INFO_KIND": (1, _TEXT),
     "IFLA_INFO_DATA": (
@@ -108,7 +109,7 @@ _INFO: _Table = {
     ),
 }
 _LINK["IFLA_LINKINFO"] = (18, _Nest(_INFO))
-# struct ifa_cacheinfo: seconds for which an address is preferred and valid, and two times that the kernel fills in.
+# struct ifa_cacheinfo: the preferred and valid lifetimes in seconds, and two timestamps that the kernel fills in.
 _LIFETIMES = _Codec(lambda seconds: struct.pack("=IIII", *seconds, 0, 0), lambda data: struct.unpack("=II8x", data))
 _ADDRESS: _Table = {
     "IFA_ADDRESS": (1, _IP),
@@ -133,12 +134,12 @@ _RULE: _Table = {
     "FRA_TABLE": (15, _U32),
 }
 _NEIGHBOUR: _Table = {"NDA_DST": (1, _IP), "NDA_LLADDR": (2, _MAC)}
-# A message's header with struct ndmsg; the attribute with a MAC address.
+# The layouts of a message header with struct ndmsg, and of a MAC address attribute.
 _ENTRY, _HARDWARE = struct.Struct("=IHHIIBxxxiHBB"), struct.Struct("=HH6s2x")
 
 
 class _Kind:
-    """The fixed part of some messages, and their attributes."""
+    """The layout of one family of messages: the fixed part and the attributes."""
 
     def __init__(self, layout: str, fields: str, table: _Table) -> None:
         self.fixed = struct.Struct(layout)
@@ -166,11 +167,11 @@ for _numbers, _kind in [
 
 
 def encode(kind: int, flags: int, fields: Mapping[str, int], attributes: Iterable[Attribute]) -> bytearray:
-    """A whole message, its sequence number 0. Fields that are not given are 0."""
+    """Encode a complete message with sequence number 0. Missing fields are 0."""
     form = _KINDS[kind]
     if not fields.keys() <= form.known:
         raise ValueError(f"message {kind} has no field {', '.join(fields.keys() - form.known)}")
-    # Without a generator or a function for each field: there may be thousands of messages.
+    # Avoid a generator or a Python call per field, because there may be thousands of messages.
     body = form.fixed.pack(*map(fields.get, form.fields, repeat(0))) + _encode(form.table, attributes)
     return bytearray(HEADER.pack(HEADER.size + len(body), kind, flags, 0, 0) + body)
 
@@ -178,9 +179,9 @@ def encode(kind: int, flags: int, fields: Mapping[str, int], attributes: Iterabl
 def neighbour(
     kind: int, flags: int, family: int, index: int, state: int, table: int, mac: str = "", address: str = ""
 ) -> bytearray:
-    """A message about an entry of a neighbour or forwarding table, as `encode` makes it, in a third of the time.
+    """Encode a neighbour or forwarding entry message like `encode`, but three times as fast.
 
-    A network of a thousand tasks needs thousands of them. `table`: NTF_… flags.
+    A network of a thousand tasks needs thousands of these messages. `table` holds NTF_… flags.
     """
     attributes = b""
     if mac:
@@ -208,14 +209,14 @@ def _encode(table: _Table, attributes: Iterable[Attribute]) -> bytes:
 
 @dataclass(frozen=True)
 class Answer:
-    """A message of the kernel: its fixed part, and those of its attributes that are known here."""
+    """A decoded kernel message: its fixed fields, and the attributes that this module knows."""
 
     fields: dict[str, int]
     attributes: dict[str, Any]
 
 
 def decode(data: bytes) -> Answer:
-    """A whole message, with its header."""
+    """Decode a complete message, including its header."""
     _, kind, *_ = HEADER.unpack_from(data)
     form = _KINDS[kind]
     fields = dict(zip(form.fields, form.fixed.unpack_from(data, HEADER.size), strict=True))
@@ -228,7 +229,7 @@ def decode(data: bytes) -> Answer:
 
 
 def vxlan_identifier(data: bytes) -> int:
-    """The VXLAN identifier in a message about such a device; 0 in an empty one."""
+    """Extract the VNI from a message about a VXLAN device. Returns 0 for an empty message."""
     position, end = HEADER.size + _KINDS[RTM_NEWLINK].fixed.size, data
     for wanted in (_LINK["IFLA_LINKINFO"][0], _INFO["IFLA_INFO_DATA"][0], _VXLAN["IFLA_VXLAN_ID"][0]):
         end = next((value for number, value in _parts(end, position) if number == wanted), b"")

@@ -52,7 +52,7 @@ def _dump(netlink: socket.socket, family: int) -> Iterator[bytes]:
             length, kind, *_ = _HEADER.unpack_from(data)
             message, data = data[_HEADER.size : length], data[_aligned(length) :]
             if kind in (_NLMSG_ERROR, _NLMSG_DONE):
-                # A kernel without the module tcp_diag answers with an error, which must not pass for an empty list.
+                # A kernel without tcp_diag returns an error, which must not be mistaken for an empty list.
                 if code := -struct.unpack_from("=i", message)[0]:
                     raise OSError(code, os.strerror(code))
                 return

@@ -1,8 +1,7 @@
 """TCP sockets of a namespace: unsent data, listeners and connections.
 
-After a program has ended, the kernel still sends its buffered data and closes its connections in order, for as long as
-the namespace exists. So the namespace must stay until then: else the client never gets the rest of a response, and
-waits for it forever.
+After a program has exited, the kernel keeps sending its buffered data and closes its connections cleanly, but only
+while the namespace exists. If the namespace is removed earlier, the client waits forever for the rest of a response.
 """
 
 import socket
@@ -14,15 +13,15 @@ from pathlib import Path
 from flota.base import small_files
 
 _NET = Path("/proc/thread-self/net")
-# Each takes a millisecond, for the kernel goes through the sockets of all namespaces; the counts take nothing.
+# Reading a table takes a millisecond, because the kernel scans the sockets of all namespaces. The counts are cheap.
 _TABLES = ("tcp", "tcp6")
 _COUNTS = ("sockstat", "sockstat6")
-# include/net/tcp_states.h. Connections whose end the other side has not acknowledged: FIN_WAIT1, LAST_ACK, CLOSING.
+# States with an unacknowledged FIN: FIN_WAIT1, LAST_ACK, CLOSING (include/net/tcp_states.h).
 _UNACKNOWLEDGED = ("04", "09", "0B")
 _LISTEN = "0A"
-# Those on which a program still waits for data: ESTABLISHED, SYN_SENT.
+# States in which a program still expects data: ESTABLISHED, SYN_SENT.
 _OPEN = ("01", "02")
-# How 127.0.0.0/8 and ::1 end in /proc/net/tcp and tcp6, in this machine's byte order.
+# The suffixes of 127.0.0.0/8 and ::1 in /proc/net/tcp and tcp6, in host byte order.
 _LOOPBACK = ("7F", "00000000000000000000000001000000")
 
 
@@ -34,13 +33,13 @@ def has_unacknowledged_data() -> bool:
 def has_listener(own: int) -> bool:
     """Whether a program in the calling thread's namespace listens for connections from outside.
 
-    `own`: how many sockets are certainly flota's. Raises OSError.
+    `own` is the number of sockets known to belong to flota. Raises OSError.
     """
     return _count() > own and any(state == _LISTEN and not at.endswith(_LOOPBACK) for at, state in _sockets())
 
 
 def connected_addresses() -> set[str]:
-    """The own IPv4 addresses of open connections in the calling thread's namespace. Raises OSError."""
+    """Return the local IPv4 addresses of open connections in the calling thread's namespace. Raises OSError."""
     found = {at for at, state in _sockets() if state in _OPEN and len(at) == 8}
     return {socket.inet_ntoa(int(at, 16).to_bytes(4, sys.byteorder)) for at in found}
 
@@ -49,14 +48,14 @@ def _count() -> int:
     """TCP sockets in use (proc(5): "TCP: inuse 1 orphan 0 …", "TCP6: inuse 0")."""
     found = 0
     for name in _COUNTS:
-        # Without IPv6 the second one is not there.
+        # sockstat6 does not exist without IPv6.
         with suppress(FileNotFoundError):
             found += int(small_files.read(f"{_NET}/{name}").partition(b"TCP")[2].split(None, 3)[2])
     return found
 
 
 def _sockets() -> Iterator[tuple[str, str]]:
-    """Local address and state of each."""
+    """Yield the local address and state of each TCP socket."""
     for name in _TABLES:
         if (_NET / name).exists():
             for line in (_NET / name).read_text().splitlines()[1:]:

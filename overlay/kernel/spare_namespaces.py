@@ -1,7 +1,7 @@
-"""Network namespaces for the next tasks, made while the node is quiet: the kernel needs a millisecond for each.
+"""A pool of network namespaces for future tasks, created while the node is idle. Each takes a millisecond to create.
 
-They have no name, only a descriptor here, so none is left behind when this process ends. Each takes about 0.1 MiB of
-the kernel's memory. Blocking: on the overlay's kernel thread.
+Spare namespaces are held only by file descriptors, so none is left behind when this process exits. Each takes about 0.1
+MiB of kernel memory. Blocking: call it on the overlay's kernel thread.
 """
 
 import os
@@ -16,14 +16,14 @@ _MAX_SPARES = 8
 
 
 class SpareNamespaces:
-    """`home` is the node's namespace. `add` some, `taken` one by one, `close` at the end."""
+    """The pool of spare namespaces. `home` is the node's namespace. Call `close` at the end."""
 
     def __init__(self, home: int) -> None:
         self._home = home
         self._ready: list[int] = []
 
     def add(self) -> bool:
-        """Make one; False when there are enough. Raises OSError, KernelRefused."""
+        """Create one spare namespace. Returns False if the pool is full. Raises OSError, KernelRefused."""
         if len(self._ready) >= _MAX_SPARES:
             return False
         with namespaces.unnamed(self._home):
@@ -33,7 +33,7 @@ class SpareNamespaces:
 
     @contextmanager
     def taken(self) -> Iterator[int | None]:
-        """A descriptor of one, open for the body; None if there is none."""
+        """Take a spare namespace, and yield its descriptor for the block. Yields None if the pool is empty."""
         if not self._ready:
             yield None
             return
@@ -44,20 +44,20 @@ class SpareNamespaces:
             os.close(descriptor)
 
     def close(self) -> None:
-        """Let go of all."""
+        """Release all spare namespaces."""
         while self._ready:
             os.close(self._ready.pop())
 
 
 def equip() -> None:
-    """Give the calling thread's namespace what every task's has."""
+    """Apply the settings that every task needs to the calling thread's namespace."""
     namespaces.set_sysctl("ipv6.conf.default.accept_dad", "0")
     namespaces.set_sysctl("ipv6.conf.default.accept_ra", "0")
     # There is one route to each address, and no router that would send redirects.
     for which in ("all", "default"):
         namespaces.set_sysctl(f"ipv4.conf.{which}.accept_redirects", "0")
         namespaces.set_sysctl(f"ipv6.conf.{which}.accept_redirects", "0")
-    # As Docker has it: a container's user may use low ports and ping.
+    # As in Docker, unprivileged users in a container may bind low ports and ping.
     namespaces.set_sysctl("ipv4.ip_unprivileged_port_start", "0")
     namespaces.set_sysctl("ipv4.ping_group_range", "0 2147483647")
     with RouteSocket() as routes:

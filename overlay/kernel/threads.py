@@ -1,12 +1,11 @@
 """Threads for blocking kernel calls, so that the event loop never blocks.
 
-`KernelThread` is one thread that makes and removes namespaces, links and entries, in order: entering a namespace
-changes a whole thread, the kernel takes one lock for links anyway, and two changes of one network must not overtake
-each other.
+`KernelThread` is a single thread that creates and removes namespaces, links and entries in order. Entering a namespace
+affects a whole thread, the kernel serializes link changes anyway, and changes to one network must not be reordered.
 
-`NamespaceThreads` are several, for nftables: the kernel takes some ten milliseconds to free a rule that is
-replaced (it waits for its readers), for which no attaching task should have to wait. Calls that only use the
-processor have fewer threads of their own: more would compete for the interpreter.
+`NamespaceThreads` is a pool for nftables. The kernel takes tens of milliseconds to free a replaced rule, because it
+waits for readers, and attaching a task should not wait for that. CPU-bound calls use a separate, smaller pool, because
+more threads would only compete for the GIL.
 """
 
 import os
@@ -31,20 +30,19 @@ class KernelThread:
         self._thread = Threads("overlay-kernel")
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run `function` on the thread, after all calls before it.
+        """Run `function` on the thread, after all earlier calls.
 
-        A call that has begun is waited for even if the caller is cancelled, so that no change stays half made without
-        an owner.
+        A call that has started is awaited even if the caller is cancelled, so that no change is left half done.
         """
         return await self._thread.finish(partial(function, *args, **kwargs))
 
     def stop(self) -> None:
-        """Wait for what is under way and end the thread."""
+        """Wait for running calls, and stop the thread."""
         self._thread.stop()
 
 
 class NamespaceThreads:
-    """Owned by one Network; `home` is the namespace they live in when not called elsewhere."""
+    """Owned by one Network. `home` is the namespace to which the threads return after each call."""
 
     def __init__(self, home: int) -> None:
         self._home = home
@@ -52,11 +50,11 @@ class NamespaceThreads:
         self._quick = Threads("overlay-quick", min(_THREADS, ((os.cpu_count() or 1) + 1) // 2))
 
     async def inside(self, namespace: Path | None, function: Callable[[], T]) -> T:
-        """Run `function` on a thread that is in a kept namespace, or in the node's (None). Callers keep the order."""
+        """Run `function` on a thread in `namespace` (None: the node's). Callers are responsible for ordering."""
         return await self._threads.finish(partial(self._there, namespace, function))
 
     async def quickly_inside(self, namespace: Path, function: Callable[[], T]) -> T:
-        """The same for a `function` that waits for nothing."""
+        """Like `inside`, for a `function` that never waits."""
         return await self._quick.finish(partial(self._there, namespace, function))
 
     def _there(self, namespace: Path | None, function: Callable[[], T]) -> T:
@@ -66,7 +64,7 @@ class NamespaceThreads:
             return function()
 
     def stop(self) -> None:
-        """Wait for what is under way and end the threads."""
+        """Wait for running calls, and stop the threads."""
         self._threads.stop()
         self._quick.stop()
 

@@ -1,1 +1,1 @@
-"""Which tasks a node sends connections to when it knows better than the managers, or hears none."""
+"""Node-local liveness checks that choose backends when the managers' view is stale or the managers are unreachable."""

@@ -1,8 +1,8 @@
-"""Probes tasks with ICMP echo requests (RFC 792), on the path that connections to them take.
+"""Probes tasks with ICMP echo requests (RFC 792), on the same path that connections take.
 
-A task's kernel answers, so a daemon that restarts or an older release makes no difference, and no port has to be
-opened between nodes. A task that has ended has no namespace to answer. One that runs but is not ready is muted: it
-drops these probes, and no other packets.
+The task's kernel answers, so probes work during a daemon restart and with older releases, and need no open port between
+nodes. A stopped task has no namespace that could answer. A running task that is not ready is muted: it drops these
+probes, but no other packets.
 """
 
 import asyncio
@@ -23,9 +23,9 @@ from flota.overlay.kernel.threads import NamespaceThreads
 
 _log = structlog.get_logger("overlay")
 
-# Seconds for an answer.
+# Seconds to wait for an answer.
 TIMEOUT = 0.5
-# How the payload begins. NAT may change the identifier, so that cannot tell probes from a user's ping.
+# The payload prefix that distinguishes probes from a user's ping. The ICMP identifier cannot, as NAT may change it.
 _MARK = b"flot"
 _TABLE = "flota-unready"
 _MUTE = f"""{remove_table(_TABLE)}
@@ -39,7 +39,7 @@ table inet {_TABLE} {{
 
 
 class Probes:
-    """Owned by one Network. `unready` are the tasks to mute: change it, then call `mute`."""
+    """Owned by one Network. `unready` holds the tasks to mute; call `mute` after changing it."""
 
     def __init__(self, run_directory: Path, wanted: DesiredState, ingress: Ingress, threads: NamespaceThreads) -> None:
         self.unready: set[str] = set()
@@ -64,13 +64,13 @@ class Probes:
         if network_id in self._wanted.ingress():
             if (ingress := await self._ingress.namespace()) is not None:
                 return ingress.namespace
-        # The network's own namespace has the same address on every node, so answers would not come back to it.
+        # Use a task's namespace. The network's own has the same address on every node, so replies would not return.
         elif tasks := self._wanted.tasks_on(network_id):
             return task_namespace(self._run_directory, tasks[0].id)
         raise OverlayError(f"network {network_id} is not on this node")
 
     async def mute(self) -> None:
-        """Make the attached tasks that are `unready`, and no others, drop probes."""
+        """Make exactly the attached tasks in `unready` drop probes."""
         attached = self._wanted.tasks
         async with self._lock:
             for task_id in self._muted ^ {one for one in self.unready if one in attached}:
@@ -84,7 +84,7 @@ class Probes:
                     self.forget(task_id)
 
     def forget(self, task_id: str) -> None:
-        """The task's namespace goes, and its rules with it."""
+        """Forget a task whose namespace, including its rules, is being removed."""
         self._muted.discard(task_id)
 
     async def _load(self, task_id: str, rules: str) -> None:

@@ -1,21 +1,21 @@
-"""Corrects the managers' word that a task is ready by what this node knows itself. Pure.
+"""Overrides the managers' view of task readiness with this node's own observations. Pure.
 
-Assignments pass through here to all that send connections to tasks: balancers, DNS, published ports, the front door.
-A task that is down or suspected is passed on as not ready, and as the managers have it when that is over. Never makes
-a task ready, and never removes its addresses: its connections stay.
+Assignments pass through this filter to all consumers that route connections to tasks: balancers, DNS, published ports
+and the reverse proxy. A task that is down or suspected is passed on as not ready, until it recovers. The filter never
+makes a task ready. It never removes a task's addresses either, so open connections survive.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 
-# A task on a network: the ids of the network and of the task.
+# A task on a network: (network ID, task ID).
 Place = tuple[str, str]
 Apply = Callable[[Iterable[AssignmentChange], bool], None]
 
 
 class Readiness:
-    """`pass_on` gets all assignments."""
+    """Filters assignments, and forwards the result to `pass_on`."""
 
     def __init__(self, pass_on: Apply) -> None:
         self._pass_on = pass_on
@@ -26,7 +26,7 @@ class Readiness:
 
     @property
     def ready(self) -> Mapping[str, Mapping[str, NetworkPeer]]:
-        """The tasks of services that the managers call ready, by network and task."""
+        """The service tasks that the managers report as ready, by network ID and task ID."""
         return self._ready
 
     def is_avoided(self, place: Place) -> bool:
@@ -34,7 +34,7 @@ class Readiness:
         return place in self._withheld and place in self._suspected
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
-        """Pass assignments on."""
+        """Forward assignments, with this node's readiness overrides."""
         changes = list(changes)
         if complete:
             self._ready.clear()
@@ -43,7 +43,7 @@ class Readiness:
         for change in changes:
             if change.HasField("peer"):
                 peer = change.peer
-                # The receivers get it as the managers have it.
+                # This change resets the consumers to the managers' view of the peer.
                 self._withheld.discard((peer.network_id, peer.task_id))
                 self._take(peer, change.action != AssignmentChange.ACTION_REMOVE)
                 if peer.task_id in self._down:
@@ -51,20 +51,20 @@ class Readiness:
         self._pass_on([*changes, *self._corrections(down)], complete)
 
     def uncorrected(self, changes: Iterable[AssignmentChange]) -> Iterator[AssignmentChange]:
-        """What the receivers have, as the managers sent it."""
+        """Undo this node's overrides in `changes`, restoring the managers' view."""
         for change in changes:
             if change.HasField("peer") and (change.peer.network_id, change.peer.task_id) in self._withheld:
                 change.peer.ready = True
             yield change
 
     def set_down(self, task_id: str, down: bool) -> None:
-        """A task of this node has ended or is unhealthy; or no longer."""
+        """Record whether a local task is down, which means stopped or unhealthy."""
         if down != (task_id in self._down):
             self._down ^= {task_id}
             self._correct({(network_id, task_id) for network_id in self._ready})
 
     def suspect(self, places: Set[Place]) -> None:
-        """These do not answer, and no others."""
+        """Replace the set of tasks that do not answer probes."""
         if places != self._suspected:
             self._suspected = places
             self._correct(set())
@@ -82,14 +82,15 @@ class Readiness:
             self._pass_on(corrections, False)
 
     def _corrections(self, places: set[Place]) -> list[AssignmentChange]:
-        """The changes that are due for `places`, and for all that are withheld or suspected."""
+        """Return the readiness changes that are needed for `places` and for all withheld or suspected tasks."""
         served = {network_id: self._served(network_id) for network_id in {place[0] for place in self._suspected}}
         changes = []
         for place in places | self._withheld | self._suspected:
             network_id, task_id = place
             if (peer := self._ready.get(network_id, {}).get(task_id)) is None:
                 continue
-            # If no task of a service answers, the probes may be at fault, and nothing is lost by trying.
+            # Keep routing to a service if none of its tasks answers: the probes may be at fault, and trying costs
+            # nothing.
             withheld = task_id in self._down or (place in self._suspected and peer.service_id in served[network_id])
             if withheld != (place in self._withheld):
                 self._withheld ^= {place}

@@ -1,7 +1,8 @@
 """Decides which tasks to probe next, and which are suspected to be dead. Pure.
 
-All ready tasks take turns, node by node, so that a round reaches as many nodes as it can. When one task stops or starts
-answering, all tasks of its node are probed next. A round has a limit, however large the cluster is.
+All ready tasks are probed in rotation, interleaved by node, so that each probe cycle covers as many nodes as possible.
+When one task stops or starts answering, all tasks of its node are probed next. The number of probes per cycle is
+limited, regardless of the cluster's size.
 """
 
 from collections import deque
@@ -13,18 +14,21 @@ from flota.v1.dispatcher_pb2 import NetworkPeer
 
 Peers = Mapping[str, Mapping[str, NetworkPeer]]
 
-# Probes in a row without an answer that make a task suspected.
+# The number of consecutive unanswered probes after which a task is suspected.
 MISSES = 3
-# Most probes of a round: while managers watch the nodes and all tasks answer, and otherwise.
+# The most probes per cycle: while the managers are reachable and all tasks answer, and in all other cases.
 _CALM_ROUND, _FULL_ROUND = 20, 100
 
 
 class Suspicion:
-    """Call `choose` and `record` in turns. `peers` are the ready tasks by network; `alone`: no manager answers."""
+    """Call `choose` and `record` alternately.
+
+    `peers` are the ready tasks by network. `alone` means that no manager is reachable.
+    """
 
     def __init__(self) -> None:
         self._turns: deque[Place] = deque()
-        # Ordered sets: what is probed out of turn, and what did not answer, the longest unprobed first.
+        # Tasks to probe out of turn, and the miss counts of unresponsive tasks. Both are ordered, oldest probe first.
         self._urgent: dict[Place, None] = {}
         self._misses: dict[Place, int] = {}
         self._has_answered: set[Place] = set()
@@ -50,7 +54,7 @@ class Suspicion:
         return [place for place in chosen if _peer(peers, place) is not None]
 
     def record(self, peers: Peers, answers: Mapping[Place, bool]) -> None:
-        """The results of a round. A task that could not be probed is not among them."""
+        """Record the results of a probe cycle. `answers` omits tasks that could not be probed."""
         changed_nodes = set()
         for place, answered in answers.items():
             if (peer := _peer(peers, place)) is None:
@@ -68,7 +72,11 @@ class Suspicion:
             self._probe_neighbours(peers, changed_nodes)
 
     def suspects(self, alone: bool) -> Set[Place]:
-        """While managers answer, only tasks that once answered: a program may have turned echo requests off."""
+        """Return the suspected tasks.
+
+        While the managers are reachable, a task that has never answered is exempt, because it may have disabled echo
+        replies.
+        """
         unreachable = {place for place, count in self._misses.items() if count >= MISSES}
         return unreachable if alone else unreachable & self._has_answered
 

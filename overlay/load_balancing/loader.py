@@ -1,4 +1,4 @@
-"""Loads the rules of load_balancing/rules.py into tasks' namespaces, and ends connections to tasks that are gone."""
+"""Loads the rules of load_balancing/rules.py into tasks' namespaces, and drops connections to removed tasks."""
 
 import asyncio
 from collections.abc import Set
@@ -20,19 +20,19 @@ from flota.overlay.load_balancing.rules import Balance, Rows
 
 @dataclass
 class _Loaded:
-    """What a task's namespace has. `seen` are addresses that connections may have been sent to."""
+    """The rules loaded in a task's namespace. `seen` holds the addresses that connections may have been sent to."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     balance: Balance = field(default_factory=dict)
     rows: Rows = field(default_factory=dict)
     seen: set[str] = field(default_factory=set)
     has_ipv6: bool = False
-    # Whether it was compared with what is wanted since it was made: that may have changed meanwhile.
+    # Whether the rules were compared with the desired state since their creation, during which it may have changed.
     is_checked: bool = False
 
 
 class Balancer:
-    """Virtual addresses in the namespaces of this node's tasks: side by side for all, in order for each."""
+    """Loads virtual address rules into local tasks' namespaces, concurrently across tasks and in order per task."""
 
     def __init__(self, run_directory: Path, threads: NamespaceThreads, random: Random) -> None:
         self._run_directory = run_directory
@@ -61,7 +61,7 @@ class Balancer:
                 loaded.rows |= rows
 
     async def update(self, task_id: str, wanted: Balance, alive: Set[str]) -> None:
-        """Make the rules be `wanted`. Connections to addresses that are no longer `alive` are ended."""
+        """Update the rules to `wanted`, and drop connections to addresses that are not in `alive`."""
         loaded = self._tasks.get(task_id)
         if loaded is None:
             return
@@ -74,7 +74,7 @@ class Balancer:
                 loaded.seen -= gone
 
     async def withdraw(self, task_id: str, wanted: Balance) -> bool:
-        """Send the task's connections only to `wanted` addresses; False if that has to wait for an `update`."""
+        """Remove the task's backends that are not in `wanted`. Returns False if a full `update` is needed."""
         loaded = self._tasks.get(task_id)
         if loaded is None:
             return True
@@ -86,12 +86,12 @@ class Balancer:
             return True
 
     def is_checked(self, task_id: str) -> bool:
-        """Whether the others were asked about the namespace that the task has now."""
+        """Whether `may_wait` or `is_current` has been called for the task's current namespace."""
         loaded = self._tasks.get(task_id)
         return loaded is None or loaded.is_checked
 
     def may_wait(self, task_id: str, wanted: Balance) -> bool:
-        """Whether the task can do with what it has for a while."""
+        """Whether the task's loaded rules remain valid, so that the update to `wanted` can be deferred."""
         loaded = self._tasks.get(task_id)
         if loaded is None:
             return True
@@ -107,7 +107,7 @@ class Balancer:
         return not loaded.lock.locked() and loaded.balance == wanted and loaded.seen <= alive
 
     def forget(self, task_id: str) -> None:
-        """The task's namespace goes, and its table with it."""
+        """Forget a task whose namespace, including its table, is being removed."""
         self._tasks.pop(task_id, None)
 
     async def _load(self, task_id: str, loaded: _Loaded, before: tuple[bytes, ...], wanted: Balance) -> None:

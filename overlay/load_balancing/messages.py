@@ -1,7 +1,7 @@
-"""The rules of load_balancing/rules.py as messages to the kernel. Pure.
+"""Encodes the rules of load_balancing/rules.py as netlink messages. Pure.
 
-In a table `flota` for each IP version, the map `services` leads from a virtual address to its chain, whose rule chooses
-a task. Connections to those in the set `addresses` that no rule has translated are refused:
+Each IP version has a table `flota`. Its map `services` leads from a virtual address to a chain, whose rule chooses a
+task. Connections to an address in the set `addresses` are refused if no rule has translated them:
 
     table ip flota {
         map services { type ipv4_addr : verdict; }
@@ -20,8 +20,8 @@ a task. Connections to those in the set `addresses` that no rule has translated 
         }
     }
 
-The first two rules lead to the task's DNS server: programs query 127.0.0.11 at port 53, and it listens on another port,
-so that a container can run its own DNS server.
+The first two rules redirect queries for 127.0.0.11 port 53 to the task's DNS server. That server listens on another
+port, so that a container can run its own DNS server.
 """
 
 import socket
@@ -33,13 +33,13 @@ from flota.overlay.load_balancing.rules import CHAIN, ROW, Command, Do
 
 _SERVICES, _ADDRESSES = "services", "addresses"
 _OUTPUT, _REFUSE = "output", "refuse"
-# The kernel numbers those that belong to a rule.
+# The name template for a rule's anonymous map. The kernel fills in the number.
 _ANONYMOUS_ROW = "__map%d"
 
 
 @cache
 def new_table(version: int, resolver: str = "", port: int = 0) -> tuple[bytes, ...]:
-    """The table above, without virtual addresses; the `resolver` listens at `port`."""
+    """Return the messages that create a task's table, without virtual addresses. DNS goes to `resolver`:`port`."""
     protocols = (socket.IPPROTO_UDP, socket.IPPROTO_TCP) if resolver else ()
     return (
         nft.new_table(version),
@@ -56,7 +56,7 @@ def new_table(version: int, resolver: str = "", port: int = 0) -> tuple[bytes, .
 
 
 def messages(commands: Iterable[Command]) -> Iterator[bytes]:
-    """Those that carry out `commands`."""
+    """Yield the netlink messages that execute `commands`."""
     for number, (do, address, tasks, length) in enumerate(commands, 1):
         version, _, row = _names(address)
         if do is Do.FILL_PLACES:
@@ -74,7 +74,7 @@ def messages(commands: Iterable[Command]) -> Iterator[bytes]:
 
 
 def _names(address: str) -> tuple[int, str, str]:
-    """IP version of a virtual address, and the names of its chain and its row, which have no colons."""
+    """Return a virtual address's IP version, chain name and backend map name. The names contain no colons."""
     name = address.replace(":", "-")
     return 6 if ":" in address else 4, CHAIN + name, ROW + name
 
@@ -82,7 +82,7 @@ def _names(address: str) -> tuple[int, str, str]:
 # Cached, because every task of a node gets the same messages when a backend is added or removed.
 @lru_cache(maxsize=1024)
 def _rule_with_row(address: str, length: int, number: int) -> tuple[bytes, bytes, bytes]:
-    """A new rule, and the map that belongs to it: its `number` is unique in the transaction."""
+    """Return messages that replace a chain's rule and create its map. `number` must be unique in the transaction."""
     version, chain, _ = _names(address)
     turn = nft.in_turn(version, length, _ANONYMOUS_ROW, number)
     new_row = nft.new_row(version, _ANONYMOUS_ROW, number, length)

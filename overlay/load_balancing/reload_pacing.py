@@ -1,42 +1,42 @@
-"""Growth: when the rules of one network's virtual addresses are loaded while more and more tasks share the work. Pure.
+"""Decides when to reload a network's virtual address rules while a service scales up. Pure.
 
-A service that starts many tasks would have every task on its network load new rules at each of them. What is loaded
-stays correct meanwhile: new tasks get no connections yet. A service that was removed can wait, too: most tasks that
-would forget its address are its own, and end.
+Without pacing, every task on the network would reload its rules for each new backend. The loaded rules stay correct
+during the delay; new tasks just get no connections yet. The removal of a service can wait too, because most of the
+tasks that would drop its address are its own, which are stopping.
 """
 
 from flota.overlay.load_balancing.rules import Balance, only_grows
 
-# Seconds without a new task after which all are loaded: after the first news, and after more (managers collect the news
-# of many tasks for up to 0.25 s, dispatcher/status.py); and the longest that the first of them waits.
+# In seconds: the quiet period before a reload after the first change, the quiet period after further changes, and the
+# maximum delay. Managers batch task updates for up to 0.25 s (dispatcher/status.py).
 QUIET = 0.2
 QUIET_AGAIN = 0.4
 LONGEST = 2.0
 
 
 def may_wait(has: Balance, wanted: Balance) -> bool:
-    """Whether what a task `has` stays correct: `wanted` only adds tasks to share the work, or removes services."""
+    """Whether the loaded rules `has` stay correct, because `wanted` only adds backends or removes services."""
     return only_grows({address: behind for address, behind in has.items() if address in wanted}, wanted)
 
 
 class Growth:
-    """Of one network. `note` every state that the network goes through."""
+    """The reload delay of one network. Call `note` with every new desired state."""
 
     def __init__(self) -> None:
         self._seen: Balance = {}
-        # When something was first put off, and until when it is.
+        # The start and the end of the current delay.
         self._since: float | None = None
         self._until = 0.0
-        # Whether all tasks that had been looked at before the last `note` may wait, without another look.
+        # Whether the change in the last `note` can be deferred for all tasks that were already checked.
         self.is_all = False
 
     @property
     def goes_on(self) -> bool:
-        """Whether what may wait is to wait."""
+        """Whether a delay is in progress."""
         return self._since is not None
 
     def note(self, wanted: Balance, now: float) -> None:
-        """How the network is now."""
+        """Record the network's current desired state, and start, extend or end the delay."""
         before, self._seen = self._seen, wanted
         if before != wanted:
             quiet = QUIET if self._since is None else QUIET_AGAIN

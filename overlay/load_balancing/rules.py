@@ -1,14 +1,14 @@
-"""Load balancing of virtual addresses: the tasks behind each, and how the rules change that spread connections. Pure.
+"""Load balancing of virtual addresses: the backends of each address, and the commands that update them. Pure.
 
-The rules (load_balancing/messages.py) live in the namespace of the task that connects: a new connection to a service's
-virtual address is sent, in turn, to the address of one of its ready tasks; conntrack keeps it there. There is no proxy
-between the two tasks, and the server sees the client task's own address. Connections to an address without a ready task
-are refused at once. Established connections do not pass these rules again, so a stopping task is first removed from
-them and then finishes its open connections.
+The rules (load_balancing/messages.py) live in the client task's namespace. They send new connections for a service's
+virtual address round robin to its ready tasks, and conntrack keeps each connection on its backend. There is no proxy in
+between, so the server sees the client task's own address. Connections to an address without a ready task are refused at
+once. Established connections bypass the rules, so a stopping task is first removed from the rules and then finishes its
+open connections.
 
-A service with many tasks has an nftables map, of which only the changed elements are sent: else every task's namespace
-on the network would load the whole list whenever one task of the service comes or goes. Few tasks are listed in the
-rule itself.
+A service with many tasks has a named nftables map, called a row here, of which only the changed elements are sent.
+Otherwise every task's namespace on the network would reload the whole list whenever one backend changes. A small
+backend list is part of the rule itself.
 """
 
 import re
@@ -26,35 +26,35 @@ from flota.v1.types_pb2 import Balance as Way
 # Virtual address → addresses of ready tasks.
 Balance = dict[str, tuple[str, ...]]
 
-# Virtual address → its tasks' addresses by their places in the kernel's map, for those that have a map.
+# Virtual address → backend addresses in the order of the kernel's map. Only for addresses with a named map.
 Rows = dict[str, tuple[str, ...]]
-# Of a map whose places an earlier process knew.
+# A placeholder for backends that a previous worker loaded, and that are unknown.
 _UNKNOWN = ("?",)
 
-# What the names of chains and of maps begin with; the rest is the virtual address.
+# The name prefixes of chains and maps. The virtual address follows the prefix.
 CHAIN, ROW = "vip_", "row_"
-# So many tasks have a map. It stays, however few they become.
+# A virtual address gets a named map at this many backends, and keeps it if their number falls.
 _MANY = 50
 
 
 class Do(Enum):
-    """Something done to a virtual address. Connections to it are refused while it has no rule."""
+    """An operation on a virtual address. Connections to the address are refused while it has no rule."""
 
     ADD = auto()
     REMOVE = auto()
-    # The rule sends connections to `tasks` in turn, or to the first `length` places of the row.
+    # The rule sends connections round robin to `tasks`, or to the first `length` entries of the named map.
     SET_RULE = auto()
     SET_RULE_FOR_ROW = auto()
     ADD_ROW = auto()
     CLEAR_ROW = auto()
     REMOVE_ROW = auto()
-    # `tasks` by their places.
+    # For these two operations, `tasks` is keyed by position in the map.
     FILL_PLACES = auto()
     CLEAR_PLACES = auto()
 
 
 class Command(NamedTuple):
-    """One step of a change of the rules."""
+    """One step of a rule update."""
 
     do: Do
     address: str
@@ -63,7 +63,7 @@ class Command(NamedTuple):
 
 
 def wanted(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], node_id: str = "") -> Balance:
-    """What stands behind the virtual addresses of one network, for tasks of the node `node_id`."""
+    """Return the backends of one network's virtual addresses, as seen by tasks on node `node_id`."""
     result: Balance = {}
     behind: dict[str, tuple[str, ...]] = {}
     near: set[str] = set()
@@ -85,20 +85,20 @@ def wanted(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], nod
 
 
 def chosen(peers: Iterable[NetworkPeer], near: Set[str], node_id: str) -> Iterator[NetworkPeer]:
-    """The ready ones; of services that are in `near` only those of this node, if it has any."""
+    """Yield the ready peers. For services in `near`, yield only this node's peers if there are any."""
     ready = [peer for peer in peers if peer.ready]
     here = {peer.service_id for peer in ready if peer.node_id == node_id} & near if near else near
     return (peer for peer in ready if peer.service_id not in here or peer.node_id == node_id)
 
 
 def sticky_addresses(services: Iterable[NetworkService]) -> set[str]:
-    """Virtual addresses behind which each client has one task."""
+    """Return the virtual addresses that send each client to one fixed task."""
     these = (service for service in services if service.balance == Way.BALANCE_STICKY)
     return {address for service in these for address in virtual_addresses(service)}
 
 
 def for_client(client: str, balance: Mapping[str, tuple[str, ...]], sticky: Set[str]) -> Balance:
-    """`balance` as one task has it: `client` is its name."""
+    """Return `balance` for the task `client`, with a single backend for each sticky address."""
     if not sticky:
         return dict(balance)
     return {
@@ -114,9 +114,9 @@ def needs_ipv6(balance: Balance) -> bool:
 def change(
     old: Mapping[str, tuple[str, ...]], new: Mapping[str, tuple[str, ...]], rows: Rows, random: Random
 ) -> tuple[list[Command], Rows]:
-    """What leads from `old` to `new`, as one transaction, and what becomes of `rows` by it.
+    """Return the commands of a transaction from `old` to `new`, and the updated `rows`.
 
-    Every task begins at another place of the row (`random`), or all first connections would go to one task.
+    Each task starts its round robin at a random position. Otherwise all first connections would go to the same backend.
     """
     commands: list[Command] = []
     rows = dict(rows)
@@ -140,7 +140,7 @@ def change(
 
 
 def follow(row: tuple[str, ...], wanted: Iterable[str], random: Random) -> tuple[str, ...]:
-    """A row of just those `wanted`, in which as many as can be have the places that they had in `row`."""
+    """Return a row of exactly the `wanted` backends, keeping as many as possible at their positions in `row`."""
     these = dict.fromkeys(wanted)
     there = set(row)
     fresh = [one for one in these if one not in there]
@@ -151,14 +151,14 @@ def follow(row: tuple[str, ...], wanted: Iterable[str], random: Random) -> tuple
     for place, one in enumerate(result):
         result[place] = one or spare.pop()
     if result and len(result) != len(row):
-        # Its rule changes now, and begins with the first task.
+        # A new length resets the round robin to the first entry, so put a random backend there.
         other = random.randrange(len(result))
         result[0], result[other] = result[other], result[0]
     return tuple(result)
 
 
 def _row_change(address: str, before: tuple[str, ...] | None, after: tuple[str, ...]) -> Iterator[Command]:
-    """What brings the map of a virtual address from `before` (None: there is none) to `after`."""
+    """Yield the commands that change a virtual address's map from `before` (None: no map) to `after`."""
     if before is None:
         yield Command(Do.ADD_ROW, address)
     elif before == _UNKNOWN:
@@ -184,9 +184,10 @@ def only_grows(old: Mapping[str, tuple[str, ...]], new: Mapping[str, tuple[str, 
 
 
 def without(old: Balance, wanted: Balance) -> Balance | None:
-    """`old` without the tasks that are no longer wanted: nothing has to be ready for that.
+    """Return `old` without the backends that are no longer wanted. Such a change needs no preparation.
 
-    None if no task would be left although others are about to be ready: both changes must be made at once.
+    Returns None if an address would be left without backends although new ones are wanted. Both changes must then be
+    made together.
     """
     stay = {address: frozenset(wanted.get(address, ())) for address in old}
     rest = {address: tuple(filter(stay[address].__contains__, behind)) for address, behind in old.items()}
@@ -194,7 +195,7 @@ def without(old: Balance, wanted: Balance) -> Balance | None:
 
 
 def loaded(listing: str) -> tuple[Balance, Rows]:
-    """Virtual addresses that a listing of a table shows, with unknown tasks behind them (equal to none wanted)."""
+    """Parse the virtual addresses from a table listing. Their placeholder backends never match, forcing a reload."""
     found: dict[str, list[str]] = {CHAIN: [], ROW: []}
     for kind, name in re.findall(rf"(?:chain|map) ({CHAIN}|{ROW})([0-9a-f.-]+) ", listing):
         found[kind].append(name.replace("-", ":"))

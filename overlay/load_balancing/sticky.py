@@ -1,7 +1,7 @@
-"""Which of a service's tasks a client's address belongs to: the same on every node. Pure.
+"""Maps a client to one of a service's tasks, identically on every node. Pure.
 
-Consistent hashing (Karger et al., 1997): each task has points on a ring, which is read off at SLOTS places. When a task
-comes or goes, only the clients that it gets or had go to another one.
+Uses consistent hashing (Karger et al., 1997): each task has points on a ring, which is sampled at SLOTS positions. When
+a task is added or removed, only the clients that it gains or loses move.
 """
 
 from bisect import bisect
@@ -10,7 +10,7 @@ from hashlib import blake2b
 from zlib import crc32
 
 SLOTS = 1024
-# A task's, from digests of 16 points each.
+# The number of digests per task. Each digest gives 16 points on the ring.
 _DIGESTS = 4
 _RING = 1 << 32
 
@@ -24,7 +24,7 @@ def slots(tasks: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def task_of(client: str, tasks: tuple[str, ...]) -> str:
-    """The one for a client that has a name."""
+    """Return the task for the client with this name."""
     return slots(tasks)[crc32(client.encode()) % SLOTS]
 
 

@@ -1,6 +1,6 @@
-"""Keeps the rules of policy/rules.py up to date in the namespaces of this node's tasks, and counts what they refuse.
+"""Keeps the rules of policy/rules.py up to date in the namespaces of local tasks, and counts refused packets.
 
-The rules stay in the kernel while no worker runs. A task whose service has no `allow_from` has none.
+The rules stay in the kernel while no worker runs. A task whose service has no `allow_from` gets no rules.
 """
 
 import asyncio
@@ -20,24 +20,24 @@ from flota.overlay.policy import rules as policy
 from flota.v1.checks_pb2 import ListRefusalsResponse
 from flota.v1.objects_pb2 import Task
 
-# Combinations of sender and port that are kept for each task; the most frequent ones stay.
+# The maximum number of (sender, port) counters per task. The highest counts are kept.
 _MAX_KEPT = 200
 
 
 @dataclass
 class _Loaded:
-    """What a task's namespace has. `allow_from` is empty if an earlier process loaded it."""
+    """The policy loaded in a task's namespace. `allow_from` is empty if a previous worker loaded it."""
 
     allow_from: tuple[str, ...] = ()
     rules: str = ""
-    # The service that had each address when the counts were last read. Addresses are reused.
+    # Address → service name, as of the last reading of the counters. Needed because addresses are reused.
     senders: Mapping[str, str] = field(default_factory=dict)
     # (sender, protocol, port) → packets
     refused: Counter[tuple[str, str, int]] = field(default_factory=Counter)
 
 
 class Policies:
-    """Owned by one Network. Call all methods on the event loop. `tasks` are those attached here."""
+    """Owned by one Network. Call all methods on the event loop. `tasks` are the attached tasks."""
 
     def __init__(self, run_directory: Path, threads: NamespaceThreads, model: Model, tasks: Mapping[str, Task]) -> None:
         self._run_directory = run_directory
@@ -48,7 +48,7 @@ class Policies:
         self._lock = asyncio.Lock()
 
     async def add(self, task: Task) -> None:
-        """Protect a new namespace. Raises OverlayError, OSError: the task must not start then."""
+        """Load the policy into a new namespace. If this raises OverlayError or OSError, the task must not start."""
         self.forget(task.id)
         if self._wanted(task):
             async with self._lock:
@@ -60,11 +60,11 @@ class Policies:
             self._loaded[task_id] = _Loaded()
 
     def forget(self, task_id: str) -> None:
-        """The task's namespace goes, and its rules with it."""
+        """Forget a task whose namespace, including its rules, is being removed."""
         self._loaded.pop(task_id, None)
 
     async def follow(self, network_ids: Iterable[str]) -> set[str]:
-        """Update the tasks on these networks. Returns the networks of those for which the kernel refused."""
+        """Update the policies of the tasks on these networks. Returns the networks of the tasks whose update failed."""
         networks, failed = set(network_ids), set[str]()
         concerned = [
             task
@@ -81,7 +81,7 @@ class Policies:
         return failed
 
     async def refusals(self, service_id: str) -> ListRefusalsResponse:
-        """What the service's tasks on this node have refused, and which of them enforce its present list."""
+        """Return the packets that a service's local tasks refused, and the tasks that enforce its current policy."""
         answer = ListRefusalsResponse()
         async with self._lock:
             for task in [task for task in self._tasks.values() if task.service_id == service_id]:
@@ -90,7 +90,7 @@ class Policies:
                 try:
                     await self._count(task.id, loaded, self._senders(task))
                 except (OverlayError, OSError):
-                    # It was detached meanwhile, or has lost its rules: it is not listed as enforcing.
+                    # The task was detached or has lost its rules, so it is not listed as enforcing.
                     continue
                 if loaded.allow_from == self._wanted(task):
                     answer.enforcing_task_ids.append(task.id)
@@ -99,7 +99,7 @@ class Policies:
         return answer
 
     def _wanted(self, task: Task) -> tuple[str, ...] | None:
-        """The service's present list. A task that has outlived its service keeps the last one; None if unknown."""
+        """Return the service's current `allow_from`, or the last known one if the service is gone; None if unknown."""
         for attachment in task.networks:
             if (service := self._model.by_id(attachment.network_id)[1].get(task.service_id)) is not None:
                 return tuple(service.allow_from)

@@ -1,8 +1,8 @@
 """The nftables rules that enforce a service's `allow_from` in the namespace of one of its tasks. Pure.
 
-Senders are recognized by their MACs, which firewall/source_guard.py keeps them from forging: a router may use other IP
-addresses than its own. Refused packets are dropped, not rejected: a client that this node hears of late then gets
-through with its next attempt.
+Senders are identified by MAC, because a task that acts as a router may use other IP addresses. firewall/source_guard.py
+prevents forged MACs. Refused packets are dropped instead of rejected, so that a client that this node learns about late
+succeeds with its next attempt.
 """
 
 import re
@@ -16,7 +16,7 @@ from flota.v1.mac_addresses import mac_of
 from flota.v1.network_policy import Entry, parse_entry
 
 TABLE = "flota-policy"
-# Combinations of sender and port that the kernel counts between two readings.
+# The maximum number of (sender, port) counters that the kernel keeps between two readings.
 _MAX_COUNTED = 4096
 _COUNTED = re.compile(r"([0-9a-f.:]+) \. (\w+) \. (\d+) counter packets (\d+)")
 # Without /etc/protocols, nftables lists numbers.
@@ -35,7 +35,8 @@ class Refused(NamedTuple):
 
 def rules(service_id: str, allow_from: Sequence[str], peers: Sequence[NetworkPeer]) -> str:
     """Commands that create the table, or replace its rules. `peers` are those on the task's networks."""
-    # An admitted TCP connection outlasts its client's task, whose last data may still be under way, but not the list.
+    # The mark keeps an admitted TCP connection open after its client task is gone, because data may be in flight. A
+    # change to `allow_from` changes the mark.
     mark = zlib.crc32("\n".join(allow_from).encode()) or 1
     own = [peer for peer in peers if peer.service_id == service_id]
     admitted = list(_from(own, ""))

@@ -1,6 +1,6 @@
 """Applies the entries of forwarding.py to the kernel: one network's FDB, neighbour table and return routes.
 
-Blocking: belongs on the overlay's kernel thread.
+Blocking: call it on the overlay's kernel thread.
 """
 
 import socket
@@ -20,7 +20,7 @@ _SELF, _MASTER = 0x02, 0x04  # NTF_SELF: VXLAN's own table; NTF_MASTER: the brid
 
 
 class Entries:
-    """Owned by one Segment, which says what indexes its devices have and which IP versions the network."""
+    """Owned by one Segment, which sets the device indexes and the network's IP versions."""
 
     def __init__(self, path: Path, home: int, routes: RouteSocket) -> None:
         self.bridge = 0
@@ -31,7 +31,7 @@ class Entries:
         self._home = home
         self._routes = routes
         self._programmed = Forwarding()
-        # None: an earlier process made them, so they are unknown.
+        # The desired entries. None while only the entries of a previous worker exist.
         self._wanted: Forwarding | None = None
         # The last state that `program` applied.
         self._done: Forwarding | None = None
@@ -43,18 +43,18 @@ class Entries:
 
     @property
     def endpoints(self) -> set[str]:
-        """Where VXLAN packets go to."""
+        """The VTEP addresses that VXLAN packets are sent to."""
         return set(self._programmed.endpoints.values())
 
     def find(self) -> None:
-        """Take over the kernel's entries."""
+        """Adopt the entries that the kernel currently has."""
         self._programmed = self._read()
         self._done = None
         if not self._marked:
             self._marks = {mark: mac for mark, mac in self._programmed.marks.items() if mac}
 
     def avoid(self, subnets: tuple[str, ...]) -> None:
-        """From the next `program` on, have no next hop in these IPv4 subnets, which are the network's."""
+        """Keep next hops out of the network's IPv4 `subnets`, starting with the next `program` call."""
         if subnets != self._subnets:
             self._subnets, self._done = subnets, None
 
@@ -67,7 +67,7 @@ class Entries:
         self._routes.send(message for mark in self._marks for message in self._way_back(mark))
 
     def program(self, wanted: Forwarding) -> None:
-        """Make the kernel's entries match `wanted`. After a refused one the rest are still applied."""
+        """Make the kernel's entries match `wanted`. A refused entry does not keep the others from being applied."""
         if wanted is self._done:
             return
         self._done = None
@@ -97,7 +97,7 @@ class Entries:
         return Forwarding(wanted.endpoints, wanted.neighbours | self._hops, marks=self._marks)
 
     def mark(self) -> None:
-        """Have the rules that mark connections by the node they came in through."""
+        """Load the rules that mark connections with the node through which they entered."""
         with namespaces.entered(self._path, self._home):
             libnftables.load(firewall.entries({mac: mark for mark, mac in self._marks.items()}))
 
@@ -130,7 +130,7 @@ class Entries:
         return messages
 
     def _way_back(self, mark: int) -> list[Message]:
-        """Replies to what came in through a node are routed to it."""
+        """Return the route and rule messages that send replies back to the entry node with this mark."""
         messages = []
         for version in self.versions:
             route = default_route(self.bridge, hop_of(mark, version), table=mark, onlink=True)

@@ -1,14 +1,14 @@
 """The forwarding (FDB) and neighbour entries that a network needs on this node. Pure.
 
-On an ordinary network every remote peer is one MAC behind one VXLAN endpoint, and one neighbour entry per address, from
-which ARP and neighbour solicitation are answered without leaving the node. Peers on this node need none: the bridge
-sees them.
+On an ordinary network, each remote peer has one FDB entry (MAC → VXLAN endpoint) and one neighbour entry per address.
+The neighbour entries let the node answer ARP and neighbour solicitation locally. Local peers need no entries, because
+the bridge sees them.
 
-The ingress network is routed between nodes instead: a remote peer's address leads to the MAC of its node, whose kernel
-passes packets on to the task and thereby sees both directions of a connection. Each node is also an entry: replies to
-a connection that came in through it are routed back to it (segment.py), by a mark that stands for the node.
+The ingress network is routed between nodes instead. A remote peer's address resolves to its node's MAC, and that node's
+kernel forwards packets to the task, so it sees both directions of a connection. Every node is also an entry node:
+replies to a connection that came in through it are routed back to it by a per-node mark (segment.py).
 
-A peer without addresses is a node that takes part in an ingress network without having a task on it.
+A peer without addresses represents a node that is on an ingress network without having a task on it.
 """
 
 from bisect import bisect_left, insort
@@ -24,9 +24,10 @@ from flota.v1.mac_addresses import mac_of
 
 @dataclass
 class Forwarding:
-    """`endpoints`: MAC → VXLAN endpoint; `neighbours`: address → MAC; `entries`: MACs of entry nodes.
+    """The entries of one network.
 
-    `marks` (mark → MAC) take the place of `entries` in what is applied to the kernel: entries.py chooses them.
+    `endpoints` maps MAC → VXLAN endpoint, `neighbours` maps address → MAC, and `entries` holds the entry nodes' MACs.
+    Before applying them to the kernel, entries.py replaces `entries` with `marks` (mark → MAC).
     """
 
     endpoints: dict[str, str] = field(default_factory=dict)
@@ -37,7 +38,7 @@ class Forwarding:
 
 @dataclass(frozen=True)
 class ForwardingChange:
-    """What leads from one Forwarding to another. Entries to put are put over what is there."""
+    """The difference between two Forwardings. The `put_…` entries overwrite existing ones."""
 
     put_endpoints: tuple[tuple[str, str], ...]
     drop_endpoints: tuple[tuple[str, str], ...]
@@ -52,9 +53,10 @@ class ForwardingChange:
 
 
 def tunnel_end(peer: NetworkPeer, keys_with_session: Set[bytes] = frozenset()) -> str:
-    """A peer's VXLAN endpoint on an encrypted network: its node's address within WireGuard; "" while that has no key.
+    """Return a peer's VXLAN endpoint on an encrypted network: its node's tunnel address, or "" if it has no key.
 
-    Of two keys the newer one, once it is among `keys_with_session`: WireGuard queues few packets until a handshake.
+    The newer of two keys is used only once it is in `keys_with_session`, because WireGuard queues only a few packets
+    while it waits for a handshake.
     """
     key = newest([key for key in peer.tunnel_keys if key.public_key in keys_with_session]) or oldest(peer.tunnel_keys)
     return tunnel_address(peer.vtep, key.generation) if key is not None else ""
@@ -62,21 +64,21 @@ def tunnel_end(peer: NetworkPeer, keys_with_session: Set[bytes] = frozenset()) -
 
 @dataclass(frozen=True)
 class Viewpoint:
-    """All that a network's entries depend on besides its peers. `node_id` and the endpoint `vtep` are this node's."""
+    """The inputs for a network's entries other than its peers. `node_id` and `vtep` belong to this node."""
 
     node_id: str
     vtep: str
     ingress: bool = False
     # The network's IP versions.
     versions: tuple[int, ...] = (4,)
-    # For `tunnel_end`; None: the network is not encrypted.
+    # The argument for `tunnel_end`. None if the network is not encrypted.
     keys_with_session: frozenset[bytes] | None = None
-    # Node → where its frames are sent instead of to its endpoint.
+    # Node ID → the address to send its frames to instead of its VXLAN endpoint.
     ways: Mapping[str, str] = field(default_factory=dict)
 
 
 class _Claim(NamedTuple):
-    """A peer wants an entry to have a value, or ("") not to exist. The greatest claim wins."""
+    """A peer's claim on an entry's value; "" means that the entry must not exist. The greatest claim wins."""
 
     ready: bool
     task_id: str
@@ -84,7 +86,7 @@ class _Claim(NamedTuple):
 
 
 class _Claimed:
-    """Entries that several peers may claim. `values` has those of the winners."""
+    """Entries that several peers may claim. `values` holds the winning values."""
 
     def __init__(self) -> None:
         self.values: dict[str, str] = {}
@@ -110,9 +112,9 @@ class _Claimed:
 
 
 class ForwardingTable:
-    """One network's entries, kept up to date peer by peer.
+    """One network's entries, updated peer by peer.
 
-    When two peers claim one address (a fixed address that moves from task to task), the ready one has it.
+    If two peers claim the same address, as when a fixed address moves between tasks, the ready peer wins.
     """
 
     def __init__(self, viewpoint: Viewpoint) -> None:
@@ -122,7 +124,7 @@ class ForwardingTable:
         self._is_stale = False
 
     def change(self, old: NetworkPeer | None, new: NetworkPeer | None) -> None:
-        """A peer comes, changes or goes."""
+        """Record that a peer was added (`old` is None), changed, or removed (`new` is None)."""
         self._is_stale = True
         for peer, apply in ((old, _Claimed.remove), (new, _Claimed.add)):
             if peer is not None:
@@ -131,7 +133,7 @@ class ForwardingTable:
                     apply(table, key, _Claim(ready, task_id, value))
 
     def wanted(self) -> Forwarding:
-        """A copy for another thread, not to be changed: the same object for as long as the entries are the same."""
+        """Return a read-only snapshot for another thread. It is the same object while the entries are unchanged."""
         if self._is_stale:
             self._is_stale = False
             endpoints, neighbours = self._endpoints.values.copy(), self._neighbours.values.copy()

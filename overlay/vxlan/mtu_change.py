@@ -11,9 +11,9 @@ from flota.overlay.kernel.netlink import RouteSocket
 
 
 def set_mtu(routes: RouteSocket, mtu: int, task_ids: Iterable[str], run_directory: Path, home: int) -> None:
-    """`routes` is a socket in the network's namespace. Raises KernelRefused.
+    """Set the MTU of a network's interfaces. `routes` is a socket in its namespace. Raises KernelRefused.
 
-    The bridge comes last: its MTU tells the next worker whether all of this was done.
+    The bridge is changed last, so that its MTU tells the next worker whether the change was completed.
     """
     links = routes.interfaces()
     for task_id in task_ids:

@@ -1,11 +1,12 @@
-"""Makes the IPv4 gateways and routes of a network's bridge, and of its running tasks, those of its present subnets.
+"""Updates the IPv4 gateways and routes of a network's bridge and running tasks to match its current subnets.
 
-A network gets further subnets when it is full, and other ones when it is renumbered. Tasks keep their addresses, so of
-a retired subnet only the addresses still in use stay on the link; the rest leads out again, to the machines that have
-it. New routes are added before old ones are removed. Blocking: runs on the overlay's kernel thread.
+A network gets additional subnets when it is full, and different subnets when it is renumbered. Tasks keep their
+addresses, so only the addresses of a retired subnet that are still in use stay on the link. The rest of that subnet is
+routed to the outside again. New routes are added before old ones are removed. Blocking: runs on the overlay's kernel
+thread.
 
-A socket whose address is removed hangs without a reset. So the front door's connections to tasks do not have a
-gateway's address; one that does (it is older than these routes) keeps that single address on `lo` until it ends.
+A socket whose address is removed hangs without a reset. The reverse proxy's connections to tasks therefore do not use a
+gateway address as their source. If an older connection does, that single address stays on `lo` until it closes.
 """
 
 import socket
@@ -27,17 +28,17 @@ from flota.overlay.vxlan.underlay import gateways, other_subnets
 from flota.v1.objects_pb2 import Network
 
 _MAIN_TABLE, _LOOPBACK = 254, 1
-# RTPROT_KERNEL. What a task's own programs add with `ip route` has neither this origin nor ours, and stays.
+# RTPROT_KERNEL. Routes that a task adds with `ip route` have neither this protocol nor flota's, and are kept.
 _KERNEL = 2
 
 
 def layout(network: Network) -> tuple[str, ...]:
-    """Everything of a network that decides these routes."""
+    """Return the properties of a network that determine its routes, for change detection."""
     return (*(one.subnet for one in network.ipam), "retired", *network.retired.in_use)
 
 
 def route_bridge(routes: RouteSocket, bridge: int, network: Network) -> None:
-    """In the network's namespace, once it has its gateways: reach all tasks. Raises KernelRefused."""
+    """Add the bridge's routes to all tasks. Call it once the bridge has its gateways. Raises KernelRefused."""
     source = INNER_ADDRESS if network.spec.ingress else ""
     if source:
         routes.send([address_on(_LOOPBACK, source, "lo")])
@@ -45,9 +46,9 @@ def route_bridge(routes: RouteSocket, bridge: int, network: Network) -> None:
 
 
 def prune_bridge(routes: RouteSocket, bridge: int, network: Network, connected: Collection[str]) -> None:
-    """In the network's namespace, once no task uses them: remove former gateways and routes. Raises KernelRefused.
+    """Remove the bridge's former gateways and routes. Call it once no task uses them. Raises KernelRefused.
 
-    `connected` are the addresses that open connections have there.
+    `connected` holds the local addresses of the open connections in the network's namespace.
     """
     stale = _addresses_on(routes, bridge) - set(gateways(network))
     routes.send(address_on(_LOOPBACK, str(one.ip), "lo") for one in stale if str(one.ip) in connected)
@@ -57,17 +58,17 @@ def prune_bridge(routes: RouteSocket, bridge: int, network: Network, connected: 
 
 
 def kept_gateways(routes: RouteSocket) -> set[str]:
-    """In the network's namespace: the former gateways that `prune_bridge` has kept for connections."""
+    """Return the former gateway addresses that `prune_bridge` has kept on `lo` for open connections."""
     return {str(one.ip) for one in _addresses_on(routes, _LOOPBACK) if not one.is_loopback} - {INNER_ADDRESS}
 
 
 def release_gateways(routes: RouteSocket, addresses: Collection[str]) -> None:
-    """Remove these of `kept_gateways`. Raises KernelRefused."""
+    """Remove these addresses, which `kept_gateways` has returned. Raises KernelRefused."""
     routes.send(address_removal(_LOOPBACK, address) for address in addresses)
 
 
 def _routed(network: Network) -> list[str]:
-    """What the bridge has routes of ours to; the kernel's own to a subnet would give sockets the gateway's address."""
+    """Return the prefixes that flota routes to the bridge. The kernel's routes would use the gateway as source."""
     present = [str(one.network) for one in gateways(network) if one.version == 4] if network.spec.ingress else []
     return [*present, *network.retired.in_use]
 
@@ -81,9 +82,9 @@ def _addresses_on(routes: RouteSocket, index: int) -> set[Interface]:
 
 
 def follow_in_task(routes: RouteSocket, network: Network, addresses: Collection[Interface]) -> None:
-    """In the namespace of a task with these addresses on the network. Raises KernelRefused."""
+    """Update the routes in the namespace of a task that has `addresses` on the network. Raises KernelRefused."""
     holders, others = routes.holders(), other_subnets(network, addresses)
-    # (A node without IPv6 has left out the addresses of that version.)
+    # On a node without IPv6, the task's IPv6 addresses are not configured.
     routes.send(prefix_route(holders[source], subnet, source) for subnet, source in others if source in holders)
     own = next((str(one.ip) for one in addresses if one.version == 4), "")
     if own not in holders:

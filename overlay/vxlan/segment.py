@@ -5,15 +5,15 @@
                                         br0 (gateway's address) ── out0 ── veth ──── fl-ID ── masquerade
                                  vxlan0 ─┘    (its UDP socket stays in the node's namespace)
 
-A namespace per network keeps networks apart by construction: no routing table knows two of them, subnets may overlap,
-and the node's own addresses are untouched. The gateway's address is the same on every node; ARP for it never crosses
-VXLAN, because VXLAN has no entry for broadcast. The bridge's MAC is the node's own.
+A namespace per network isolates networks by construction: no routing table contains two of them, subnets may overlap,
+and the node's own addresses are untouched. The gateway has the same address on every node. ARP for it never crosses
+VXLAN, which has no broadcast entry. The bridge has the node's MAC.
 
-On the ingress network connections come in through any node: `entries` of forwarding.py become a mark per node and a
-routing table per mark, so that replies go back through the node that a connection came from and that translated its
-address. That is how a task sees the client's own address.
+On the ingress network, connections can enter through any node. Each entry node (`entries` in forwarding.py) gets a mark
+and a routing table, so that replies return through the node that translated the connection's destination. This lets a
+task see the client's own address.
 
-Blocking: everything here runs on the overlay's kernel thread. What the entries are is forwarding.py's business.
+Blocking: everything here runs on the overlay's kernel thread. forwarding.py decides which entries exist.
 """
 
 import errno
@@ -69,31 +69,31 @@ _log = structlog.get_logger("overlay")
 
 
 class Segment:
-    """A network's namespace; without a VXLAN device if it is this node's alone.
+    """A network's namespace on this node. A node-local network has no VXLAN device.
 
-    Made by `create` or found by `find`; `remove` ends it.
+    Use `create` or `find` to get one, and `remove` to delete it.
     """
 
     def __init__(self, network_id: str, path: Path, underlay: Underlay, routes: RouteSocket) -> None:
         self.network_id = network_id
         self.uplink_number: int | None = None
-        # VXLAN's; 0 = a network of this node alone.
+        # The VNI, or 0 for a node-local network.
         self.identifier = 0
         self._path = path
         self._underlay = underlay
         self._routes = routes
         self._entries = Entries(path, underlay.home, routes)
         self._sources = SourceGuard(supported=underlay.checks_sources)
-        # The MAC, source address, MTU and unfragmented MTU that it has; None if an earlier process made it.
+        # The applied MAC, source address, MTU and unfragmented MTU. None if a previous worker created the segment.
         self._fitted: tuple[str, str, int, int] | None = None
 
     @classmethod
     def create(
         cls, network: Network, run_directory: Path, underlay: Underlay, number: int, tunnels: Path | None = None
     ) -> "Segment":
-        """Make the namespace with everything in it; an encrypted network's VXLAN goes through the namespace `tunnels`.
+        """Create the namespace and its devices. An encrypted network's VXLAN goes through the namespace `tunnels`.
 
-        Raises KernelRefused or BadAddress; nothing is left then.
+        On failure, cleans up and raises KernelRefused or BadAddress.
         """
         path = network_namespace(run_directory, network.id)
         cls.sweep(network.id, run_directory, underlay)
@@ -121,7 +121,7 @@ class Segment:
 
     @classmethod
     def find(cls, network_id: str, run_directory: Path, underlay: Underlay, *, local: bool) -> "Segment | None":
-        """Take over what an earlier process made; None if it is not whole. `local`: it is this node's alone."""
+        """Adopt a previous worker's segment, or return None if it is incomplete. `local` marks a node-local network."""
         path = network_namespace(run_directory, network_id)
         if not namespaces.is_mounted(path):
             return None
@@ -143,7 +143,7 @@ class Segment:
 
     @property
     def uplink_ips(self) -> tuple[str, ...]:
-        """The network's end of its uplink, an address of each of its IP versions; () if it has none."""
+        """The addresses of the network's end of the uplink, one per IP version; () without an uplink."""
         number = self.uplink_number
         return (
             () if number is None else tuple(uplink_addresses(number, version)[1] for version in self._entries.versions)
@@ -151,7 +151,7 @@ class Segment:
 
     @property
     def node_address(self) -> str:
-        """Where tasks on this network reach the node itself: its end of the uplink; empty if there is none."""
+        """The address at which the network's tasks reach the node (its end of the uplink); empty without an uplink."""
         return uplink_addresses(self.uplink_number)[0] if self.uplink_number is not None else ""
 
     def _find_uplink(self, addresses: list[str]) -> None:
@@ -161,7 +161,7 @@ class Segment:
 
     @staticmethod
     def sweep(network_id: str, run_directory: Path, underlay: Underlay) -> None:
-        """Remove what an earlier process left of a network, whole or not."""
+        """Remove any remains of a network that a previous worker left behind."""
         path = network_namespace(run_directory, network_id)
         if namespaces.is_mounted(path):
             with namespaces.entered(path, underlay.home), RouteSocket() as routes:
@@ -169,9 +169,9 @@ class Segment:
         namespaces.forget(path)
 
     def plug(self, task_id: str, name: str, mac: str, mtu: int, namespace: int, *, apart: bool = False) -> None:
-        """Give the namespace behind descriptor `namespace` an interface `name` on this network, still down.
+        """Create the interface `name` on this network, still down, in the namespace with descriptor `namespace`.
 
-        One that is `apart` reaches no other that is.
+        Interfaces that are `apart` cannot reach each other.
         """
         inner = [
             ("IFLA_IFNAME", name),
@@ -192,19 +192,19 @@ class Segment:
             self._routes.send([_port(f"port of task {task_id}", index, [("IFLA_BRPORT_ISOLATED", 1)])])
 
     def bind(self, task_id: str, addresses: Sequence[str], namespace: int, *, is_router: bool) -> None:
-        """Let a plugged task send only from its own addresses. The calling thread is in `namespace`, the task's."""
+        """Restrict a plugged task to its own source addresses. Call it in the task's namespace, `namespace`."""
         if self._binds_ports:
             with namespaces.entered(self._path, namespace):
                 self._sources.bind(task_id, addresses, is_router=is_router)
 
     def adopt(self, task_id: str, addresses: Sequence[str], *, is_router: bool) -> None:
-        """The same for a task of an earlier process, from the next `repair_network` on."""
+        """Like `bind`, for a task of a previous worker. Takes effect with the next `repair_network`."""
         if self._binds_ports and addresses and self._routes.link(port_name(task_id)) is not None:
             self._sources.expect(task_id, addresses, is_router=is_router)
 
     @property
     def _binds_ports(self) -> bool:
-        """Other networks of this node alone behave as Docker's bridges do."""
+        """Whether source addresses are checked. Node-local networks, except egress, are unchecked as in Docker."""
         return bool(self.identifier) or self.network_id == EGRESS_ID
 
     def _repair_sources(self, network: Network) -> None:
@@ -213,9 +213,9 @@ class Segment:
                 self._sources.repair(network)
 
     def unplug(self, task_id: str, *, wait: bool = False) -> None:
-        """Cut the task's interface off. It goes with the task's namespace, in the kernel's own time; at once if `wait`.
+        """Disconnect the task's interface. The kernel removes it later with the namespace; `wait` removes it now.
 
-        Removing an interface makes the kernel wait for all its readers (some 25 ms); taking it down costs nothing.
+        Removing an interface makes the kernel wait about 25 ms for its readers, whereas setting it down is free.
         """
         name = port_name(task_id)
         self._sources.release(task_id)
@@ -225,11 +225,11 @@ class Segment:
             self._routes.send([link_down(name)])
 
     def program(self, wanted: Forwarding) -> None:
-        """Make the kernel's entries match `wanted`. After a refused one the rest are still applied."""
+        """Make the kernel's entries match `wanted`. A refused entry does not keep the others from being applied."""
         self._entries.program(wanted)
 
     def refit(self, network: Network, task_ids: Iterable[str], tunnels: Path | None) -> None:
-        """Follow the node's address and the MTU between nodes, with these tasks attached. Raises KernelRefused."""
+        """Adapt the segment and these tasks to the node's current address and path MTU. Raises KernelRefused."""
         self._entries.avoid(_ipv4_subnets(network))
         fit = mac, _, mtu, _ = self._fit(network)
         self._entries.own_mac = mac
@@ -241,7 +241,7 @@ class Segment:
                 source = [kind("vxlan", [self._source()])]
                 self._routes.send([link_change(self._entries.vxlan, "source address of VXLAN", source)])
             except KernelRefused:
-                # The kernel does not change a device's IP version.
+                # The kernel cannot change a VXLAN device's IP version, so recreate the device.
                 self._routes.send([link_removal("vxlan0")])
                 self._join_underlay(network, tunnels)
         if bridge.mac != mac:
@@ -251,13 +251,13 @@ class Segment:
                 namespaces.set_sysctl("ipv6.conf.br0.ndisc_notify", "1")
             self._routes.send([link_change(bridge.index, f"MAC {mac} of the bridge", [("IFLA_ADDRESS", mac)])])
         if 6 in self._entries.versions:
-            # Below this the kernel takes the tasks' IPv6 addresses away.
+            # With a smaller MTU, the kernel would remove the tasks' IPv6 addresses.
             mtu = max(mtu, SMALLEST_MTU_IPV6)
         if bridge.mtu != mtu:
             set_mtu(self._routes, mtu, task_ids, self._path.parent.parent, self._underlay.home)
         with namespaces.entered(self._path, self._underlay.home):
             self._limit_segment_size(network)
-        # A new MAC empties the neighbour table.
+        # A new MAC empties the neighbour table, so read the entries again.
         self._entries.find()
         self._fitted = fit
 
@@ -271,13 +271,14 @@ class Segment:
 
     @property
     def endpoints(self) -> set[str]:
-        """Where VXLAN packets of this network go to."""
+        """The VTEP addresses that this network's VXLAN packets are sent to."""
         return self._entries.endpoints
 
     def repair(self, node: RouteSocket, links: Mapping[str, Interface], holders: Mapping[str, int]) -> None:
-        """Restore what other programs removed of the uplink in the node's namespace. Raises KernelRefused.
+        """Restore the node's end of the uplink if another program has changed it. Raises KernelRefused.
 
-        `node` is a socket there, `links` and `holders` what it found: interfaces, and the interface of each address.
+        `node` is a socket in the node's namespace. `links` are that namespace's interfaces, and `holders` maps its
+        addresses to interface indexes.
         """
         if self.uplink_number is None:
             return
@@ -297,7 +298,7 @@ class Segment:
         self._add_uplink(number)
 
     def repair_network(self, network: Network, number: int, tunnels: Path | None) -> bool:
-        """Restore what other programs removed in the network's own namespace; `number` is for a missing uplink.
+        """Restore the state of the network's namespace. `number` is the uplink index to use if the uplink is missing.
 
         Returns whether ports have to be published again. Raises KernelRefused.
         """
@@ -318,7 +319,7 @@ class Segment:
             if had_uplink:
                 self._set_default_routes()
             else:
-                # It was removed while no worker ran.
+                # The uplink was removed while no worker ran.
                 self._recreate_uplink(number)
         self._entries.repair()
         with namespaces.entered(self._path, self._underlay.home):
@@ -326,7 +327,7 @@ class Segment:
             self._limit_segment_size(network)
             if network.spec.internal or "table inet flota\n" in libnftables.load("list tables inet"):
                 if network.spec.ingress and firewall.MARK_REMOVAL not in libnftables.load("list chains inet"):
-                    # A release before 0.3.0 made the network.
+                    # A release before 0.3.0 created the network.
                     libnftables.load(firewall.mark_removal())
                 return not had_uplink
             libnftables.load(firewall.network_rules())
@@ -334,7 +335,7 @@ class Segment:
         return True
 
     def remove(self) -> None:
-        """Take everything away. The VXLAN device goes first: its identifier must be free when this returns."""
+        """Remove the segment. The VXLAN device is deleted explicitly, because its VNI must be free on return."""
         try:
             self._routes.send([link_removal("vxlan0"), link_removal("out0")])
         finally:
@@ -342,11 +343,11 @@ class Segment:
             namespaces.forget(self._path)
 
     def close(self) -> None:
-        """Let go of the namespace without changing it."""
+        """Close the handle on the namespace without changing it."""
         self._routes.close()
 
     def _fill(self, network: Network) -> None:
-        """In the new namespace: settings, bridge, gateway addresses, rules."""
+        """Set up the new namespace from inside: sysctls, bridge, gateway addresses and rules."""
         self._entries.versions = versions(network, self._underlay)
         self._set_up()
         bridge = [
@@ -364,7 +365,10 @@ class Segment:
             libnftables.load(firewall.network_rules() + (ingress_isolation.rules() if network.spec.ingress else ""))
 
     def _limit_segment_size(self, network: Network, *, is_new: bool = False) -> None:
-        """In the network's namespace: keep TCP from being fragmented. Other networks do without bridge tables."""
+        """Clamp the TCP MSS of a `keeps_ipv6` network to avoid fragmentation. Call it in the network's namespace.
+
+        Other networks need no bridge table.
+        """
         if not network.keeps_ipv6:
             return
         if (whole := unfragmented_mtu(network, self._underlay)) < self._routes.interfaces()["br0"].mtu:
@@ -373,15 +377,16 @@ class Segment:
             libnftables.load(firewall.segment_size_rules(0))
 
     def _set_up(self) -> None:
-        """Settings of the namespace that the calling thread is in."""
+        """Set the sysctls of the calling thread's namespace."""
         namespaces.set_sysctl("ipv4.ip_forward", "1")
         namespaces.set_sysctl("ipv4.conf.all.rp_filter", "0")
         namespaces.set_sysctl("ipv4.conf.default.rp_filter", "0")
-        # Packets of the ingress network come and go through the same bridge. After an ICMP redirect a task would answer
-        # a client always through the same node, whichever it came in by. (The kernel checks `all` or the interface.)
+        # On the ingress network, packets enter and leave through the same bridge. After an ICMP redirect, a task would
+        # always answer a client through the same node, regardless of the entry node. The kernel sends redirects if
+        # either `all` or the interface enables them.
         namespaces.set_sysctl("ipv4.conf.all.send_redirects", "0")
         namespaces.set_sysctl("ipv4.conf.default.send_redirects", "0")
-        # What only crosses the bridge concerns no rule, and is not to be tracked packet by packet.
+        # No rule applies to packets that only cross the bridge, so keep them out of conntrack.
         for protocol in ("iptables", "ip6tables", "arptables"):
             namespaces.set_sysctl(f"bridge.bridge-nf-call-{protocol}", "0")
         namespaces.set_sysctl("ipv6.conf.all.forwarding", "1")
@@ -389,7 +394,7 @@ class Segment:
         namespaces.set_sysctl("ipv6.conf.default.accept_dad", "0")
 
     def add_gateways(self, network: Network) -> None:
-        """Be in each of the network's subnets."""
+        """Give the bridge a gateway address and routes for each of the network's subnets."""
         bridge = self._entries.bridge
         self._routes.send(
             address_on(bridge, str(gateway), "br0")
@@ -399,7 +404,7 @@ class Segment:
         route_bridge(self._routes, bridge, network)
 
     def prune_gateways(self, network: Network) -> None:
-        """Be in no subnet that the network had before, and keep routers from using addresses of the present ones."""
+        """Remove the gateways of former subnets, and keep router tasks from using addresses of the current subnets."""
         prune_bridge(self._routes, self._entries.bridge, network, self._connected(network))
         self._release_gateways(network)
         self._repair_sources(network)
@@ -409,14 +414,14 @@ class Segment:
             release_gateways(self._routes, kept - self._connected(network))
 
     def _connected(self, network: Network) -> set[str]:
-        """The front door's ends of connections that may lead to a task from before the network has moved."""
+        """Return the source addresses of the reverse proxy's open connections, if there are retired subnets."""
         if not (network.spec.ingress and network.retired.subnets):
             return set()
         with namespaces.entered(self._path, self._underlay.home):
             return sockets.connected_addresses()
 
     def _join_underlay(self, network: Network, tunnels: Path | None) -> None:
-        """The VXLAN device, as a port of the bridge. Its socket stays in the node's namespace, or in the tunnels'."""
+        """Create the VXLAN device as a bridge port. Its socket stays in the node's namespace, or in `tunnels`."""
         data: list[tuple[str, int | str]] = [
             ("IFLA_VXLAN_ID", network.vni),
             ("IFLA_VXLAN_PORT", self._underlay.port),
@@ -425,7 +430,7 @@ class Segment:
         if tunnels is None:
             data.append(self._source())
         else:
-            # The route says which of the node's two addresses packets get; WireGuard vouches for what is in them.
+            # The route selects the source among the node's two tunnel addresses. WireGuard makes checksums redundant.
             unchecked = ("IFLA_VXLAN_UDP_ZERO_CSUM6_TX", "IFLA_VXLAN_UDP_ZERO_CSUM6_RX")
             data += [("IFLA_VXLAN_LOCAL6", "::"), *((name, 1) for name in unchecked)]
         what = f"VXLAN device of network {network.id} (VNI {network.vni}, port {self._underlay.port})"
@@ -447,9 +452,9 @@ class Segment:
         self._plug_vxlan()
 
     def _plug_vxlan(self) -> None:
-        """The VXLAN device is up, and a port of the bridge."""
+        """Set the VXLAN device up, and make it a port of the bridge."""
         self._entries.vxlan = self._routes.link("vxlan0") or 0
-        # Nothing is learned and nothing flooded: what is not in the tables does not leave the node.
+        # Disable learning and flooding, so that only frames with a known destination leave the node.
         port = [
             ("IFLA_BRPORT_LEARNING", 0),
             ("IFLA_BRPORT_UNICAST_FLOOD", 0),
@@ -476,7 +481,7 @@ class Segment:
         return nullcontext() if tunnels is None else namespaces.entered(tunnels, self._underlay.home)
 
     def _add_uplink(self, number: int) -> None:
-        """The link to the node's namespace, addresses at both ends and the default routes through it."""
+        """Create the uplink to the node's namespace, with addresses at both ends and the default routes."""
         ends = [uplink_addresses(number, version) for version in self._entries.versions]
         name = uplink_name(self.network_id)
         with _open(self._path) as namespace, RouteSocket() as node:
@@ -493,7 +498,7 @@ class Segment:
         self._set_default_routes()
 
     def _set_default_routes(self) -> None:
-        """The network's end of the uplink, and its default routes."""
+        """Configure the network's end of the uplink, and the default routes through it."""
         number = self.uplink_number or 0
         ends = [uplink_addresses(number, version) for version in self._entries.versions]
         outside = self._routes.link("out0") or 0
@@ -506,7 +511,7 @@ class Segment:
         )
 
     def _route_to_loopback(self, node: RouteSocket, index: int) -> None:
-        """Published ports answer at 127.0.0.1 and ::1 of the node too, from where only this link leads to them."""
+        """Allow loopback addresses on the uplink, so that published ports also answer at 127.0.0.1 and ::1."""
         setting = f"ipv4.conf.{uplink_name(self.network_id)}.route_localnet"
         if namespaces.sysctl(setting) == "0":
             namespaces.set_sysctl(setting, "1")
@@ -519,7 +524,7 @@ def _ipv4_subnets(network: Network) -> tuple[str, ...]:
 
 
 def _of_two(address: str) -> str:
-    """With the prefix length of a subnet of two."""
+    """Append the prefix length of a point-to-point subnet."""
     return f"{address}/{31 if version_of(address) == 4 else 127}"
 
 
@@ -528,7 +533,7 @@ def _open(path: Path) -> Any:
 
 
 def _port(what: str, index: int, settings: list[Attribute]) -> netlink.Message:
-    """Settings of a bridge's port."""
+    """Return the message that changes a bridge port's settings."""
     return netlink.message(
         netlink.RTM_SETLINK, 0, what, family=socket.AF_BRIDGE, index=index, attributes=[("IFLA_PROTINFO", settings)]
     )

@@ -1,10 +1,11 @@
 """The segments of one node: which networks exist here, and which tasks are attached to them.
 
-A network exists on a node while a task is attached to it, or while it is held (the ingress network, on nodes that
-answer published ports without having a task), and for a while after that: making one is the longest part of a task's
-start, and the next task often comes soon. The node's own rules exist while any network with an uplink does.
+A network exists on a node while a task is attached to it or while it is held. The ingress network is held on nodes that
+serve published ports without having a task. An unused network lingers for a while, because creating it is the slowest
+part of a task's start, and the next task often follows soon. The node's own rules exist while any network has an
+uplink.
 
-Blocking, and only ever used on the overlay's kernel thread, which keeps it consistent without locks.
+Blocking. Used only on the overlay's kernel thread, so it needs no locks.
 """
 
 import copy
@@ -38,7 +39,7 @@ from flota.v1.objects_pb2 import Network, Task
 
 
 class Uplink(NamedTuple):
-    """A network as the node's namespace reaches it: at an address of each of its IP versions."""
+    """The addresses at which the node reaches a network, one per IP version. See Uplinks for `made`."""
 
     addresses: tuple[str, ...]
     made: int
@@ -46,9 +47,10 @@ class Uplink(NamedTuple):
 
 @dataclass(frozen=True)
 class Uplinks:
-    """Network → how the node's namespace reaches it. Internal networks have no uplink.
+    """The uplinks by network ID. Internal networks have no uplink.
 
-    `made` numbers (of the node's rules, of each network) change when something was recreated, and so is empty.
+    `made` is a generation number, both for the node's rules and for each network. It changes when the rules were
+    recreated, which leaves their maps empty.
     """
 
     made: int
@@ -56,12 +58,12 @@ class Uplinks:
 
 
 class Segments:
-    """What the kernel has, as far as this process made it or took it over."""
+    """The networks and task namespaces in the kernel that this process has created or adopted."""
 
     def __init__(self, run_directory: Path, underlay: Underlay, tunnels: Tunnels, linger: float = 0.0) -> None:
         """`linger`: seconds for which a network without tasks stays."""
         self.linger = linger
-        # Networks without tasks: since when (monotonic).
+        # Networks without tasks → the monotonic time since which they have been unused.
         self._unused: dict[str, float] = {}
         self._vnis: dict[str, int] = {}
         # The subnets of each network, and the tasks that have routes to all of them.
@@ -71,15 +73,15 @@ class Segments:
         self._encrypted: set[str] = set()
         self._underlay = underlay
         self._segments: dict[str, Segment] = {}
-        # Networks of this node alone.
+        # The IDs of node-local networks.
         self.local: Set[str] = frozenset()
-        # All that the node knows of, by id.
+        # All networks that the node knows, by ID.
         self.networks: Mapping[str, Network] = {}
         self._attached: dict[str, set[str]] = {}
         self._held: set[str] = set()
         self._node = NodeNamespace(run_directory, underlay)
         self._spares = SpareNamespaces(underlay.home)
-        # Nodes that networks had entries for when last looked: what they have sent may be on its way.
+        # The VTEPs that had entries at the last check. Their frames may still be in flight.
         self._recent_peers: set[str] = set()
         self._vlans = lan.VlanDevices(run_directory)
         self._count = 0
@@ -93,7 +95,7 @@ class Segments:
         networks: Mapping[str, Network],
         forwardings: Mapping[str, Forwarding],
     ) -> Sockets:
-        """Make a task's namespace, and networks that are not here yet. Raises OverlayError, OSError; undone then."""
+        """Create a task's namespace and any missing networks. Raises OverlayError or OSError after a rollback."""
         self._attached[task.id] = set(networks)
         try:
             for network_id, network in networks.items():
@@ -107,7 +109,7 @@ class Segments:
             raise
         for network in networks.values():
             subnets, tasks = self._subnets.get(network.id, ((), set()))
-            # An address in a retired subnet comes with a route to all of that, which `widen` removes.
+            # An address in a retired subnet gets a route to that whole subnet, which `widen` must still remove.
             if subnets == layout(network) and not network.retired.subnets:
                 tasks.add(task.id)
         return sockets
@@ -120,14 +122,14 @@ class Segments:
         networks: Mapping[str, Network],
         forwardings: Mapping[str, Forwarding],
     ) -> None:
-        """Have an attached task be on `networks`, and on no others; `new` is what is remembered of it then.
+        """Move an attached task to exactly `networks`. `new` becomes the task's record.
 
-        Raises OverlayError, OSError; it is not on those that it was not on before then.
+        Raises OverlayError or OSError, in which case the added networks are removed again.
         """
         before = self._attached[new.id]
         added, gone = networks.keys() - before, before - networks.keys()
         self._attached[new.id] = before | added
-        # A crash in the midst of it leaves a record of all that may be there.
+        # Record both old and new networks first, so that a crash leaves a record of every interface that may exist.
         both = copy.deepcopy(new)
         both.networks.extend(one for one in old.networks if one.network_id in gone)
         try:
@@ -166,7 +168,7 @@ class Segments:
         self._forget(task_id)
 
     def hold(self, networks: Mapping[str, Network], forwardings: Mapping[str, Forwarding]) -> None:
-        """Have these networks, and no others, also without tasks."""
+        """Keep exactly these networks on the node even without tasks."""
         self._held = set(networks)
         attachments.remember_held(self._held, self._run_directory)
         for network_id, network in networks.items():
@@ -181,7 +183,7 @@ class Segments:
             run_all([*refit, partial(self._admit, network_id, forwarding), partial(segment.program, forwarding)])
 
     def widen(self, network: Network, tasks: Iterable[Task]) -> None:
-        """Have a network's present subnets, and no others, be reached from here and from these tasks on it.
+        """Update the routes of the network and these tasks to match the network's current subnets.
 
         Raises OverlayError, OSError.
         """
@@ -205,9 +207,9 @@ class Segments:
             self._subnets[network.id] = layout(network), there
 
     def repair(self, *, rules: bool) -> bool:
-        """Restore what other programs removed from the node's own namespace; `rules`: nftables rules changed.
+        """Restore missing state in the node's own namespace. With `rules`, also check the nftables rules.
 
-        Returns whether published ports have to be loaded again, too. Raises OverlayError, OSError.
+        Returns whether published ports have to be loaded again. Raises OverlayError, OSError.
         """
         if not self._node.is_ready:
             return False
@@ -228,7 +230,7 @@ class Segments:
             self._node_made = self._next()
 
     def repair_network(self, network: Network) -> bool:
-        """The same for a network's namespace. Raises OverlayError, OSError."""
+        """Like `repair`, for a network's namespace. Raises OverlayError, OSError."""
         segment = self._segments.get(network.id)
         if segment is None:
             return False
@@ -240,26 +242,26 @@ class Segments:
         return True
 
     def is_unchecked(self, network_id: str) -> bool:
-        """Whether an earlier process made the network, and this one has not looked inside."""
+        """Whether a previous worker created the network, and this worker has not checked it yet."""
         return network_id in self._segments and network_id not in self._vnis
 
     @property
     def firewall_exceptions(self) -> FirewallExceptions:
-        """The exceptions in the node's other firewalls, for another thread."""
+        """The exceptions in the node's other firewalls. May be used from another thread."""
         return self._node.firewall_exceptions
 
     @property
     def is_ready(self) -> bool:
-        """Whether the node's namespace has what networks need."""
+        """Whether the node's namespace is set up for networks."""
         return self._node.is_ready
 
     def node_address(self, network_ids: Iterable[str]) -> str:
-        """Where a task on these networks reaches its node; empty if none of them leads there."""
+        """Return the address at which a task on these networks reaches its node; empty if none has an uplink."""
         found = (self._segments[network_id].node_address for network_id in network_ids if network_id in self._segments)
         return next(filter(None, found), "")
 
     def uplinks(self) -> Uplinks:
-        """How the node's namespace reaches its networks."""
+        """Return the uplinks of all networks on this node."""
         return Uplinks(
             self._node_made,
             {
@@ -270,9 +272,10 @@ class Segments:
         )
 
     def take_over(self, keep: Mapping[str, Task], served: Collection[str]) -> dict[str, Sockets | OSError]:
-        """After a restart: find the networks of `keep`, remove all other tasks (but `served` ones) and networks.
+        """Adopt the tasks in `keep` and their networks after a restart, and remove all other tasks and networks.
 
-        Returns new sockets for the DNS server of each task in `keep`, or the error that prevented them.
+        Tasks in `served` are left alone. Returns new DNS server sockets for each task in `keep`, or the error that
+        prevented them.
         """
         tasks, networks = attachments.leftovers(self._run_directory)
         self._held |= attachments.recall_held(self._run_directory) & networks
@@ -314,12 +317,12 @@ class Segments:
         return reopened
 
     def stock_up(self) -> bool:
-        """Make one namespace ahead, for a later task; False when there are enough. Raises KernelRefused, OSError."""
-        # Where containers have users of their own, so have their namespaces: none of these would be taken.
+        """Create one spare namespace. Returns False if no more are needed. Raises KernelRefused, OSError."""
+        # Spares would never be used with a user namespace, because that must own the tasks' network namespaces.
         return not (self._run_directory / namespaces.USERS).exists() and self._spares.add()
 
     def release(self) -> None:
-        """Leave everything as it is for the next process; if no network has tasks, remove everything."""
+        """Close all handles, leaving the kernel state for the next worker. If no network is in use, remove it all."""
         self._spares.close()
         if not self._in_use():
             self.tidy(at_once=True)
@@ -328,13 +331,13 @@ class Segments:
         self._segments.clear()
 
     def make_ready(self) -> None:
-        """Have the node's own rules, so that the first network does not have to wait for them."""
+        """Load the node's own rules in advance, so that the first network does not have to wait for them."""
         if not self._node.is_ready:
             self._node.make()
             self._node_made = self._next()
 
     def move(self) -> None:
-        """The node has another VXLAN endpoint, of which its rules know. Networks follow when they are programmed."""
+        """Reload the node's rules for a new VXLAN endpoint. Each network follows on its next `program` call."""
         if self._node.is_ready:
             self._node.make()
 
@@ -347,7 +350,7 @@ class Segments:
         self._segments[network.id].refit(network, tasks, tunnels)
 
     def tidy(self, *, at_once: bool = False) -> None:
-        """Remove the networks that have had no task for long enough; `at_once`: all without tasks."""
+        """Remove the networks that have been unused for `linger` seconds, or all unused ones with `at_once`."""
         if at_once:
             self._spares.close()
         self._remove_unused(0.0 if at_once else self.linger)
@@ -362,7 +365,7 @@ class Segments:
 
     def _require(self, network: Network, forwarding: Forwarding) -> None:
         if (in_lan := lan.lan_of(network)) is not None:
-            # The LAN is there without us.
+            # A macvlan or ipvlan network needs no segment.
             self._vlans.use(network.id, in_lan)
             return
         known = self._segments.get(network.id)
@@ -370,12 +373,12 @@ class Segments:
             if not network.spec.internal and self._subnets.get(network.id, ((),))[0] != layout(network):
                 known.add_gateways(network)
             if self._unused.pop(network.id, None) is not None:
-                # It received no updates meanwhile.
+                # The network received no updates while it was unused.
                 self._refit(network)
                 self.widen(network, ())
                 _preload(known, forwarding)
             return
-        # A network that was deleted may still linger, and its identifier be another one's now.
+        # A deleted network may still linger, while its VNI has been reassigned to this network.
         for network_id in [one for one in self._unused if network.vni and self._vnis.get(one) == network.vni]:
             self._remove(network_id)
         self.make_ready()
@@ -398,7 +401,7 @@ class Segments:
         _preload(segment, forwarding)
 
     def _admit(self, network_id: str = "", coming: Forwarding | None = None) -> None:
-        """Let frames in from the nodes that networks have entries for; `coming` are those that one gets now."""
+        """Accept VXLAN frames from the nodes that have forwarding entries, including the new entries in `coming`."""
         peers = self._endpoints() | self._recent_peers
         if coming is not None and network_id not in self._encrypted:
             peers |= set(coming.endpoints.values())
@@ -434,13 +437,13 @@ class Segments:
             if network_id in in_use:
                 self._unused.pop(network_id, None)
                 continue
-            # What an earlier process made goes at once: its identifier is not known here.
+            # A previous worker's network is removed at once, because its VNI is unknown.
             longest = (self.linger if linger is None else linger) if network_id in self._vnis else 0.0
             if now - self._unused.setdefault(network_id, now) >= longest:
                 self._remove(network_id)
         if self._tunnels.is_up and not self._encrypted:
             self._tunnels.remove()
-        # A node that keeps networks for the next task keeps its rules for the next network.
+        # While lingering is enabled, the node's rules stay too, for the next network.
         keeps = bool(self.linger if linger is None else linger)
         if self._node.is_ready and not keeps and not self._segments:
             self._node.remove()

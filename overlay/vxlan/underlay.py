@@ -1,4 +1,4 @@
-"""The network below VXLAN, and what follows for a network on this node: its MTU, IP versions and gateways. Pure."""
+"""The underlay network, and the MTU, IP versions and gateways that a network gets on this node. Pure."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -14,10 +14,10 @@ _LOCAL_MTU = 1500
 
 @dataclass
 class Underlay:
-    """The node's namespace, its VXLAN endpoint's address and port, the MTU between nodes (bytes), and whether the
-    kernel speaks IPv6.
+    """The node's namespace, VXLAN address and port, MTU between nodes in bytes, and IPv6 support.
 
-    One object for all parts of a Network: the endpoint changes when the node joins a cluster, or gets another address.
+    All parts of a Network share one object, because the endpoint changes when the node joins a cluster or gets another
+    address.
     """
 
     home: int
@@ -25,16 +25,16 @@ class Underlay:
     port: int
     mtu: int
     has_ipv6: bool = True
-    # No interface has `address`: a 1:1 NAT translates it.
+    # Whether `address` is behind a 1:1 NAT, so that no interface has it.
     is_translated: bool = False
-    # The kernel can check the source addresses of tasks (firewall/source_guard.py).
+    # Whether the kernel can check the source addresses of tasks (firewall/source_guard.py).
     checks_sources: bool = True
-    # With tunnels between nodes (wan/): node → its address there (replaced, never changed); their MTU, 0 without any;
-    # and this node's address there, if other nodes know it by that.
+    # For tunnels between nodes (wan/). `ways` maps node IDs to tunnel addresses, and is replaced, never mutated.
+    # `wan_mtu` is the tunnels' MTU, or 0 without tunnels. `alias` is this node's tunnel address if that is its VTEP.
     ways: Mapping[str, str] = field(default_factory=dict)
     wan_mtu: int = 0
     alias: str = ""
-    # Real addresses of other nodes that are in the range of those within tunnels; None until managers have told.
+    # Real addresses of other nodes that fall within the tunnels' address range. None until the first full assignment.
     lookalikes: frozenset[str] | None = None
     # See NetworkPeer.node_mac_suffix.
     mac_suffix: int = 0
@@ -46,7 +46,7 @@ class Underlay:
 
     @property
     def mac(self) -> str:
-        """That of this node's bridge on every network."""
+        """The MAC of this node's bridge on every network."""
         return node_mac(self.vtep, self.mac_suffix)
 
     @property
@@ -56,18 +56,18 @@ class Underlay:
 
     @property
     def source(self) -> str:
-        """The address to bind sockets and VXLAN devices to: any, if the node does not have its own."""
+        """The address to bind sockets and VXLAN devices to: the node's address, or the wildcard behind a 1:1 NAT."""
         if not self.is_translated:
             return self.address
         return "0.0.0.0" if version_of(self.address) == 4 else "::"
 
 
 def network_mtu(network: Network, underlay: Underlay) -> int:
-    """MTU of a network's interfaces, bytes: what fits through VXLAN, or less if its options ask for less.
+    """Return the MTU of a network's interfaces in bytes: the most that fits through VXLAN, or a smaller MTU option.
 
-    A network that `keeps_ipv6` has the 1280 that IPv6 needs, if the outer packets can be fragmented: those of VXLAN
-    over IPv6 cannot. A network of this node alone has what the node has, and Docker's 1500 at most; one in the LAN what
-    it asks for.
+    A `keeps_ipv6` network gets at least the 1280 bytes that IPv6 needs, provided that the outer packets can be
+    fragmented. VXLAN over IPv6 cannot be. A node-local network gets the node's MTU, up to Docker's 1500. A macvlan or
+    ipvlan network gets the MTU from its options.
     """
     if is_in_lan(network.spec):
         return int(network.spec.driver.options.get(MTU_OPTION, _LOCAL_MTU))
@@ -93,7 +93,7 @@ def _room(network: Network, underlay: Underlay) -> int:
 
 
 def versions(network: Network, underlay: Underlay) -> tuple[int, ...]:
-    """The IP versions that a network has on this node. It has no IPv6 with an MTU that is too small for that."""
+    """Return a network's IP versions on this node. IPv6 is omitted if the MTU is too small for it."""
     fits = network_mtu(network, underlay) >= SMALLEST_MTU_IPV6
     return (4, 6) if network.spec.ipv6_enabled and underlay.has_ipv6 and fits else (4,)
 
@@ -110,8 +110,9 @@ def gateways(network: Network) -> list[Interface]:
 
 
 def other_subnets(network: Network, addresses: Iterable[Interface]) -> list[tuple[str, str]]:
-    """(subnet, the address with which it is spoken to): those of the network that none of `addresses` is in, and what
-    is still in use of its retired ones.
+    """Return (subnet, source address) for the on-link routes that a task with `addresses` needs.
+
+    They cover the network's subnets that contain none of `addresses`, and the parts of retired subnets still in use.
     """
     found = []
     for ipam in network.ipam:

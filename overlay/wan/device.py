@@ -1,7 +1,7 @@
 """The WireGuard device of the tunnels between nodes, in the node's own namespace. It outlives the worker.
 
-Its key is in RUN/wan, and so is new after each boot. firewall/rules.py says what may pass the device. Blocking: call it
-on the overlay's kernel thread.
+Its key is stored in RUN/wan, so each boot creates a new one. firewall/rules.py filters the device's traffic. Blocking:
+call it on the overlay's kernel thread.
 """
 
 import base64
@@ -35,7 +35,7 @@ from flota.overlay.wireguard.programs import KERNEL, Programs, run, write_secret
 from flota.v1.node_reach import TUNNEL_PORT, probe_address_of, tunnel_address_of
 from flota.v1.types_pb2 import TunnelKey
 
-# Seconds; keeps a router's mapping open while no worker sends probes.
+# The keepalive interval in seconds. It keeps a router's NAT mapping open while no worker sends probes.
 _KEEPALIVE = 25
 _DISCARD_PORT = 9
 _PEERS_AT_ONCE = 200
@@ -47,12 +47,12 @@ class WanDevice:
     def __init__(self, run_directory: Path, implementation: str) -> None:
         self._directory = run_directory / "wan"
         self._implementation = implementation
-        # Names of devices are one per machine: wireguard-go's sockets are called after them.
+        # The device name must be unique on the machine, because wireguard-go names its control socket after it.
         self.name = WAN_PREFIX + hashlib.sha256(os.fsencode(run_directory.resolve())).hexdigest()[:9]
         self._programs = Programs(self._directory)
         # The device's index, with the node, IP version and MTU that it was set up for.
         self._made: tuple[int, str, int, int] | None = None
-        # Addresses that are routed into it.
+        # The addresses that are routed into the device.
         self._routed: set[str] = set()
         try:
             self._keys = OwnKeys.read((self._directory / "key").read_text())
@@ -60,7 +60,7 @@ class WanDevice:
             self.renew_key()
 
     def renew_key(self) -> None:
-        """For a node that has left its cluster: a key belongs to one node."""
+        """Generate a new key. Called when the node leaves its cluster, because a key belongs to one node ID."""
         self._keys = OwnKeys.first(wall_time())
         self._directory.mkdir(parents=True, exist_ok=True)
         write_secret(self._directory / "key", self._keys.write())
@@ -68,13 +68,13 @@ class WanDevice:
 
     @property
     def key(self) -> TunnelKey:
-        """For other nodes."""
+        """The public key to distribute to other nodes."""
         return TunnelKey(public_key=self._keys.newest.public, generation=1, port=TUNNEL_PORT)
 
     def require(self, node_id: str, version: int, mtu: int, peer_ids: Iterable[str]) -> bool:
-        """Have the device, with the node's addresses and routes to its peers; restores what other programs took away.
+        """Ensure that the device exists, with the node's addresses and routes to its peers.
 
-        Returns whether it is new.
+        Restores state that other programs removed. Returns whether the device was newly set up.
         """
         with RouteSocket() as node:
             if (index := node.link(self.name)) is None:
@@ -102,7 +102,7 @@ class WanDevice:
         return is_new
 
     def _route(self, node: RouteSocket, index: int, sources: Mapping[str, str]) -> None:
-        """A route to each address of `sources`, and to no other: the rest of their range may be a real network."""
+        """Route exactly the addresses in `sources` into the device. The rest of their range may be a real network."""
         node.send(route_removal(index, _single(one)) for one in self._routed - sources.keys())
         self._routed = set(sources)
         node.send(prefix_route(index, _single(to), own) for to, own in sources.items() if source_toward(to) != own)
@@ -121,7 +121,7 @@ class WanDevice:
         self._programs.steer(self.name)
 
     def peers(self) -> dict[bytes, Seen]:
-        """By their keys; none without a device."""
+        """Return the WireGuard peers by public key; empty without a device."""
         with RouteSocket() as node:
             if node.link(self.name) is None:
                 return {}
@@ -137,7 +137,7 @@ class WanDevice:
             run(["wg", "set", self.name, *(word for peer in peers[start : start + _PEERS_AT_ONCE] for word in peer)])
 
     def probe(self, node_ids: Iterable[str]) -> None:
-        """Send each node a datagram through its own tunnel. Its firewall drops it, after WireGuard has counted it."""
+        """Send each node a datagram through its tunnel. WireGuard counts it before the node's firewall drops it."""
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as way:
             for node_id in node_ids:
                 # The kernel refuses while a peer has no endpoint.
@@ -145,7 +145,7 @@ class WanDevice:
                     way.sendto(b"", (probe_address_of(node_id), _DISCARD_PORT))
 
     def remove(self) -> None:
-        """No error if there is none."""
+        """Remove the device, if it exists."""
         self._made = None
         with RouteSocket() as node:
             node.send([link_removal(self.name)])
@@ -153,7 +153,7 @@ class WanDevice:
 
 
 def peers_in(dump: str, now: float) -> dict[bytes, Seen]:
-    """Reads what `wg show DEVICE dump` prints. `now`: seconds since the epoch."""
+    """Parse the output of `wg show DEVICE dump`. `now` is in seconds since the epoch."""
     found = {}
     for line in dump.splitlines()[1:]:
         key, _, endpoint, allowed, handshake, received, *_ = line.split("\t")
@@ -177,7 +177,7 @@ def _single(address: str) -> str:
 
 
 def _routed_into(node: RouteSocket, index: int) -> set[str]:
-    """What an earlier worker has routed into the device."""
+    """Return the addresses that a previous worker has routed into the device."""
     return {
         route.attributes["RTA_DST"]
         for family in (socket.AF_INET, socket.AF_INET6)
@@ -189,7 +189,7 @@ def _routed_into(node: RouteSocket, index: int) -> set[str]:
 
 
 def _is_own(address: str) -> bool:
-    """Asked first: an address that is put again wakes all who watch the node's addresses."""
+    """Whether the node has the address. Adding it again would wake every program that watches the node's addresses."""
     return source_toward(address) == address
 
 

@@ -1,8 +1,8 @@
-"""Which nodes this one has tunnels to, where it looks for each, and which it reaches through the relay. Pure.
+"""Decides which nodes get a tunnel, which endpoint to try for each, and which are reached through the relay. Pure.
 
-Every pair of nodes tries a tunnel of its own, first at the private address: only a handshake tells a neighbour from a
-machine elsewhere that has the same subnet. WireGuard follows a peer to wherever its packets come from, so an endpoint
-is set only while the peer is silent. Until a peer is heard, its traffic goes through the relay.
+Every pair of nodes tries a direct tunnel, first at the private address. Only a handshake can distinguish a neighbour
+from a remote machine with the same subnet. WireGuard roams to the source of a peer's packets, so an endpoint is set
+only while the peer is unreachable. Until a peer is reachable, its traffic goes through the relay.
 """
 
 import math
@@ -15,21 +15,21 @@ from flota.overlay.wireguard.keys import SESSION_LIFE, tunnel_mtu
 from flota.v1.dispatcher_pb2 import WanNode
 from flota.v1.node_reach import MAX_UNREACHED, TUNNEL_RANGES, is_private, probe_address_of, tunnel_address_of
 
-# Seconds between probes, and without a packet until a peer is silent. WireGuard answers a probe within ten seconds
-# (KEEPALIVE_TIMEOUT of its paper, section 6.5) also while the peer's worker does not run.
+# In seconds: the probe interval, and the time without a packet after which a peer is unreachable. WireGuard answers a
+# probe within ten seconds (KEEPALIVE_TIMEOUT in its paper, section 6.5), even if the peer's worker is down.
 PROBE_EVERY, UNREACHABLE_TIMEOUT = 2.0, 16.0
-# Seconds for a new peer to answer at its private address; later for each of its addresses: two handshakes.
+# Seconds to try a new peer's private address, and to try each address afterwards (two handshake attempts).
 _FIRST_TRY, _TRY = 1.0, 11.0
 # For a new peer that may be a neighbour. A retry is lost if it crosses a packet of the peer on the public path.
 _PRIVATE_RETRIES = 3
 _INTERNET_MTU = 1500
-# Bytes of one to three initiations of a handshake (section 5.4.2); those of short data messages are multiples of 16.
+# The sizes in bytes of one to three handshake initiations (section 5.4.2). Short data messages are multiples of 16.
 _ONLY_ATTEMPTS = (148, 296, 444)
 
 
 @dataclass(frozen=True)
 class Seen:
-    """A peer as WireGuard has it. `handshake_age` is seconds, infinite before the first; `received` bytes."""
+    """A peer's state in WireGuard. `handshake_age` is in seconds (infinite before the first), `received` in bytes."""
 
     allowed: frozenset[str] = frozenset()
     handshake_age: float = math.inf
@@ -39,7 +39,7 @@ class Seen:
 
 @dataclass(frozen=True)
 class Setting:
-    """What to tell WireGuard of a peer. An empty `endpoint` stays as it is; `anew` begins a handshake at once."""
+    """A peer's WireGuard settings. An empty `endpoint` is left unchanged. `anew` forces an immediate handshake."""
 
     key: bytes
     allowed: frozenset[str]
@@ -66,7 +66,7 @@ class _Link:
 
 
 def far_nodes(own: WanNode | None, nodes: Mapping[str, WanNode]) -> dict[str, WanNode]:
-    """The nodes whose traffic with this one takes a tunnel."""
+    """Return the nodes that this node reaches through a tunnel."""
     if own is None:
         return {}
     return {
@@ -84,7 +84,7 @@ def wan_mtu(nodes: Mapping[str, WanNode]) -> int:
 
 
 def endpoints_of(own: WanNode, peer: WanNode) -> tuple[str, ...]:
-    """Where a peer may be, as host:port, in the order in which to try."""
+    """Return a peer's candidate endpoints as host:port, in the order in which to try them."""
     may_be_near = all(one.local_address and is_private(one.local_address) for one in (own, peer))
     near = peer.local_address if may_be_near and peer.local_address != own.local_address else ""
     hosts = dict.fromkeys(filter(None, (near, peer.open_address)))
@@ -99,17 +99,17 @@ def _may_share_network(own: WanNode, peer: WanNode) -> bool:
 
 @dataclass
 class Links:
-    """This node's tunnels. `follow` the managers' nodes, then `observe` and `settings` in turns."""
+    """This node's tunnels. Call `follow` with the managers' node list, then `observe` and `settings` alternately."""
 
     own: WanNode | None = None
-    # All that there is a tunnel to: the far ones, and the relay.
+    # All nodes that get a tunnel: the far nodes and the relay.
     peers: dict[str, WanNode] = field(default_factory=dict)
     _far: dict[str, WanNode] = field(default_factory=dict)
     _relay: WanNode | None = None
     _links: dict[bytes, _Link] = field(default_factory=dict)
 
     def follow(self, node_id: str, nodes: Mapping[str, WanNode]) -> None:
-        """Take over what the managers say."""
+        """Update the peers from the managers' node list."""
         own = self.own = nodes.get(node_id)
         self._far = far_nodes(own, nodes)
         self._relay = next((one for one in nodes.values() if one.relay), None)
@@ -119,18 +119,19 @@ class Links:
             self.peers.pop(node_id, None)
 
     def observe(self, seen: Mapping[bytes, Seen], now: float) -> None:
-        """Take over what WireGuard says of its peers, by their keys."""
+        """Update the links from WireGuard's peer state, which is keyed by public key."""
         self._links = {key: link for key, link in self._links.items() if key in seen}
         for key, one in seen.items():
             link = self._links.setdefault(key, _Link(now))
-            # Attempts at a handshake count as received, too: a peer that sends nothing else does not hear this node.
+            # Ignore handshake attempts, which also count as received. A peer that sends only those cannot receive from
+            # us.
             grown = one.received - link.received
             if grown > 0 and grown not in _ONLY_ATTEMPTS and one.handshake_age < SESSION_LIFE:
                 link.heard, link.heard_at = now, one.endpoint
             link.received = one.received
 
     def settings(self, seen: Mapping[bytes, Seen], now: float) -> tuple[list[Setting], list[bytes]]:
-        """What has to change in WireGuard: settings of peers, and the keys of those to remove."""
+        """Return the required WireGuard changes: peer settings, and the keys of the peers to remove."""
         changes = []
         for peer in self.peers.values():
             key = peer.key.public_key
@@ -139,7 +140,7 @@ class Links:
             endpoint = self._next_endpoint(peer, link, now)
             allowed = self._allowed(peer, now)
             if there is not None and there.handshake_age < SESSION_LIFE and link.is_unreachable(now):
-                # With its session the peer could go on hearing this node, and keep to a tunnel that works one way.
+                # Reset the session. Otherwise the peer could keep receiving from us, and stay on a one-way tunnel.
                 changes.append(Setting(key, allowed, endpoint or link.heard_at, anew=True))
                 link.received = 0
             elif there is None or endpoint or there.allowed != allowed:
@@ -150,14 +151,14 @@ class Links:
         return changes, sorted(seen.keys() - {peer.key.public_key for peer in self.peers.values()})
 
     def ways(self, now: float) -> dict[str, str]:
-        """Node → its address within tunnels, for all nodes that are reached there."""
+        """Map each node that is reached through a tunnel to its tunnel address."""
         if self.own is None:
             return {}
         version = version_of(self.own.vtep)
         return {one.id: tunnel_address_of(one.id, version) for one in self._far.values() if self._is_used(one, now)}
 
     def unreached(self, now: float) -> list[str]:
-        """Nodes that are silent although they have an open address."""
+        """Return the nodes that are unreachable although they have a public address."""
         unreachable = (
             peer.id
             for peer in self.peers.values()
@@ -165,7 +166,7 @@ class Links:
             and (link := self._links.get(peer.key.public_key)) is not None
             and link.is_unreachable(now)
         )
-        # The relay first: managers have to hear of that one.
+        # List the relay first, so that the managers always learn that it is unreachable.
         return sorted(unreachable, key=lambda one: (not self.peers[one].relay, one))[:MAX_UNREACHED]
 
     def is_settling(self, now: float) -> bool:
@@ -177,7 +178,7 @@ class Links:
         return link is not None and now - link.heard <= UNREACHABLE_TIMEOUT
 
     def _is_used(self, peer: WanNode, now: float) -> bool:
-        """Where tunnels are optional, one that does not work leaves the pair with plain VXLAN."""
+        """Whether traffic to the peer uses a tunnel. If an optional tunnel does not work, the pair uses plain VXLAN."""
         assert self.own is not None
         if peer.required or self._is_heard(peer, now):
             return True
@@ -189,20 +190,20 @@ class Links:
         version = version_of(self.own.vtep)
         allowed = {f"{probe_address_of(peer.id)}/32"}
         if version == 6 and peer.local_address:
-            # Its VXLAN keeps that source address; over IPv4 it is masqueraded.
+            # Over IPv6, the peer's VXLAN packets keep this source address. Over IPv4 they are masqueraded.
             allowed.add(f"{peer.local_address}/128")
         if peer.relay:
-            # WireGuard chooses the longest prefix: the relay gets what no other peer has.
+            # WireGuard chooses the longest prefix, so the relay gets all addresses that no other peer has.
             allowed.add(TUNNEL_RANGES[version])
         elif self._relay is None or self._relay.id == self.own.id or self._is_heard(peer, now):
             allowed.add(f"{tunnel_address_of(peer.id, version)}/{32 if version == 4 else 128}")
         return frozenset(allowed)
 
     def _next_endpoint(self, peer: WanNode, link: _Link, now: float) -> str:
-        """The endpoint to set now; empty if it stays."""
+        """Return the endpoint to set now, or "" to keep the current one."""
         assert self.own is not None
         endpoints = endpoints_of(self.own, peer)
-        # Both ends of a tunnel that was heard of may have moved: then neither can follow the other.
+        # Apply a new public address even to a live tunnel: if both ends have moved, neither can roam to the other.
         is_news = bool(link.endpoints) and endpoints != link.endpoints and bool(peer.open_address)
         if endpoints != link.endpoints:
             link.endpoints, link.attempts, link.tried = endpoints, 0, -math.inf
@@ -210,7 +211,7 @@ class Links:
             return endpoints[0]
         if not endpoints or (self._is_heard(peer, now) and not (is_news and len(endpoints) == 1)):
             return ""
-        # What was learned of a node behind a router is all there is to know.
+        # For a node behind a NAT router, the endpoint that WireGuard has learned is the best one available.
         if not peer.open_address and link.attempts:
             return ""
         if now - link.tried < (_FIRST_TRY if link.attempts == 1 and len(endpoints) > 1 else _TRY):

@@ -1,6 +1,6 @@
-"""The tunnels between nodes as Network uses them, on the event loop: links.py decides, device.py configures WireGuard.
+"""Manages the tunnels between nodes on the event loop. links.py decides, and device.py configures WireGuard.
 
-A swarm in one private network has none: no device, no process, no timer.
+A swarm in one private network has no tunnels, and so needs no device, process or timer.
 """
 
 import asyncio
@@ -27,8 +27,10 @@ _SOON = 0.25
 
 
 class Wan:
-    """Owned by one Network, which runs it. `ways_changed` is called when networks have to follow `underlay`,
-    `device_changed` when the device was made or removed.
+    """Owned and run by one Network.
+
+    `ways_changed` is called when the networks must adapt to a changed `underlay`. `device_changed` is called when the
+    device was created or removed.
     """
 
     def __init__(
@@ -49,27 +51,27 @@ class Wan:
         self._links = Links()
         self._device: WanDevice | None = None
         self._unreached: list[str] = []
-        # The node's address with what the routing table said of it last: the local address, `leads_to_managers`.
+        # The last routing result: (node address, local address, `leads_to_managers`).
         self._routed = ("", "", False)
         self._wake = asyncio.Event()
         self._lock = asyncio.Lock()
-        # Whether there may be a device: that of an earlier worker is not known yet.
+        # Whether a device may exist. Initially true, because a previous worker may have left one.
         self._is_up = True
 
     async def start(self, run_directory: Path, implementation: str) -> None:
-        """Find or make the node's key, and see which tunnels of an earlier worker are alive."""
+        """Load or generate the node's key, and check which tunnels of a previous worker are alive."""
         if implementation:
             self._device = await self._kernel.call(WanDevice, run_directory, implementation)
             with suppress(OverlayError):
                 self._links.observe(await self._kernel.call(self._device.peers), time.monotonic())
 
     def reach(self, managers: Iterable[str]) -> NodeReach:
-        """What managers need to know; `managers` are their addresses, as host:port."""
+        """Return this node's reachability report for the managers, whose host:port addresses are in `managers`."""
         address = self._underlay.address
         local = source_toward(address) if self._underlay.is_translated else address
         hosts = [node_address(one.rpartition(":")[0].strip("[]")) for one in managers]
         sources = {source_toward(host or ELSEWHERE[version_of(address)]) for host in hosts}
-        # A link that is down for a moment takes its routes with it: the node has not moved.
+        # Keep the last result while a link is briefly down and its routes are gone, because the node has not moved.
         if (local and any(sources)) or self._routed[0] != address:
             self._routed = address, local, bool(local) and local in sources
         _, local, leads_to_managers = self._routed
@@ -83,23 +85,23 @@ class Wan:
         )
 
     def way_to(self, node_id: str, address: str) -> str:
-        """Where this node reaches another one that has advertised `address`."""
+        """Return the address at which this node reaches a node that advertises `address`."""
         return self._underlay.ways.get(node_id, address)
 
     def follow(self, node_id: str) -> None:
-        """The model has other nodes. What follows for networks holds at once, so no task begins with less."""
+        """Apply the model's new node list. The underlay is updated at once, so no task starts with old settings."""
         self._links.follow(node_id, self._model.wan_nodes)
         self._update_underlay()
         self._wake.set()
 
     async def leave(self) -> None:
-        """The node is in no cluster any longer. Raises OverlayError, OSError."""
+        """Remove the tunnels and renew the key after the node has left the cluster. Raises OverlayError, OSError."""
         await self._step()
         if self._device is not None:
             await self._kernel.call(self._device.renew_key)
 
     async def release(self) -> None:
-        """The worker stops, and no network is in use: only a relay's tunnels are still needed."""
+        """Remove the device, unless this node is the relay. Called when the worker stops with no network in use."""
         own = self._links.own
         if self._device is not None and own is not None and not own.relay:
             with suppress(OverlayError, OSError):

@@ -1,6 +1,6 @@
-"""Encryption as Network uses it: the WireGuard tunnels, their keys and peers, on the event loop.
+"""Manages the WireGuard tunnels, keys and peers of encrypted networks, on the event loop.
 
-keys.py defines the keys, key_rotation.py when they change, mesh.py configures the devices.
+keys.py defines the keys, key_rotation.py decides when they change, and mesh.py configures the devices.
 """
 
 import asyncio
@@ -22,17 +22,18 @@ from flota.v1.types_pb2 import TunnelKey
 
 
 class Encryption:
-    """Owned by one Network. `key_life` and `key_settle` are seconds (wireguard_keys.LIFE, SETTLE)."""
+    """Owned by one Network. `key_life` and `key_settle` are in seconds (LIFE and SETTLE in keys.py)."""
 
     def __init__(self, model: Model, key_life: float = LIFE, key_settle: float = SETTLE) -> None:
         self._model = model
         self._key_times = (key_life, key_settle)
-        # Peers' keys with a session, as of when some peers had two keys; and whether some of those had no session yet.
+        # The peer keys that had a session at the last check during a peer's key rotation, and whether a new key lacked
+        # one.
         self._keys_with_session: frozenset[bytes] = frozenset()
         self._awaits_sessions = False
-        # Whether there may be tunnels: those of an earlier worker are not known yet.
+        # Whether tunnels may exist. Initially true, because a previous worker may have left some.
         self._is_used = True
-        # Networks of tasks that are being attached, once for each.
+        # The networks of tasks that are being attached, with one entry per task.
         self._coming: list[str] = []
         # The WireGuard implementation on this machine: "kernel", "wireguard-go", or "" for none.
         self.implementation = ""
@@ -42,7 +43,7 @@ class Encryption:
         self.keys_changed: Callable[[], None] = lambda: None
 
     async def start(self, run_directory: Path, underlay: Underlay, kernel: KernelThread) -> Tunnels:
-        """Find or make the node's keys, and replace them when it is time. `stop` ends that."""
+        """Load or generate the node's keys, and rotate them until `stop` is called."""
         self._kernel, self._underlay = kernel, underlay
         self._tunnels = await kernel.call(Tunnels, run_directory, underlay.home, underlay.address, underlay.mtu)
         self.implementation = await kernel.call(self._tunnels.implementation)
@@ -59,21 +60,21 @@ class Encryption:
         return self._tunnels
 
     async def stop(self) -> None:
-        """Keys are not replaced any longer; tunnels stay."""
+        """Stop the key rotation. The tunnels stay."""
         await cancel(self._rotating)
 
     @property
     def public_keys(self) -> list[TunnelKey]:
-        """What other nodes need to know of this one's keys; empty where nothing can encrypt."""
+        """This node's public keys for other nodes; empty if the machine has no WireGuard."""
         return [key.to_message() for key in self._tunnels.keys.keys] if self.implementation else []
 
     @property
     def sending(self) -> int:
-        """The generation of the key that packets leave with."""
+        """The generation of the key that is used for sending."""
         return self._tunnels.keys.sending
 
     def confirmed(self, keys: Iterable[TunnelKey]) -> None:
-        """Managers say which keys they have of this node."""
+        """Record which of this node's keys the managers have stored."""
         self._confirmed = frozenset(key.public_key for key in keys)
 
     async def newest_is_known(self) -> bool:
@@ -89,7 +90,7 @@ class Encryption:
 
     @contextmanager
     def expecting(self, network_ids: Collection[str]) -> Iterator[None]:
-        """These count as in use meanwhile: a peer that is removed in mid-handshake costs five seconds."""
+        """Treat these networks as in use during the block. Removing a peer in mid-handshake would cost five seconds."""
         self._coming += network_ids
         try:
             yield
@@ -98,7 +99,7 @@ class Encryption:
                 self._coming.remove(network_id)
 
     async def program(self, network_ids: Iterable[str]) -> None:
-        """Have tunnels to every node that shares one of these networks, if it is encrypted. Raises OverlayError."""
+        """Ensure tunnels to all nodes that share an encrypted network among `network_ids`. Raises OverlayError."""
         encrypted = list(filter(self.is_encrypted, {*network_ids, *self._coming}))
         if not encrypted and not self._is_used:
             return
@@ -112,7 +113,7 @@ class Encryption:
         peers = {vtep: tuple(peer.tunnel_keys) for vtep, peer in nodes.items()}
         ways = self._underlay.ways
         hosts = {vtep: ways[peer.node_id] for vtep, peer in nodes.items() if self._needs_way(peer.node_id)}
-        # Its own entry is left out by the address that this node has now.
+        # Update this node's address first, because `program` uses it to skip the node's own entry.
         await self._kernel.call(self._tunnels.move, self._underlay.vtep, self._underlay.path_mtu)
         await self._kernel.call(self._tunnels.program, peers, hosts)
         replaced = [newest(keys) for keys in peers.values() if len(keys) > 1]
@@ -123,7 +124,7 @@ class Encryption:
         )
 
     def _needs_way(self, node_id: str) -> bool:
-        """Whether the tunnel to a node runs within the one between nodes: not if neither is behind a NAT."""
+        """Whether the encrypted tunnel to a node must run inside the WAN tunnel. Two public nodes connect directly."""
         if node_id not in self._underlay.ways:
             return False
         node = self._model.wan_nodes[node_id]
@@ -131,11 +132,11 @@ class Encryption:
         return not (is_public and node.local_address == node.vtep and not is_private(node.vtep))
 
     def keys_with_session(self, network_id: str) -> frozenset[bytes] | None:
-        """Other nodes' keys that packets of a network can be sent with at once; None if it is not encrypted."""
+        """Return the peer keys that are usable without a new handshake; None if the network is not encrypted."""
         return self._keys_with_session if self.is_encrypted(network_id) else None
 
     async def follow(self, dirty: set[str], in_use: Iterable[str]) -> set[str]:
-        """The same after changes of the networks `dirty`; returns those of them that have to be tried again."""
+        """Call `program` if a `dirty` network is encrypted. Returns the networks that need another attempt."""
         encrypted = set(filter(self.is_encrypted, dirty))
         if not encrypted:
             return set()

@@ -1,7 +1,7 @@
-"""When a node's WireGuard keys are replaced: the steps of wireguard/keys.py, one after the other, on the event loop.
+"""Rotates a node's WireGuard keys through the steps of wireguard/keys.py, on the event loop.
 
-A step that peers must learn about waits until they have, without a limit: while no manager is reachable, a node keeps
-the keys that its peers have.
+A step that peers must learn about waits for them without a timeout. While no manager is reachable, a node therefore
+keeps the keys that its peers have.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys
 
 _log = structlog.get_logger("overlay")
 
-# Seconds between checks of whether all devices are there.
+# Seconds between checks that all devices exist.
 _POLL_INTERVAL = 5.0
 
 
@@ -24,9 +24,10 @@ async def _not_known() -> bool:
 
 
 class Rotation:
-    """`run` it. `life` and `settle` are seconds; `change` brings keys into force, `repair` devices that are gone.
+    """The rotation loop; start it with `run`. `life` and `settle` are in seconds.
 
-    `known` says whether the others have the newest key. Without it only `advance` goes on.
+    `change` applies new keys, and `repair` recreates missing devices. `known` says whether the other nodes have the
+    newest key. Without `known`, only `advance` completes a rotation.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Rotation:
     async def _step(self) -> None:
         keys = self._current()
         if len(keys.keys) == 2:
-            # One step that an earlier worker has begun is taken again, which costs time and nothing else.
+            # A step that a previous worker began is repeated, which only costs time.
             if await self._advanced_within(self._settle) or await self._known():
                 self._logged_wait = False
                 await self._change(keys.use() if keys.sending != keys.newest.generation else keys.forget())
@@ -73,14 +74,14 @@ class Rotation:
                 _log.info("WireGuard: the old key stays until managers and the other nodes have the new one")
             return
         left = seconds_until(keys.newest.made + self._life)
-        # More than a whole life is left if the key was made by a clock that was ahead.
+        # More than a full lifetime is left if the clock was ahead when the key was created.
         if not 0 < left <= self._life + _POLL_INTERVAL or await self._advanced_within(min(left, _POLL_INTERVAL)):
             await self._change(keys.announce(wall_time()))
         else:
             await self._repair()
 
     async def _advanced_within(self, seconds: float) -> bool:
-        """Wait so long, or until `advance` is called; returns whether it was."""
+        """Wait up to `seconds`, and return whether `advance` was called."""
         try:
             async with asyncio.timeout(seconds):
                 await self._now.wait()

@@ -1,15 +1,15 @@
 """The keys of this node's WireGuard endpoint and the addresses that go with them. Pure.
 
-A key has a generation. While one key replaces another there are two, each with a device, a UDP port and an address of
-its own, told apart by whether the generation is odd; so either can be used without the other's being disturbed:
+Each key has a generation. During a rotation there are two keys. Each has its own device, UDP port and address, chosen
+by the parity of its generation, so that using one does not disturb the other. A rotation has three steps:
 
     announced   peers learn the new key, and send to it as soon as they have it; we still send with the old one
-    in use      all peers have it: we send with it; packets to the old one are still accepted
-    alone       the old one is forgotten
+    in use      all peers have the new key, and we send with it; packets to the old one are still accepted
+    alone       the old key is forgotten
 
-Each step waits for `SETTLE` seconds, and until managers have confirmed the new key and every node that there is a
-session with has one with it, too (wireguard/key_rotation.py, encryption.py). WireGuard makes new session keys from
-these every two minutes by itself.
+Each step waits for `SETTLE` seconds. It also waits until the managers have confirmed the new key, and until every peer
+with a session also has a session with the new key (wireguard/key_rotation.py, encryption.py). WireGuard itself derives
+new session keys every two minutes.
 """
 
 import base64
@@ -24,27 +24,27 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from flota.v1.node_ports import ENCRYPTED_PORTS
 from flota.v1.types_pb2 import TunnelKey
 
-# Seconds that a key is used before another takes its place, and between the steps of that.
+# In seconds: a key's lifetime, and the pause between the steps of a rotation.
 LIFE = 12 * 3600.0
 SETTLE = 60.0
-# WireGuard's own, and the next one.
+# WireGuard's default port and the next one.
 PORTS = ENCRYPTED_PORTS
-# Seconds after its last handshake that a session is good for (REJECT_AFTER_TIME of WireGuard's paper, section 6.1).
+# A session's lifetime in seconds after its last handshake (REJECT_AFTER_TIME in WireGuard's paper, section 6.1).
 SESSION_LIFE = 180.0
-# Of the addresses within tunnels (a unique local prefix that only this node's tunnel namespace knows).
+# The prefix of the tunnel addresses. It is unique local, and exists only in the tunnel namespace.
 PREFIX = "fd7a:f107::"
 PREFIX_LENGTH = 32
-# RFC 8200, section 5: a smaller link has no IPv6, says the kernel too.
+# The minimum MTU of IPv6 (RFC 8200, section 5). The kernel disables IPv6 on a link with a smaller one.
 SMALLEST_MTU_IPV6 = 1280
 # Bytes that WireGuard adds to a packet: IPv4 or IPv6, UDP, its header and tag.
 _OVERHEAD = {4: 60, 6: 80}
-# What it fills packets up to a multiple of, and the MTU that wireguard-go believes its device to have.
+# WireGuard's padding block size, and the MTU that wireguard-go assumes for its device.
 _BLOCK, _BELIEVED_MTU = 16, 1420
 
 
 @dataclass(frozen=True)
 class OwnKey:
-    """`private` is the raw key; `made` seconds since the epoch."""
+    """One of this node's keys. `private` is the raw key, and `made` is its creation time in epoch seconds."""
 
     generation: int
     private: bytes
@@ -52,12 +52,11 @@ class OwnKey:
 
     @property
     def public(self) -> bytes:
-        """The public key."""
         return X25519PrivateKey.from_private_bytes(self.private).public_key().public_bytes_raw()
 
     @property
     def port(self) -> int:
-        """UDP port it is used at."""
+        """The UDP port that belongs to this key."""
         return PORTS[self.generation % 2]
 
     def to_message(self) -> TunnelKey:
@@ -67,7 +66,7 @@ class OwnKey:
 
 @dataclass(frozen=True)
 class OwnKeys:
-    """One key, or two of consecutive generations; `sending` is the generation that packets leave with."""
+    """One key, or two of consecutive generations. `sending` is the generation that is used for sending."""
 
     keys: tuple[OwnKey, ...]
     sending: int
@@ -79,7 +78,7 @@ class OwnKeys:
 
     @classmethod
     def read(cls, text: str) -> "OwnKeys":
-        """What `write` wrote. Raises ValueError."""
+        """Parse the output of `write`. Raises ValueError."""
         try:
             found = json.loads(text)
             keys = tuple(
@@ -92,7 +91,7 @@ class OwnKeys:
             raise ValueError(f"not a node's keys: {error}") from None
 
     def write(self) -> str:
-        """For `read`. Secret."""
+        """Serialize the keys for `read`. The result contains the private keys."""
         keys = [
             {"generation": one.generation, "private": base64.b64encode(one.private).decode(), "made": one.made}
             for one in self.keys
@@ -104,16 +103,16 @@ class OwnKeys:
         return self.keys[-1]
 
     def announce(self, now: float) -> "OwnKeys":
-        """With another key. Only when there is one."""
+        """Return these keys plus a new one. Valid only while there is a single key."""
         assert len(self.keys) == 1
         return OwnKeys((*self.keys, _new_key(self.newest.generation + 1, now)), self.sending)
 
     def use(self) -> "OwnKeys":
-        """Sending with the newest."""
+        """Return these keys with the newest one used for sending."""
         return OwnKeys(self.keys, self.newest.generation)
 
     def forget(self) -> "OwnKeys":
-        """With the newest only."""
+        """Return only the newest key."""
         return OwnKeys((self.newest,), self.newest.generation)
 
 
@@ -122,41 +121,41 @@ def _new_key(generation: int, now: float) -> OwnKey:
 
 
 def tunnel_address(vtep: str, generation: int) -> str:
-    """A node's address within tunnels, for one of its two keys: every node comes to the same result without asking."""
+    """Return a node's tunnel address for a key generation. Every node computes the same result independently."""
     digest = hashlib.sha256(ipaddress.ip_address(vtep).packed).digest()[:8]
     packed = ipaddress.IPv6Address(PREFIX).packed[:4] + bytes((0, 0, 0, generation % 2)) + digest
     return str(ipaddress.IPv6Address(packed))
 
 
 def tunnel_mtu(underlay: int, version: int) -> int:
-    """MTU of the devices between nodes, over an underlay with MTU `underlay` and endpoints of IP `version`.
+    """Return the tunnel devices' MTU, for an underlay with MTU `underlay` and endpoints of IP `version`.
 
-    WireGuard fills packets up to a multiple of 16 bytes, but not beyond its device's MTU. wireguard-go asks for that
-    where its sockets are, where the device is no longer, and keeps to the 1420 that it began with: larger packets are
-    filled up by what remains of a division by that. So the largest is one that needs no filling up either way, or
-    each would leave the node in two pieces.
+    WireGuard pads packets to a multiple of 16 bytes, up to its device's MTU. wireguard-go reads that MTU in its
+    sockets' namespace, which the device has left, so it keeps its initial 1420. It pads larger packets by their size
+    modulo 1420. The result is the largest size that needs no padding in either case; padding would fragment every full
+    packet.
     """
     room = underlay - _OVERHEAD[version]
     return room - room % _BELIEVED_MTU % _BLOCK
 
 
 def newest(keys: Iterable[TunnelKey]) -> TunnelKey | None:
-    """The key that is there to stay."""
+    """Return the key with the highest generation, which remains after a rotation."""
     return max(keys, key=lambda key: key.generation, default=None)
 
 
 def oldest(keys: Iterable[TunnelKey]) -> TunnelKey | None:
-    """The key that everybody has known for longest."""
+    """Return the key with the lowest generation, which all nodes have known the longest."""
     return min(keys, key=lambda key: key.generation, default=None)
 
 
 def is_known(
     peers: Mapping[str, Iterable[TunnelKey]], old: Mapping[bytes, float], new: Mapping[bytes, float], now: float
 ) -> bool:
-    """Whether every node that there is a session with by our old key has one by our new key, too.
+    """Whether every node that has a session with our old key also has one with our new key.
 
-    `old` and `new` are what each of our devices says: a peer's public key, and when the last handshake with it was.
-    Only a node that has our key completes a handshake. A node that is gone is not waited for.
+    `old` and `new` map each peer's public key to the time of its last handshake with our old and new device. Only a
+    node that has our key can complete a handshake. Nodes without a live session are not waited for.
     """
 
     def met(shown: Mapping[bytes, float]) -> set[str]:
@@ -167,7 +166,7 @@ def is_known(
 
 
 def configuration(own: OwnKey, peers: Iterable[tuple[str, TunnelKey]], hosts: Mapping[str, str] | None = None) -> str:
-    """What wg(8) is to make of a device: its key, and each key of other nodes (VXLAN endpoint, key).
+    """Return a device's wg(8) configuration: its own key, and a peer for each (VXLAN endpoint, key) in `peers`.
 
     `hosts` has the address of each node that is not reached at its VXLAN endpoint.
     """
@@ -180,17 +179,17 @@ def configuration(own: OwnKey, peers: Iterable[tuple[str, TunnelKey]], hosts: Ma
             f"PublicKey = {_base64(key.public_key)}",
             f"Endpoint = {host}:{key.port}",
             f"AllowedIPs = {tunnel_address(vtep, key.generation)}/128",
-            # A node that learns of a peer starts the handshake: one that arrived before both knew each other would be
-            # repeated only after five seconds.
+            # The keepalive makes a node start a handshake as soon as it learns of a peer. A handshake that arrived
+            # before both nodes knew each other would be retried only after five seconds.
             "PersistentKeepalive = 25",
         ]
     return "\n".join(lines) + "\n"
 
 
 def changes(old: str, new: str) -> tuple[str, list[str]]:
-    """From one configuration to another of the same device: what is to be added, and the keys of peers to remove.
+    """Compare two configurations of a device. Returns the text to add and the keys of the peers to remove.
 
-    All of `new` when there is no `old`.
+    If `old` is empty, the text is all of `new`.
     """
     if not old:
         return new, []

@@ -3,10 +3,13 @@
     network's namespace          tunnels' namespace (RUN/tunnels/netns)      node's namespace
     vxlan0 ──(its UDP socket)──► route fd7a:f107::/32 ──► fwXXX ──(its UDP socket)──► other nodes, port 51820 or 51821
 
-VXLAN of encrypted networks lives in a namespace whose only ways out are WireGuard devices: nothing of theirs can leave
-in the clear, and nothing that was not encrypted by a peer can come in. WireGuard's own sockets stay in the node's
-namespace. The kernel's WireGuard is used where there is one, else wireguard-go; wg(8) speaks to both. The mesh is there
-while an encrypted network is, knows only nodes on such networks, and outlives the worker as networks do.
+The VXLAN sockets of encrypted networks live in a namespace whose only external interfaces are WireGuard devices. No
+packet can leave unencrypted, and only packets that a peer has encrypted can enter. WireGuard's own sockets stay in the
+node's namespace.
+
+The mesh uses the kernel's WireGuard if available, and wireguard-go otherwise; wg(8) configures both. The mesh exists
+while the node has an encrypted network, and its peers are only the nodes on such networks. Like the networks, it
+outlives the worker.
 
 Blocking: call it on the overlay's kernel thread. wireguard/keys.py defines keys and addresses.
 """
@@ -55,16 +58,16 @@ _log = structlog.get_logger("overlay")
 
 
 class Tunnels:
-    """See the module's docstring. `home` is the node's namespace, `address` its VXLAN endpoint's, `mtu` its link's."""
+    """The mesh's devices. `home` is the node's namespace, `address` its VXLAN endpoint, and `mtu` its link's MTU."""
 
     def __init__(self, run_directory: Path, home: int, address: str, mtu: int) -> None:
         self._directory = run_directory / "tunnels"
         self._home = home
         self._address, self._mtu = address, _device_mtu(address, mtu)
-        # Whether the devices have that address and MTU: those of an earlier worker may not.
+        # Whether the devices have `_address` and `_mtu`. A previous worker's devices may not.
         self._is_fitted = False
         digest = hashlib.sha256(os.fsencode(run_directory.resolve())).hexdigest()[:10]
-        # Names of devices are one per machine: wireguard-go's sockets are called after them.
+        # Device names must be unique on the machine, because wireguard-go names its control sockets after them.
         self._names = tuple(f"fw{number}{digest}" for number in (0, 1))
         self._peers: dict[str, tuple[TunnelKey, ...]] = {}
         self._configured: dict[str, str] = {}
@@ -73,7 +76,7 @@ class Tunnels:
         self.keys = self._load()
 
     def move(self, address: str, mtu: int) -> None:
-        """Follow the node's endpoint and the MTU between nodes. Raises KernelRefused."""
+        """Adapt the devices to the node's VXLAN endpoint and the MTU between nodes. Raises KernelRefused."""
         wanted = address, _device_mtu(address, mtu)
         if self._is_fitted and wanted == (self._address, self._mtu):
             return
@@ -93,12 +96,12 @@ class Tunnels:
 
     @property
     def namespace(self) -> Path:
-        """Where VXLAN devices of encrypted networks have their sockets."""
+        """The namespace that holds the VXLAN sockets of encrypted networks."""
         return self._directory / "netns"
 
     @property
     def is_up(self) -> bool:
-        """Whether the mesh is there."""
+        """Whether the mesh exists."""
         return namespaces.is_mounted(self.namespace)
 
     def implementation(self) -> str:
@@ -122,7 +125,7 @@ class Tunnels:
         return self._names[0].replace("fw0", "fwt")
 
     def require(self) -> None:
-        """Create the mesh if it is missing. Raises EncryptionUnavailable, KernelRefused; nothing is left then."""
+        """Create the mesh if it is missing. On failure, cleans up and raises EncryptionUnavailable or KernelRefused."""
         if self.is_up:
             return
         found = self.implementation()
@@ -144,16 +147,16 @@ class Tunnels:
             raise
 
     def remember(self, network_ids: Iterable[str]) -> None:
-        """Write down which networks are encrypted, for a worker that starts again."""
+        """Store the IDs of the encrypted networks for the next worker."""
         (self._directory / "networks").write_text("\n".join(sorted(network_ids)))
 
     def recall(self) -> set[str]:
-        """What `remember` wrote down."""
+        """Return the network IDs that `remember` has stored."""
         file = self._directory / "networks"
         return set(file.read_text().split()) if file.exists() else set()
 
     def repair(self) -> None:
-        """Recreate devices that are gone because a wireguard-go ended. Raises OverlayError."""
+        """Recreate devices that disappeared because their wireguard-go exited. Raises OverlayError."""
         if not self.is_up:
             return
         with namespaces.entered(self.namespace, self._home), RouteSocket() as routes:
@@ -169,7 +172,7 @@ class Tunnels:
         self._programs.enlarge_buffers()
 
     def program(self, peers: Mapping[str, Sequence[TunnelKey]], hosts: Mapping[str, str]) -> None:
-        """Have tunnels to exactly these nodes (VXLAN endpoint → keys); `hosts`: where some are reached instead."""
+        """Configure tunnels to exactly these nodes (VXLAN endpoint → keys). `hosts` overrides some nodes' addresses."""
         self._hosts = hosts
         self._peers = {vtep: tuple(keys) for vtep, keys in peers.items() if vtep != self._address}
         self.repair()
@@ -177,7 +180,7 @@ class Tunnels:
             self._configure()
 
     def keys_with_session(self) -> set[bytes]:
-        """Public keys of peers with a session, for packets sent from here. Raises KernelRefused."""
+        """Return the public keys of the peers that have a session with our sending key. Raises KernelRefused."""
         if not self.is_up:
             return set()
         sending = next(key for key in self.keys.keys if key.generation == self.keys.sending)
@@ -191,14 +194,14 @@ class Tunnels:
         return is_known(self._peers, old, new, wall_time())
 
     def _handshakes(self, own: OwnKey) -> dict[bytes, float]:
-        """By the public keys of others: when the last one was, in seconds since the epoch; 0 for never."""
+        """Map each peer's public key to the time of its last handshake, in seconds since the epoch (0: never)."""
         with namespaces.entered(self.namespace, self._home):
             shown = run(["wg", "show", self._name(own), "latest-handshakes"])
         pairs = (line.split() for line in shown.splitlines())
         return {base64.b64decode(key): float(when) for key, when in pairs}
 
     def change(self, keys: OwnKeys) -> None:
-        """Go one step on in the life of the node's keys."""
+        """Apply the next step of a key rotation."""
         old, self.keys = self.keys, keys
         self._save()
         if not self.is_up:
@@ -214,7 +217,7 @@ class Tunnels:
                 self._remove_device(self._name(key))
 
     def remove(self) -> None:
-        """Take the mesh away, whole or not."""
+        """Remove the mesh, even if it is incomplete."""
         for name in self._names:
             self._remove_device(name)
         namespaces.forget(self.namespace)
@@ -255,7 +258,7 @@ class Tunnels:
         self._programs.end(name)
 
     def _route(self) -> None:
-        """Packets leave with the key that is in use: by its device, under its address."""
+        """Route outgoing packets through the sending key's device, with that key's source address."""
         sending = next(key for key in self.keys.keys if key.generation == self.keys.sending)
         with namespaces.entered(self.namespace, self._home), RouteSocket() as routes:
             index = routes.link(self._name(sending)) or 0
@@ -268,7 +271,8 @@ class Tunnels:
             name, text = self._name(own), configuration(own, peers, self._hosts)
             if self._configured.get(name) == text:
                 continue
-            # What is said of a peer again (as syncconf does) takes its addresses away for a moment, and costs a packet.
+            # Send only the changes. Repeating a peer, as syncconf does, briefly removes its addresses and loses a
+            # packet.
             said, gone = changes(self._configured.get(name, ""), text)
             file = self._directory / f"{name}.conf"
             write_secret(file, said)

@@ -17,7 +17,7 @@ _log = structlog.get_logger("overlay")
 
 KERNEL, PROGRAM = "kernel", "wireguard-go"
 _SOCKETS = Path("/var/run/wireguard")
-# Seconds for a command that takes some milliseconds.
+# The timeout in seconds for commands that normally take milliseconds.
 _LIMIT = 20
 
 
@@ -30,9 +30,9 @@ class Programs:
         self._has_warned = False
 
     def start(self, name: str) -> None:
-        """Run one, which outlives the worker. Raises KernelRefused."""
+        """Start wireguard-go for a device. The process outlives the worker. Raises KernelRefused."""
         file, log_file = _SOCKETS / f"{name}.sock", self._directory / f"{name}.log"
-        # It is given its socket, as when it puts itself into the background: a request can wait there for it.
+        # Pass it a listening control socket, as its own daemon mode does, so that requests queue until it is ready.
         with _listening(file) as listener, open(log_file, "wb") as said:
             self._processes[name] = subprocess.Popen(
                 [PROGRAM, "--foreground", name], stdin=subprocess.DEVNULL, stdout=said, stderr=said,
@@ -45,7 +45,7 @@ class Programs:
             raise KernelRefused(f"{PROGRAM} {name}", 0, words[-1] if words else "it does not answer")
 
     def end(self, name: str) -> None:
-        """End one, also that of an earlier worker: the end of its socket is the end of wireguard-go."""
+        """Stop a device's wireguard-go, even a previous worker's: wireguard-go exits when its socket is removed."""
         with suppress(OSError):
             (_SOCKETS / f"{name}.sock").unlink()
         if (process := self._processes.pop(name, None)) is not None:
@@ -53,7 +53,7 @@ class Programs:
             process.wait()
 
     def steer(self, name: str) -> None:
-        """Have all processors work on what one has decrypted. Its device is in the calling thread's namespace."""
+        """Spread decrypted packets over all CPUs. The device must be in the calling thread's namespace."""
         try:
             if name in self._processes:
                 steer(name)
@@ -61,7 +61,7 @@ class Programs:
             _log.warning("a WireGuard device has no receive packet steering", device=name, reason=str(error))
 
     def enlarge_buffers(self) -> None:
-        """Give each larger buffers. It opens its sockets when it notices that its device is up: soon."""
+        """Enlarge each process's socket buffers. A process opens its sockets shortly after its device comes up."""
         for process in self._processes.values():
             try:
                 enlarge_buffers(process.pid)
@@ -74,7 +74,7 @@ class Programs:
 
 
 def run(command: list[str]) -> str:
-    """Its output. Raises KernelRefused."""
+    """Run a command and return its output. Raises KernelRefused."""
     try:
         done = blocking_programs.run(command, timeout=_LIMIT)
     except OSError as error:
@@ -90,14 +90,14 @@ def _listening(file: Path) -> Iterator[socket.socket]:
     file.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(os.fspath(file))
-        # Whoever connects can read the private key.
+        # Anyone who can connect can read the private key.
         file.chmod(0o600)
         listener.listen()
         yield listener
 
 
 def _answers(file: Path) -> bool:
-    """Waits for the first answer, or for the program's end."""
+    """Whether wireguard-go answers on its control socket. Waits until it answers or exits."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as trial:
         trial.settimeout(_LIMIT)
         try:

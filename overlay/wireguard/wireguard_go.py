@@ -1,14 +1,13 @@
-"""What wireguard-go leaves to the system's defaults, and a node under load needs larger: socket buffers, processors.
+"""Tunes wireguard-go for load, with larger socket buffers and receive packet steering.
 
-Its UDP sockets have 208 KiB. While it waits for a processor, packets come in for longer than that lasts, and the kernel
-drops them: a fifth of a TCP stream on two busy cores. The sysctl would change every socket of the machine;
-pidfd_getfd(2) (Linux 5.6) changes these.
+wireguard-go's UDP sockets default to 208 KiB. They overflow while the process waits for a CPU, and the kernel drops
+packets: a fifth of a TCP stream on two busy cores. A sysctl would affect every socket on the machine, so this module
+changes only these sockets, through pidfd_getfd(2) (Linux 5.6).
 
-It hands packets to the kernel one by one, and its writing thread would take each of them through VXLAN, the bridge and
-the task's TCP before it takes the next. With receive packet steering (RPS) they wait for the processor of their flow,
-which finds several when it comes to them: VXLAN joins those (GRO), and everything behind it is done once for all of
-them. The setting exists only in sysfs, which shows the namespace in which it was mounted: so sysfs is mounted from the
-calling thread (fsmount, Linux 5.2) without a mount point.
+wireguard-go writes packets to the kernel one by one, and its writer thread would carry each through VXLAN, the bridge
+and the task's TCP stack. With receive packet steering (RPS), packets queue for their flow's CPU instead. VXLAN can then
+merge them (GRO), and the later stages run once per batch. The setting exists only in sysfs, which shows the namespace
+in which it was mounted. So the calling thread mounts sysfs without a mount point (fsmount, Linux 5.2).
 
 Blocking: call it on the overlay's kernel thread.
 """
@@ -19,7 +18,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import closing, suppress
 
-# Bytes, each way; the kernel doubles them, and counts its own overhead in.
+# The buffer size in bytes for each direction. The kernel doubles it to account for its own overhead.
 BUFFER = 4 << 20
 _SYS_PIDFD_GETFD = 438
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
@@ -31,7 +30,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def enlarge_buffers(pid: int) -> None:
-    """Give the UDP sockets that process `pid` has now large buffers. Raises OSError."""
+    """Enlarge the buffers of the UDP sockets that process `pid` currently has. Raises OSError."""
     for one in _sockets(pid):
         with closing(one):
             if one.family in (socket.AF_INET, socket.AF_INET6) and one.type == socket.SOCK_DGRAM:
@@ -40,7 +39,7 @@ def enlarge_buffers(pid: int) -> None:
 
 
 def steer(device: str) -> None:
-    """Let all processors work on what comes in through `device` of the thread's namespace. Raises OSError."""
+    """Enable RPS on all CPUs for `device` in the calling thread's namespace. Raises OSError."""
     processors = os.cpu_count() or 1
     if processors == 1:
         return
@@ -56,18 +55,18 @@ def steer(device: str) -> None:
 
 
 def cpu_mask(processors: int) -> str:
-    """The first so many processors as the kernel writes a set of them: words of 32 bits, the highest first."""
+    """Format a kernel CPU mask of the first `processors` CPUs: 32-bit words, the highest first."""
     digits = f"{(1 << processors) - 1:x}"
     digits = digits.zfill(len(digits) + -len(digits) % 8)
     return ",".join(digits[start : start + 8] for start in range(0, len(digits), 8))
 
 
 def _sockets(pid: int) -> Iterator[socket.socket]:
-    """The process's sockets, under descriptors of our own."""
+    """Yield duplicates of another process's sockets."""
     process = os.pidfd_open(pid)
     try:
         for name in os.listdir(f"/proc/{pid}/fd"):
-            # It may have been closed meanwhile.
+            # The descriptor may have been closed in the meantime.
             with suppress(FileNotFoundError):
                 if os.readlink(f"/proc/{pid}/fd/{name}").startswith("socket:"):
                     ours = _call(f"socket of process {pid}", _SYS_PIDFD_GETFD, process, int(name), 0)
@@ -77,7 +76,7 @@ def _sockets(pid: int) -> Iterator[socket.socket]:
 
 
 def _mounted_sysfs() -> int:
-    """A descriptor of sysfs as the thread's network namespace has it."""
+    """Return a descriptor of sysfs as seen from the calling thread's network namespace."""
     what = "mount of sysfs"
     context = _call(what, _SYS_FSOPEN, b"sysfs", _FSOPEN_CLOEXEC)
     try:

@@ -13,5 +13,5 @@ class Confidential(str):
 
 
 def derived(text: str, *sources: object) -> str:
-    """`text`, confidential if one of the `sources` that it was made from is."""
+    """Return `text`, marked as confidential if any of the `sources` that it derives from is confidential."""
     return Confidential(text) if any(isinstance(source, Confidential) for source in sources) else text

@@ -1,8 +1,9 @@
 """Files of KEY=VALUE lines: `.env` beside a Compose file, `env_file`, `label_file`.
 
-The Compose Specification's rules, as compose-go reads them: # comments, `export`, single quotes literal, double quotes
-with escapes, both over several lines; unquoted and double-quoted values have variables. KEY without = takes its value
-from the environment of the deploy command. A comment after an unquoted value begins with a space and #.
+Follows the Compose Specification as compose-go implements it. Lines may be # comments or begin with `export`.
+Single-quoted values are literal, and double-quoted values have escapes; both may span lines. Variables are substituted
+in unquoted and double-quoted values. A KEY without = takes its value from the environment of the deploy command. A
+comment after an unquoted value begins with a space and #.
 """
 
 from __future__ import annotations
@@ -49,10 +50,7 @@ def read_variables(
 
 
 def read_raw(text: str, file: str) -> dict[str, str | None]:
-    """The same lines in the format `raw`, that of `docker run --env-file`: values are taken literally.
-
-    Raises ComposeError.
-    """
+    """Read a file in the `raw` format of `docker run --env-file`, whose values are literal. Raises ComposeError."""
     values: dict[str, str | None] = {}
     for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
         # Only \n ends a line: other line separators of Unicode belong to the value.
@@ -78,7 +76,7 @@ class _Reader:
         self._file = file
         self._at = 0
         self._values: dict[str, str | None] = {}
-        # Only variables with a value can be referred to.
+        # This file's variables that have a value. Only these can be referenced.
         self._said: dict[str, str] = {}
         there = {name: value for name, value in before.items() if value is not None}
         self._known = ChainMap(dict(environment), self._said, there)
@@ -147,7 +145,7 @@ class _Reader:
         value, comment, rest = text.partition(" #")
         value = value.strip()
         if comment and not value and rest[:1].strip():
-            # The text may be a password, and warnings are stored with the revision.
+            # Do not quote the text in the warning: it may be a password, and warnings are stored with the revision.
             note(place, "# begins a comment, so the value is empty: quote it if it is the value")
         note_quotes(value, place)
         return value

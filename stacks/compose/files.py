@@ -13,9 +13,9 @@ from flota.stacks.encodings import decoded
 from flota.stacks.errors import ComposeError
 
 MAX_BYTES = 16 << 20
-# Why files may not be read; empty = they may.
+# The reason why reading files is forbidden; empty if it is allowed.
 _refused: ContextVar[str] = ContextVar("no files", default="")
-# For files of somebody else: which file a path may lead to, and what its content stands for. Both raise ValueError.
+# Hooks for untrusted files: one resolves a path, and the other decodes the content. Both may raise ValueError.
 _guards: ContextVar[tuple[Callable[[str], str], Callable[[str, bytes], bytes]]] = ContextVar(
     "guards", default=(str, lambda path, data: data)
 )
@@ -33,7 +33,7 @@ def reading_through(located: Callable[[str], str], opened: Callable[[str, bytes]
 
 @contextmanager
 def without_files(why: str) -> Iterator[None]:
-    """In this block no other files are read: the author of the loaded text may not have this process's rights."""
+    """Forbid reading files in this block, because the author of the loaded text may lack this process's rights."""
     token = _refused.set(why)
     try:
         yield
@@ -47,7 +47,7 @@ def may_read_files() -> bool:
 
 
 def is_to_be_read(path: str, test: Callable[[str], bool] = os.path.exists) -> bool:
-    """For an optional file. One that may not be read counts as present: its author must not learn whether it is."""
+    """Whether an optional file should be read. A forbidden file counts as present, to hide whether it exists."""
     try:
         return not may_read_files() or test(_guards.get()[0](path))
     except (OSError, ValueError):

@@ -1,7 +1,7 @@
-"""The steps that need all files merged: selects the enabled services, reads their env files, and checks references. The
-result is self-contained: no env files, no profiles, no `extends`.
+"""The steps that run after all files are merged: select the enabled services, read env files, check references.
 
-Keys with an equivalent under `deploy:` (scale, mem_limit, cpus, restart, …) are moved there.
+The result is self-contained, without env files, profiles or `extends`. Keys with an equivalent under `deploy:` (scale,
+mem_limit, cpus, restart, …) are moved there.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def name_built_images(tree: Map, stack: str) -> None:
 
 
 def _select(services: Map, profiles: Sequence[str]) -> set[str]:
-    """Remove services that no active profile enables; returns the profiles that would."""
+    """Remove the services that no active profile enables, and return those services' profiles."""
     would: set[str] = set()
     for name in list(services):
         own = services[name].get("profiles", [])
@@ -105,10 +105,9 @@ def _finish_service(service: Map, spot: Spot, environment: Mapping[str, str], un
 
 
 def _read_env_files(service: Map, spot: Spot, environment: Mapping[str, str], unset: dict[str, Place]) -> None:
-    """Merge env files and label files under `environment` and `labels`, which take precedence; fill in names without a
-    value.
+    """Merge env files into `environment` and label files into `labels`, and resolve names without a value.
 
-    A file may refer to the service's own variables, and to earlier files.
+    Inline values take precedence. A file may refer to the service's own variables, and to earlier files.
     """
     for key, section in (("env_file", "environment"), ("label_file", "labels")):
         files = service.get(key, Items(spot.place))
@@ -167,7 +166,7 @@ def _fold_restart(service: Map, spot: Spot) -> None:
     here = spot.of(service, "restart")
     kind, _, most = service.drop("restart").partition(":")
     if "restart_policy" in service.get("deploy", {}):
-        return  # The specification: restart applies only without a restart_policy.
+        return  # The Compose Specification says that `restart` applies only without a restart_policy.
     condition = {"no": "none", "on-failure": "on-failure"}.get(kind, "any")
     _set_at(service, ("deploy", "restart_policy", "condition"), condition, here)
     if most:
@@ -190,13 +189,13 @@ def _set_at(tree: Map, path: Sequence[str], value: object, spot: Spot) -> None:
     tree.put(path[-1], value, spot.place)
 
 
-# --- what refers to what ------------------------------------------------------------------------------------------
+# --- references ---------------------------------------------------------------------------------------------------
 
 
 def _check_dependencies(
     service: Map, services: Map, written: set[str], disabled: set[str], spot: Spot
 ) -> Iterator[str]:
-    """A dependency that is in no file may be in another stack, as in Docker's tools: it is ignored with a warning."""
+    """Check `depends_on`. As in Docker, an unknown service only causes a warning: it may be in another stack."""
     wanted: Map = service.get("depends_on", Map(spot.place))
     for name in list(wanted):
         if name in services:
@@ -241,7 +240,10 @@ def _check_defined(tree: Map, section: str, name: str, spot: Spot) -> None:
 
 
 def _check_object(section: str, entry: Map, spot: Spot) -> Iterator[str]:
-    """Yields a line for each key that an external object cannot have: Docker's tools ignore these, too."""
+    """Check a network, volume, secret or config. Like Docker's tools, ignore an external object's extra keys.
+
+    Yields a warning for each ignored key.
+    """
     if entry.get("external"):
         unknown = [key for key in entry if key.startswith("x-") and key != GENERATE]
         for key in [key for key in entry if key not in ("external", "name", *unknown)]:

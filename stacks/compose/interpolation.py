@@ -1,5 +1,7 @@
-"""Variables in values: $NAME, ${NAME}, ${NAME-d} ${NAME:-d} (default), ${NAME?e} ${NAME:?e} (error), ${NAME+a}
-${NAME:+a} (alternative), nested to any depth, and $$ for a dollar.
+"""Substitutes variables in the values of a Compose file.
+
+The forms are $NAME, ${NAME}, ${NAME-d} and ${NAME:-d} (default), ${NAME?e} and ${NAME:?e} (error), ${NAME+a} and
+${NAME:+a} (alternative), and $$ for a dollar. They may be nested.
 
 With the colon an empty value counts as unset. Other dollars are literal. Keys are never changed, nor are extension
 fields (x-…) at the top.
@@ -19,7 +21,7 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _OPERATOR = re.compile(r":?[-?+]")
 _MAX_DEPTH = 40
 _MAX_LENGTH = 1 << 20
-# A password's hash in a default stays whole, as in `docker stack deploy`, which expands nothing there.
+# A password hash in a default value is not expanded, as in `docker stack deploy`, which expands nothing in defaults.
 _HASH = re.compile(r"(?<!\$)\$(?:2[aby]|apr1|[156])\$(?!\$)")
 _REFERENCE = re.compile(rf"\$\$|\$\{{?({_NAME.pattern})")
 
@@ -112,9 +114,9 @@ class Variables:
 
 
 def _closing_brace(text: str, start: int) -> int:
-    """The index of the brace that closes ${ . Balanced braces within belong to the text, such as JSON.
+    """Return the index of the brace that closes a `${`.
 
-    If they are not balanced, only those of variables count.
+    Balanced braces inside, as in JSON, are part of the text. If the braces are unbalanced, only `${` counts as opening.
     """
     for opening in ("{", "${"):
         if (found := _matching_brace(text, start, opening)) >= 0:
@@ -165,7 +167,7 @@ def _filled(value: object, variables: Variables, spot: Spot) -> object:
 
 
 def _stays_hidden(path: tuple[str | int, ...]) -> bool:
-    """Whether the value at `path` appears in no spec, or is a variable's (encrypted_variables.py)."""
+    """Whether the value at `path` stays hidden: it is in no spec, or becomes a secret (encrypted_variables.py)."""
     if path[0] != "services":
         return path[0] == "secrets"
     return path[2:3] in (("environment",), ("build",)) or (path[4:5] == ("environment",) and path[2] in HOOKS)

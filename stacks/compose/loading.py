@@ -34,11 +34,11 @@ PROJECT_NAME = "COMPOSE_PROJECT_NAME"
 
 @dataclass(frozen=True)
 class Source:
-    """One given file; `name` is its name in errors."""
+    """One input file. `name` identifies it in errors."""
 
     name: str
     text: str
-    # Changes the tree of each of its documents, before variables are substituted.
+    # A hook that modifies each document's tree before variables are substituted.
     prepare: Callable[[Map], None] | None = None
 
 
@@ -78,10 +78,10 @@ def read_source(path: str) -> Source:
 
 
 def documents_of(sources: Iterable[Source]) -> Iterator[Source]:
-    """The YAML documents of all files: each overrides the one before, as files do. Line numbers are kept."""
+    """Yield the YAML documents of all files, with their line numbers preserved. Later ones override earlier ones."""
     for source in sources:
         lines = source.text.split("\n")
-        # At the beginning of a line it is always a document marker, even within a multi-line string.
+        # `---` at the start of a line is always a document marker, even within a multi-line string.
         marks = [number for number, line in enumerate(lines) if line == "---" or line.startswith(("--- ", "---\r"))]
         parts = [
             replace(source, text=derived("\n" * start + "\n".join(lines[start:end]), source.text))
@@ -133,7 +133,7 @@ def load(
 
 
 def explained(error: ComposeError, unset: Mapping[str, Place]) -> ComposeError:
-    """Extend an error on a line with an undefined variable: it may be the cause."""
+    """Add a hint to an error on a line that uses an undefined variable, which may be the cause."""
     missing = [name for name, place in unset.items() if (place.file, place.line) == (error.file, error.line)]
     if not missing:
         return error
@@ -149,9 +149,9 @@ def with_env_files(
     asked_at: Spot | None = None,
     unset: dict[str, Place] | None = None,
 ) -> dict[str, str]:
-    """The environment, which takes precedence over the env files (default: .env in the folder, if it exists).
+    """Merge the env files (default: .env in `folder`, if it exists) with `environment`, which takes precedence.
 
-    Undefined variables in them are added to `unset`. Raises ComposeError.
+    Undefined variables in the files are added to `unset`. Raises ComposeError.
     """
     defaults: dict[str, str | None] = {}
     for path in env_files:
@@ -163,9 +163,9 @@ def with_env_files(
 
 
 def read_filled(source: Source, environment: Mapping[str, str] | None) -> tuple[Map, dict[str, Place]]:
-    """One file with its variables substituted (unless there is no environment), and the undefined ones.
+    """Parse one file and substitute its variables, unless `environment` is None. Also returns the undefined variables.
 
-    Nothing is checked yet. Raises ComposeError.
+    Nothing is validated yet. Raises ComposeError.
     """
     tree = read_document(source.text, source.name)
     if source.prepare is not None:
@@ -280,7 +280,7 @@ class _Loader:
     # --- extends --------------------------------------------------------------------------------------------------
 
     def _extend(self, tree: Map, below: Map | None, shown: str, folder: str, environment: Mapping[str, str]) -> None:
-        """Merge each service of a file with what it extends; `below` are the files before it."""
+        """Merge each service of a file with the service that it extends. `below` is the tree of earlier files."""
         services = tree.get("services", Map(tree.place))
         origin = _Origin(services, below.get("services", {}) if below is not None else {}, shown, folder, environment)
         for name in list(services):
@@ -332,18 +332,18 @@ def _listed(value: object) -> list[str]:
 
 
 def _shown_path(beside: str, path: str) -> str:
-    """The name in errors of a file that another one refers to."""
+    """Return the name to show in errors for the file `path`, which the file `beside` refers to."""
     return (
         path if os.path.isabs(path) or beside == "-" else os.path.normpath(os.path.join(os.path.dirname(beside), path))
     )
 
 
-# Mappings in which a key without a value has a meaning, and those whose keys are names.
+# _FREE: mappings in which a key without a value is meaningful. _NAMES: mappings whose keys are names.
 _FREE = frozenset({"environment", "labels", "annotations", "sysctls", "options", "driver_opts", "build", "develop"})
 _NAMES = frozenset({"networks", "depends_on"})
-# In a later file, these without a value mean the image's again.
+# In a later file, these keys without a value reset the setting to the image's default.
 _OF_IMAGE = ("command", "entrypoint")
-# Keys under `deploy` whose empty text Docker reads as the default.
+# Keys under `deploy` for which Docker treats an empty string as the default.
 _DEFAULT_IF_EMPTY = frozenset({"mode", "endpoint_mode", "condition", "failure_action"})
 
 

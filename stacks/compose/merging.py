@@ -1,5 +1,4 @@
-"""Merges canonical trees by the specification's rules: a later file extends or overrides the services of an earlier
-one.
+"""Merges canonical trees by the specification's rules: a later file extends or overrides an earlier one.
 
 Mappings are merged key by key. Lists are appended to, each item once, except: commands and health tests are replaced,
 and items with a key of their own (ports, mounts, secrets, configs, …) replace the item with the same key. A port
@@ -17,7 +16,7 @@ from flota.stacks.compose.tree import Items, Map, copy
 Path = tuple[str, ...]
 _Key = Callable[[Any], Hashable]
 
-# Addresses that mean the same as none.
+# Wildcard addresses, which are equivalent to no address.
 _EVERYWHERE = ("0.0.0.0", "::")
 _REPLACED = frozenset({"services.*.command", "services.*.entrypoint", "services.*.healthcheck.test"})
 
@@ -69,7 +68,7 @@ def merge(base: Map, over: Map, path: Path = ()) -> Map:
         if key in made and key not in over.overrides:
             value = _merged(made[key], value, (*path, key))
         made.put(key, copy(value), over.place_of(key))
-    # Keep only the marks of the later tree: they still apply to the trees below.
+    # Keep only the later tree's !reset and !override marks, which still apply to earlier trees.
     made.resets, made.overrides = set(over.resets), set(over.overrides)
     return made
 
@@ -85,7 +84,7 @@ def _merged(base: Any, over: Any, path: Path) -> Any:
 
 
 def _other_driver(base: Map, over: Map) -> bool:
-    """Options of one log driver do not apply to another."""
+    """Whether the log driver changes, in which case the old driver's options are dropped."""
     return "driver" in base and "driver" in over and base["driver"] != over["driver"]
 
 

@@ -20,7 +20,7 @@ from flota.stacks.compose.yaml_tabs import TabScanner
 from flota.stacks.errors import ComposeError
 
 MAX_CHARACTERS = 4 << 20
-# Values after all aliases are resolved.
+# The maximum number of values after all aliases are resolved.
 MAX_VALUES = 200_000
 MAX_DEPTH = 60
 
@@ -93,7 +93,7 @@ def _parse(text: str, file: str) -> Node | None:
 
 
 def _escaped_if_json(text: str) -> str:
-    """JSON's strings may hold characters that the YAML parser refuses, or takes for line breaks: escape those."""
+    """If the text is JSON, escape the characters that the YAML parser would reject or treat as line breaks."""
     if not _ONLY_IN_JSON.search(text):
         return text
     try:
@@ -138,7 +138,7 @@ def resolve(text: str) -> Any:
 
 
 class _Builder:
-    """Makes the tree of one file."""
+    """Builds the tree of one file."""
 
     def __init__(self, file: str) -> None:
         self._file = file

@@ -33,12 +33,12 @@ class Map(dict[str, Any]):
         super().__init__()
         self.place = place
         self.places: dict[str, Place] = {}
-        # Keys marked !reset (no value here, and the one below goes) and !override (replaces, never merges).
+        # Keys marked !reset (which removes the earlier file's value) and !override (which replaces instead of merging).
         self.resets: set[str] = set()
         self.overrides: set[str] = set()
 
     def put(self, key: str, value: Any, place: Place | None = None) -> None:
-        """Set a key; without `place` it keeps the key's earlier place, or gets that of the mapping."""
+        """Set a key. Without `place`, the key keeps its previous place or gets the mapping's place."""
         self[key] = value
         self.places[key] = place or self.places.get(key, self.place)
 
@@ -63,7 +63,7 @@ class Items(list[Any]):
         self.places: list[Place] = [place] * len(self)
 
     def put(self, value: Any, place: Place | None = None) -> None:
-        """Append."""
+        """Append a value together with its place."""
         self.append(value)
         self.places.append(place or self.place)
 
@@ -106,7 +106,7 @@ def text_of(scalar: Any) -> str:
 
 
 def key_path(path: Iterable[str | int]) -> str:
-    """services.web.ports[0]"""
+    """Format a key path, such as services.web.ports[0]."""
     text = ""
     for part in path:
         text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else part
@@ -135,7 +135,7 @@ class Spot:
     path: tuple[str | int, ...]
 
     def of(self, tree: Map | Items, key: str | int) -> Spot:
-        """The spot of a key or an item of `tree`, whose spot this is."""
+        """Return the spot of a key or item in `tree`, where `tree` is the value at this spot."""
         place = tree.place_of(key)  # type: ignore[arg-type]
         return Spot(place, (*self.path, key))
 
@@ -148,7 +148,7 @@ class Spot:
         raise self.error(message)
 
     def bad(self, error: BadValue) -> ComposeError:
-        """An error about the value, from the error of a parser that does not know its place."""
+        """Convert a value parser's BadValue into a ComposeError with this location."""
         return self.error(f"invalid value {error.value!r}: {error.allowed}")
 
 

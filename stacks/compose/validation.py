@@ -53,7 +53,7 @@ def _validator() -> Draft202012Validator:
 
 
 def validate(tree: Map) -> None:
-    """Raises the first ComposeError, by line."""
+    """Raise a ComposeError for the first schema violation, in line order."""
     found = problems(tree)
     if found:
         raise found[0]
@@ -67,7 +67,7 @@ def problems(tree: Map) -> list[ComposeError]:
 
 
 def _misspelt_limits(tree: Map) -> Iterable[ComposeError]:
-    """Other `x-` keys are ignored, but one that was meant to limit who may connect would leave the service open."""
+    """Reject misspelt access control keys. Ignoring them like other `x-` keys would leave the service open."""
     services = tree.get("services")
     for name, service in services.items() if isinstance(services, Map) else ():
         if not isinstance(service, Map):
@@ -100,7 +100,7 @@ def _looks_like_limit(key: str, value: Any) -> bool:
 
 
 def known_keys(*path: str) -> list[str]:
-    """The keys in the schema at `path` of its definitions: ("service",), ("deploy",)."""
+    """Return the keys of a schema definition, such as "service" or "deploy"."""
     return list(schema()["$defs"][path[0]]["properties"])
 
 

@@ -1,6 +1,6 @@
-"""Warnings about valid values whose author probably meant something else, collected while files are read.
+"""Warnings about valid values whose author probably meant something else.
 
-Loading a project collects them; elsewhere they are dropped.
+The warnings are collected while a project is loaded, and dropped at any other time.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ NO_BREAK = "\xa0"
 WEB_SPACE = "a no-break space stands on this line, as in text from a web page: type the spaces anew"
 
 _collected: ContextVar[dict[str, None] | None] = ContextVar("notes", default=None)
-# Opening and closing quotation marks that word processors and web pages make of " and '.
+# The opening and closing quotation marks that word processors and web pages substitute for " and '.
 _OPENING, _CLOSING = "“„‟”‘‚‛’«", "”“‟’‘‛»"
 
 
 @contextmanager
 def collecting() -> Iterator[dict[str, None]]:
-    """The notes made in this block: lines with their place, each once."""
+    """Collect the warnings raised in this block, as unique lines that include their location."""
     notes: dict[str, None] = {}
     token = _collected.set(notes)
     try:
@@ -41,6 +41,6 @@ def note(at: Place | Spot, text: str) -> None:
 
 
 def note_quotes(text: str, place: Place) -> None:
-    """Warn of typographic quotation marks around an unquoted value: they are part of it."""
+    """Warn about typographic quotation marks around an unquoted value, because they become part of the value."""
     if len(text) > 1 and text[0] in _OPENING and text[-1] in _CLOSING:
         note(place, f"the quotation marks {text[0]} and {text[-1]} belong to the value: type \" or ' to quote it")

@@ -22,10 +22,10 @@ _TOP = ("name", "services", "networks", "volumes", "secrets", "configs")
 _OLD_WORDS = frozenset(
     form(word) for word in ("y", "yes", "n", "no", "on", "off") for form in (str, str.upper, str.title)
 )
-# And strings that it reads as base-60 numbers: 22:22
+# Strings that YAML 1.1 reads as base-60 numbers, such as 22:22.
 _BASE_60 = re.compile(r"[-+]?[0-9][0-9_]*(?::[0-5]?[0-9])+(?:\.[0-9]*)?")
 
-# A line break to YAML, unless it is escaped.
+# YAML treats this character as a line break unless it is escaped.
 _NEXT_LINE = "\x85"
 
 
@@ -75,7 +75,7 @@ def _rank(key: str) -> tuple[int, str]:
 
 
 def _plain(value: Any, escape: bool) -> Any:
-    """Plain dicts, sorted, and lists; numbers without their original text."""
+    """Convert a tree to plain sorted dicts and lists. Numbers lose their original text."""
     if isinstance(value, Mapping):
         return {key: _plain(value[key], escape) for key in sorted(value)}
     if isinstance(value, list):

@@ -1,6 +1,6 @@
-"""Tabs in YAML: ruamel.yaml refuses them outside of quotes and brackets, but only indentation has to be spaces.
+"""Accepts tabs in YAML, which forbids them only as indentation. ruamel.yaml rejects them outside quotes and brackets.
 
-Editors leave tabs behind values and before comments, and people align values with them.
+Editors leave tabs after values and before comments, and users align values with them.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ _LINE_END = "\0\r\n\x85\u2028\u2029"
 
 
 class TabScanner(Scanner):
-    """Takes tabs within a line for spaces, as YAML does."""
+    """Treats tabs within a line as spaces, as YAML specifies."""
 
     def scan_to_next_token(self) -> None:
         """Skip blanks, comments and line breaks."""
         if not self.allow_simple_key:
-            # Behind a key or value, so not in the indentation.
+            # The position is after a key or value, so these blanks are not indentation.
             self.reader.forward(self._blanks())
         super().scan_to_next_token()
         while self.reader.peek() == "\t" and self.reader.peek(length := self._blanks()) in f"#{_LINE_END}":
@@ -28,7 +28,7 @@ class TabScanner(Scanner):
             super().scan_to_next_token()
 
     def scan_plain_spaces(self, indent: Any, start_mark: Any) -> Any:
-        """The blanks between the words of an unquoted value, or behind it."""
+        """Scan the blanks between the words of an unquoted value, or after it."""
         length = self._blanks()
         blanks = self.reader.prefix(length)
         if "\t" not in blanks:

@@ -57,7 +57,7 @@ class Build:
     network: str = ""
     # Name → an absolute path or an address.
     contexts: Mapping[str, str] = field(default_factory=dict)
-    # Name → the socket of an SSH agent; empty for that of the command.
+    # Name → the socket of an SSH agent. An empty value selects the agent of the calling command.
     ssh_agents: Mapping[str, str] = field(default_factory=dict)
     no_cache_stages: tuple[str, ...] = ()
     # NAME:ADDRESS
@@ -71,15 +71,15 @@ class Build:
     service_contexts: Mapping[str, str] = field(default_factory=dict)
     # The services with built images that `depends_on` leads to, directly or through other services.
     depends_on: tuple[str, ...] = ()
-    # Those of `platforms`; none = any.
+    # The architectures from `platforms`; empty means any.
     architectures: tuple[str, ...] = ()
 
 
 def take_builds(project: Project, stack: str, *, building: bool, preview: bool) -> tuple[Project, list[Build]]:
     """Return the project with an `image` in place of each `build` that is used, and those builds.
 
-    With `building`, every `build` is used. With `preview`, those of services without an `image` are. Otherwise such a
-    service is refused. Raises ComposeError.
+    With `building`, every `build` is used. With `preview`, only the builds of services without an `image` are used.
+    With neither, a service without an `image` is refused. Raises ComposeError.
     """
     if not any("build" in service for service in project.tree["services"].values()):
         return project, []
@@ -126,7 +126,7 @@ def ambiguous_images(services: Map) -> set[str]:
 
 
 def _groups(services: Map, used: list[str]) -> list[list[str]]:
-    """Return the services of each build. The first of each has the `build`."""
+    """Group the services by build. The first service of each group has the `build` key."""
     groups: dict[tuple[str, str], list[str]] = {}
     by_image: dict[str, list[str]] = {}
     for name in used:

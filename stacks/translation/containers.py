@@ -15,7 +15,7 @@ from flota.stacks.translation.names import NAMESPACE, labels, object_name
 from flota.v1.specs_pb2 import ContainerSpec, Hook
 from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount, Platform, Ulimit
 
-# Signals, by the kernel's names and those that Docker's images and users use.
+# Kernel architecture names → Docker's names.
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
@@ -111,7 +111,7 @@ def _hook(entry: Map) -> Hook:
 
 
 def _capability(text: str) -> str:
-    """NET_ADMIN and CAP_NET_ADMIN are the same."""
+    """Normalize a capability name, for example NET_ADMIN to CAP_NET_ADMIN."""
     word = text.strip().upper()
     return word if word == "ALL" or word.startswith("CAP_") else f"CAP_{word}"
 
@@ -128,7 +128,7 @@ def _set_ulimits(container: ContainerSpec, ulimits: Mapping[str, Any]) -> None:
 
 
 def set_health_test(container: ContainerSpec, check: Mapping[str, Any]) -> None:
-    """Complete the health check, whose other keys the settings table has set. `disable` overrides those."""
+    """Add the test to a health check whose other keys the settings table has set. `disable` resets those keys."""
     health = container.healthcheck
     if check.get("disable"):
         health.CopyFrom(HealthConfig(test=["NONE"], action=health.action, http=health.http, tcp=health.tcp))
@@ -139,7 +139,7 @@ def set_health_test(container: ContainerSpec, check: Mapping[str, Any]) -> None:
 
 
 def platform_of(text: str) -> Platform:
-    """linux/arm64 as a message."""
+    """Parse a platform such as "linux/arm64"."""
     system, _, architecture = text.partition("/")
     architecture = architecture.partition("/")[0]
     return Platform(os=system, architecture=_ARCHITECTURES.get(architecture, architecture))

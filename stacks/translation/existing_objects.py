@@ -12,22 +12,22 @@ from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 
 
 def adapted(asked: ServiceSpec, stored: ServiceSpec, resolve_image: str) -> ServiceSpec:
-    """`asked`, with the fields that Compose files lack copied from the existing service."""
+    """Return `asked`, with the fields that Compose files lack copied from the existing service."""
     spec = copy.deepcopy(asked)
     # Files cannot force an update: keep the counter of `service update --force`.
     spec.task.force_update = stored.task.force_update
     if asked.annotations.labels[IMAGE] == stored.task.container.image and IMAGE in stored.annotations.labels:
-        # `stack export` writes the running image with its digest: an earlier name for it is no difference.
+        # `stack export` writes the running image with its digest. Keep the earlier name, so that this is no change.
         spec.annotations.labels[IMAGE] = stored.annotations.labels[IMAGE]
     same_image = stored.annotations.labels.get(IMAGE) == asked.annotations.labels[IMAGE]
     if resolve_image != "always" and same_image and "@" not in asked.task.container.image:
         # Keep the digest to which the image was resolved earlier, unless a build has provided a new one.
         spec.task.container.image = stored.task.container.image
     if same_image and not spec.task.placement.platforms:
-        # The image's platforms.
+        # Keep the platforms that were resolved from the image.
         spec.task.placement.platforms.extend(stored.task.placement.platforms)
     if not spec.task.container.image_variants:
-        # No file has them: they stay with the image that they were built with, on the platforms that it still has.
+        # Files cannot declare variants. Keep the stored ones that belong to this image and its remaining platforms.
         spec.task.container.image_variants.extend(stored.task.container.image_variants)
         allowed = {one.architecture for one in spec.task.placement.platforms}
         kept = [one for one in variants_of(spec.task) if not allowed or one.architecture in allowed]

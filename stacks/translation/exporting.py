@@ -1,6 +1,6 @@
-"""A running stack as a Compose file: `stack export`. Deployed again under its name, the file changes nothing.
+"""`stack export`: a running stack as a Compose file. Deploying the file under the same name changes nothing.
 
-Contents of secrets stay in the cluster: the file names them as external.
+The contents of secrets stay in the cluster, so the file declares the secrets as external.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _KEY = re.compile(r"[a-zA-Z0-9._-]+")
 
 @dataclass
 class Exported:
-    """A file's tree, and the fields that Compose lacks."""
+    """The exported file's tree, and warnings about fields that Compose lacks."""
 
     tree: dict[str, Any] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
@@ -41,7 +41,7 @@ class Exported:
 def export(
     stack: str, services: Iterable[ServiceSpec], networks: Mapping[str, Network], configs: Mapping[str, Config]
 ) -> Exported:
-    """The file. `networks` are all networks, by id; `configs` all that services may refer to, by name."""
+    """Export a stack. `networks` holds all networks by ID, and `configs` holds the referenced configs by name."""
     specs = sorted(services, key=lambda spec: spec.annotations.name)
     exported = Exported()
     network_keys = {id: _key_of(stack, network.spec.annotations.name) for id, network in networks.items()}
@@ -106,7 +106,7 @@ class _Files:
         return plain if self._plain.setdefault(plain, name) == name else name
 
     def name_in(self, service: Tree) -> None:
-        """Replace a service's references by keys of the file, and define these."""
+        """Replace a service's secret and config names with keys, and define those keys at the top of the file."""
         for section in ("secrets", "configs"):
             for reference in service.get(section, ()):
                 name = reference["source"]

@@ -12,9 +12,9 @@ from flota.stacks.compose.tree import Items, Map, Spot
 
 
 def gpu_count(service: Map, deploy: Map, spot: Spot) -> int:
-    """0 = none, ALL_OF_NODE = all. Raises ComposeError.
+    """Return the number of GPUs per task: 0 for none, ALL_OF_NODE for all. Raises ComposeError.
 
-    Files may request GPUs in several ways, for different tools: generic resources take precedence, then `deploy:`.
+    Files may request GPUs in several ways, for different tools. Generic resources take precedence, then `deploy:`.
     """
     counts = _in_devices(deploy, spot.of(service, "deploy")) or _in_gpus(service, spot)
     return ALL_OF_NODE if ALL_OF_NODE in counts else sum(counts)

@@ -1,4 +1,4 @@
-"""Keys of the Compose Specification without effect in a swarm: each is reported once, with the services that have it.
+"""Keys of the Compose Specification that have no effect in a swarm. Each is reported once, with the services using it.
 
 docs/reference/compose.md has the same table for users.
 """
@@ -63,7 +63,7 @@ _ATTACHMENT_KEYS: dict[str, str] = {
 
 
 def ignored_keys(tree: Mapping[str, Any]) -> list[str]:
-    """A line for each valid key without effect here."""
+    """Return a warning for each valid key that has no effect in a swarm."""
     users: dict[str, list[str]] = {}
     reasons: dict[str, str] = {}
     for where, key, reason in _found(tree):

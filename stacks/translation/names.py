@@ -28,7 +28,7 @@ def check_stack_name(name: str) -> str:
 
 
 def scoped(stack: str, name: str) -> str:
-    """STACK_name"""
+    """Return a name prefixed with its stack: STACK_name."""
     return f"{stack}_{name}"
 
 

@@ -57,7 +57,7 @@ def network_spec(stack: str, name: str, entry: Map, spot: Spot) -> NetworkSpec:
 
 
 def _replace_bridge(spec: NetworkSpec, entry: Map, spot: Spot) -> None:
-    """Use an overlay network for a file that was written for one machine, unless an option needs a bridge."""
+    """Replace the bridge driver of a single-host file with overlay. Fails if an option needs a bridge."""
     for option, value in list(spec.driver.options.items()):
         if _BRIDGE_DEFAULTS.get(option) == value.lower():
             del spec.driver.options[option]

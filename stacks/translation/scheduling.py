@@ -67,7 +67,7 @@ def _set_placement(placement: Placement, said: Mapping[str, Any]) -> None:
 
 
 def _constraint(text: str) -> str:
-    """Without spaces around the operator; an invalid one is kept, so that the rules report it."""
+    """Normalize the spaces around the operator. An invalid constraint is kept, so that validation reports it."""
     try:
         return str(constraints.parse(text))
     except constraints.ConstraintError:

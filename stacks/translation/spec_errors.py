@@ -1,7 +1,7 @@
-"""Converts validation errors of `flota.specs` for a translated message to errors about the line of the file.
+"""Converts a validation error of `flota.specs` into an error about the corresponding line of the Compose file.
 
-A rule names a field of the message by its path. The tables map the field to the key of the file from which it was made,
-and to an error text for files; without one, the rule's text is used.
+A validation error identifies a message field by its path. The tables map each field to its Compose key and to an error
+text for Compose users. If that text is empty, the validation rule's own text is used.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.errors import ComposeError
 
-# Placeholders: value and allowed (of the rule), written and key (where the error points in the file).
+# An error text, or a function that returns one. It may use {value} and {allowed} from the validation error, and
+# {written} and {key} from the file.
 Words = str | Callable[[SpecError], str]
 Table = Mapping[str, tuple[str, Words]]
 
-# A field of the message → its key below the service; * stands for the same index in both. The settings tables supply
-# most keys. The other entries are for parts of lists, for whole messages, and for errors with a text of their own.
+# Message field → (its key below the service, error text). * stands for the same index on both sides. The settings
+# tables supply most keys. The other entries cover list items, whole messages, and errors with a custom text.
 SERVICE: Table = {
     **{each.field: (key, "") for each in SERVICE_SETTINGS if (key := each.key or each.custom_key)},
     **{f"task.container.mounts.*.{each.field}": (f"volumes.*.{each.key}", "") for each in MOUNT_SETTINGS if each.key},
@@ -156,7 +157,7 @@ FILE: Table = {
 
 @contextmanager
 def refusing(tree: Map, spot: Spot, table: Table) -> Iterator[None]:
-    """In this block, a rule's SpecError becomes a ComposeError about a key of `tree`, whose place is `spot`."""
+    """Convert a SpecError raised in this block into a ComposeError about a key of `tree`, which is at `spot`."""
     try:
         yield
     except SpecError as error:
@@ -183,7 +184,7 @@ def _explained(error: SpecError, tree: Map, spot: Spot, table: Table) -> Compose
 
 
 def _mount_path(tree: Map, path: list[str | int]) -> list[str | int]:
-    """A container's mounts are those under volumes:, followed by those under tmpfs:."""
+    """Map a mount's index to its key in the file. A spec lists the `volumes:` entries first, then the `tmpfs:` ones."""
     match path:
         case ["volumes", int(index), *rest] if index >= (volumes := len(tree.get("volumes", ()))):
             return ["tmpfs", index - volumes, *rest]

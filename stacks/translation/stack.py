@@ -99,7 +99,7 @@ def _service(name: str, key: str, service: Map, spot: Spot, tree: Map, container
 
 
 def _check(spec: ServiceSpec, service: Map, spot: Spot) -> None:
-    """Validate while everything is in the file's order, so that errors lead to its lines; then sort."""
+    """Validate the spec while it is in the file's order, so that errors point to the right lines. Then sort it."""
     with refusing(service, spot, SERVICE):
         check_service(spec)
         with within("task", "container"):
@@ -117,7 +117,7 @@ def _check(spec: ServiceSpec, service: Map, spot: Spot) -> None:
 
 
 def _attachments(name: str, key: str, service: Map, spot: Spot, tree: Map) -> list[NetworkAttachmentConfig]:
-    """The networks of a service; on each, its own name is an alias."""
+    """Return a service's network attachments, each with the service's own name as an alias."""
     made = []
     attachments: Map = service["networks"]
     for network, attachment in attachments.items():
@@ -153,7 +153,7 @@ def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], name: str
 
 
 def _attach_asked(specs: Collection[ServiceSpec]) -> None:
-    """Let the front door reach the stack's services that its routes ask about requests."""
+    """Let the reverse proxy reach the stack's services that its routes use for forward authentication."""
     urls = [route.auth for spec in specs for route in spec.routes if route.auth]
     if any(route.router.middlewares for spec in specs for route in spec.routes):
         said = (label for spec in specs for label in traefik_labels(spec).items())
@@ -171,7 +171,7 @@ def _set_dependencies(spec: ServiceSpec, name: str, service: Map) -> None:
 
 
 def _scope_constraints(spec: ServiceSpec, keys: Mapping[str, str]) -> None:
-    """service.KEY==same-node of a service in the file is about that service in the swarm: service.STACK_key."""
+    """Rewrite constraints such as service.KEY==same-node to the service's name in the swarm: service.STACK_key."""
     constraints = spec.task.placement.constraints
     for index, text in enumerate(constraints):
         key, operator, value = text.partition("!=" if "!=" in text else "==")
@@ -179,7 +179,7 @@ def _scope_constraints(spec: ServiceSpec, keys: Mapping[str, str]) -> None:
 
 
 def _scope_senders(spec: ServiceSpec, name: str, service: Map, services: Map) -> None:
-    """In `allow_from`, a service of the file stands for STACK_SERVICE. An empty list allows only the service itself."""
+    """Prefix the file's services in `allow_from` with the stack name. An empty list allows only the service itself."""
     for index, text in enumerate(spec.allow_from):
         sender, colon, ports = text.partition(":")
         entry = f"{scoped(name, sender)}{colon}{ports}"

@@ -151,7 +151,7 @@ def volume_tree(mount: Mount, key: str, stack: str) -> Tree:
     )
 
 
-# --- where and how it runs --------------------------------------------------------------------------------------------
+# --- networks, ports, deploy ------------------------------------------------------------------------------------------
 
 
 def _networks(task: TaskSpec, key: str, networks: Mapping[str, str]) -> Tree:

@@ -1,15 +1,15 @@
 #!/bin/sh
-# Install flota on Debian 12, Debian 13 or Ubuntu 24.04: a source for apt with its key, and the package.
+# Install flota on Debian 12, Debian 13 or Ubuntu 24.04: add the apt source with its key, and install the package.
 #
 #   install.sh                                      install or upgrade
-#   install.sh swarm init                           … and run this flota command: begin a swarm
+#   install.sh swarm init                           … and run this flota command to create a swarm
 #   install.sh swarm join --token TOKEN HOST        … or join one
 set -eu
 fail() { echo "install: $*" >&2; exit 1; }
 [ "$(id -u)" = 0 ] || fail "needs root (sudo sh install.sh)"
 command -v apt-get >/dev/null || fail "needs Debian 12 or 13 or Ubuntu 24.04: apt-get was not found"
 
-# Empty: the repository is the folder this script is in.
+# If the URL is empty, the repository is the folder that contains this script.
 url="@url@"
 [ -n "$url" ] || url="file://$(cd "$(dirname "$0")" && pwd)"
 cat > /etc/apt/sources.list.d/flota.sources <<SOURCE
@@ -27,7 +27,7 @@ for step in "update -q" "install -qy --no-install-recommends flota"; do
   tries=0
   # shellcheck disable=SC2086
   until apt-get -o DPkg::Lock::Timeout=300 $step >"$log" 2>&1; do
-    # On a fresh machine apt is often at work by itself.
+    # On a fresh machine, automatic updates often hold apt's lock.
     if ! grep -q "Could not get lock" "$log" || [ $tries -ge 60 ]; then
       tail -n 15 "$log" >&2; fail "apt-get $step failed (log: $log)"
     fi

@@ -56,7 +56,7 @@ def on(node: str, *argv: str, quiet: bool = False) -> str:
 
 @contextmanager
 def image(*versions: str) -> Iterator[list[str]]:
-    """The example's image in several versions, as files for `lab up --load`."""
+    """Build the example's image in several versions, and yield the archives for `lab up --load`."""
     with tempfile.TemporaryDirectory(prefix="flota-demo-") as folder:
         files = []
         for version in versions:
@@ -83,7 +83,7 @@ def git(repository: Path, *argv: str, quiet: bool = True) -> str:
 
 
 def push(repository: Path, name: str, text: str) -> str:
-    """Commit a file and push it to the bare repository beside this one; returns the commit."""
+    """Commit a file, push it to the sibling bare repository, and return the commit hash."""
     (repository / name).write_text(text)
     git(repository, "init", "--quiet", "--bare", "../shop.git")
     git(repository, "add", name)
@@ -93,7 +93,7 @@ def push(repository: Path, name: str, text: str) -> str:
 
 
 def serve(repository: Path) -> str:
-    """Start a git server on a machine of the lab, with which it ends; returns the repository's address."""
+    """Start a Git server on a lab machine, where it runs until the lab is removed. Returns the repository's URL."""
     address = on("m1", "node", "inspect", "--format", "{{.Status.Addr}}", "m1", quiet=True).strip()
     server = ("git", "daemon", "--detach", "--export-all", f"--listen={address}", f"--base-path={repository.parent}")
     flota("lab", "exec", "--name", LAB, "m1", "--", *server, quiet=True)
@@ -164,7 +164,7 @@ def main() -> int:
     start = time.monotonic()
     failed = True
     try:
-        flota("lab", "down", "--name", LAB, quiet=True)  # left by an earlier demo
+        flota("lab", "down", "--name", LAB, quiet=True)  # in case an earlier demo left a lab
         with tempfile.TemporaryDirectory(prefix="flota-demo-") as folder:
             Path(folder, "shop").mkdir()
             tour(Path(folder, "shop"))

@@ -116,7 +116,7 @@ class Terminal:
 
 
 def session(terminal: Terminal) -> str:
-    """Type all steps; returns the page."""
+    """Type all steps, and return the Markdown page."""
     terminal.wait("a shell", lambda lines: bool(lines[-1].strip()))
     terminal.keys(f"PS1='{PROMPT}'; source <(flota completion bash); clear")
     terminal.enter()

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Make the virtual environment .venv as uv.lock pins it. Needs no root; does nothing if it is up to date.
+# Create the virtual environment .venv from uv.lock. Needs no root; does nothing if .venv is up to date.
 #   tools/setup/environment.sh [--runtime]     --runtime: without the packages for development
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-# Debian's own first: the package runs with it, and it is built with optimizations that a Python from elsewhere in PATH may lack.
+# Prefer Debian's Python: the package runs on it, and another Python in PATH may lack its build optimizations.
 python=""
 for candidate in /usr/bin/python3 python3 python3.11 python3.12 python3.13; do
   if command -v "$candidate" >/dev/null && "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then

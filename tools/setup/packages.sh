@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Install the Debian packages of some lists, if any are missing. Needs root then.
-#   tools/setup/packages.sh [--optional] FILE…     --optional: leave out those that cannot be had
+# Install the missing Debian packages from the given lists. Needs root if any are missing.
+#   tools/setup/packages.sh [--optional] FILE…     --optional: skip unavailable packages
 set -euo pipefail
 fail() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 command -v apt-get >/dev/null || fail "needs Debian (apt-get was not found)"

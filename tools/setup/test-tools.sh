@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Install and fetch the programs that tests drive (tests/needs.py). Needs root; does nothing that is done already.
-# A program that cannot be had is no error here: its tests are skipped, or fail in CI.
+# Install or download the programs that tests run (tests/needs.py). Needs root; skips steps that are already done.
+# An unavailable program is not an error here: its tests are skipped locally, and fail in CI.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 say() { printf '\033[2m· %s\033[0m\n' "$*"; }
 
 tools/setup/packages.sh --optional tools/setup/debian-packages-tests.txt
 
-# Only single files of these packages: installing them would start their daemons on this machine.
+# Extract only single files, because installing these packages would start their daemons on this machine.
 fetch_program() {  # PACKAGE FILE NAME: the package's file becomes .cache/NAME
   [ ! -x ".cache/$3" ] || return 0
   say "fetching ${2##*/} of Debian's $1, for tests"
@@ -32,7 +32,7 @@ fetch_program haproxy /usr/sbin/haproxy haproxy/haproxy
 [ -x .cache/haproxy-13/haproxy ] || tools/setup/debian-13.sh "$PWD/.cache/haproxy-13" /usr/sbin/haproxy haproxy libcrypt1 \
   libgcc-s1 libjemalloc2 liblua5.4-0 libopentracing-c-wrapper0t64 libopentracing1 libpcre2-8-0 libssl3t64 libstdc++6 libzstd1 \
   zlib1g >/dev/null 2>&1 || say "Debian 13's haproxy cannot be had"
-# That of Debian 12 gives no advice on renewals (ARI).
+# Debian 12's pebble does not support ACME Renewal Information (ARI).
 [ -x .cache/pebble/pebble ] || tools/setup/debian-13.sh "$PWD/.cache/pebble" /usr/bin/pebble pebble >/dev/null 2>&1 \
   || say "Debian 13's pebble cannot be had"
 fetch_program runc /usr/sbin/runc runc/runc
@@ -47,7 +47,7 @@ for library in libfiu.so.1.1 fiu/fiu_run_preload.so fiu/fiu_posix_preload.so; do
   fetch_program libfiu0 "/usr/lib/$library" "fiu/${library##*/}"
 done
 
-# What Debian 12 lacks: Docker's newest client, buildx, and Compose in Go.
+# Programs that Debian 12 lacks, such as the newest Docker client, buildx and Compose v2.
 fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cache/FOLDER
   [ ! -x ".cache/$1/bin/$2" ] && command -v micromamba >/dev/null || return 0
   say "fetching ${*:3} of conda-forge, for tests"
@@ -56,13 +56,13 @@ fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cac
 }
 fetch_conda buildx docker-buildx docker-cli=29.5 docker-buildx=0.34
 fetch_conda traefik traefik traefik=3.7
-# Debian 12's cannot serve S3.
+# Debian 12's rclone cannot serve S3.
 fetch_conda rclone rclone rclone
 fetch_conda oauth2-proxy oauth2-proxy oauth2-proxy=7
 fetch_conda sops sops go-sops
 fetch_conda compose docker-compose docker-compose
 
-# An OpenID provider, with packages of its own.
+# An OpenID provider, in a separate virtual environment.
 if [ ! -x .cache/canaille/bin/canaille ]; then
   say "fetching Canaille, for tests"
   { tools/setup/uv.sh && .cache/uv/bin/uv venv --quiet --clear --no-python-downloads .cache/canaille \

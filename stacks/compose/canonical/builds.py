@@ -22,7 +22,7 @@ SERVICE_CONTEXT = "service:"
 
 _BUILD = fields(
     {
-        # null: the value comes from the environment of the build command.
+        # A null value is taken from the environment of the build command.
         "args": pairs(None),
         "labels": pairs(),
         "additional_contexts": pairs(),
@@ -46,7 +46,7 @@ def is_remote(context: str) -> bool:
 
 
 def build(folder: str) -> Reader:
-    """Relative paths start at `folder`; a string is the context."""
+    """Return the reader for `build:`. Relative paths start at `folder`, and a plain string is the context."""
 
     def read(value: Any, spot: Spot) -> Map:
         if isinstance(value, Map):

@@ -1,4 +1,4 @@
-"""Converts one file's tree to the canonical form, with a table of a reader for each key."""
+"""Converts one file's tree to the canonical form, using a table with one reader per key."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from flota.stacks.compose.canonical.simple_values import (
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.fields import EXTENSION, GENERATE, readers
 
-# The keys that are not in the settings table; `readers` adds those that are.
+# Readers for the keys that are not in the settings table. `readers` adds the keys from that table.
 _DEPLOY = {
     "replicas": count(most=MAX_TASKS),
     "labels": pairs(),
@@ -96,7 +96,7 @@ def _external(value: object, spot: Spot) -> object:
 
 
 def _generate(value: object, spot: Spot) -> Map | None:
-    """{length}; `true` stands for the default length."""
+    """Read a secret's generation settings as {length}. `true` selects the default length."""
     if not isinstance(value, Map):
         return Map(spot.place) if value else None
     made: Map = fields({"length": count(MIN_GENERATED, MAX_GENERATED)})(value, spot)
@@ -115,7 +115,10 @@ def _service_readers(folder: str) -> Reader:
 
 
 def _object(readers: dict[str, Reader]) -> Reader:
-    """A network, volume, secret or config; external: {name: x} is written external: true, name: x."""
+    """Return the reader for a network, volume, secret or config.
+
+    It rewrites `external: {name: x}` as `external: true, name: x`.
+    """
     plain = fields(readers | {"external": _external, "name": text, "labels": pairs(), "driver_opts": pairs()})
 
     def read(value: object, spot: Spot) -> Map:

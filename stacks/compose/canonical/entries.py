@@ -1,5 +1,8 @@
-"""Readers of the lists that have a short and a long form: secrets and configs, env files, networks, depends_on,
-extra_hosts, environment, ulimits. (Ports and volumes: ports.py, mounts.py.)"""
+"""Readers of the lists that have a short and a long form.
+
+These are secrets, configs, env files, networks, depends_on, extra_hosts, environment and ulimits. Ports and volumes are
+in ports.py and mounts.py.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ def references(value: Any, spot: Spot) -> Items:
 
 
 def files(folder: str) -> Reader:
-    """env_file and label_file: a list of {path, required, format}."""
+    """Return the reader for env_file and label_file, which produces a list of {path, required, format}."""
 
     def read(value: Any, spot: Spot) -> Items:
         listed = value if isinstance(value, Items) else Items(spot.place, [value])
@@ -105,12 +108,12 @@ _ATTACHMENT: Reader = fields(
 
 
 def networks(value: Any, spot: Spot) -> Map:
-    """name → {aliases, ipv4_address, …}"""
+    """Read a service's networks as name → {aliases, ipv4_address, …}."""
     return _named(value, _ATTACHMENT, spot)
 
 
 def depends_on(value: Any, spot: Spot) -> Map:
-    """name → {condition, required, restart}"""
+    """Read `depends_on` as name → {condition, required, restart}."""
 
     def read(entry: Any, here: Spot) -> Map:
         made: Map = fields({"condition": same, "required": flag, "restart": flag})(entry, here)
@@ -131,7 +134,7 @@ def environment(value: Any, spot: Spot) -> Map:
 
 
 def extra_hosts(value: Any, spot: Spot) -> Items:
-    """A list of HOST=ADDRESS."""
+    """Read `extra_hosts` as a list of HOST=ADDRESS."""
     made = Items(value.place)
     if isinstance(value, Map):
         for host, addresses in value.items():
@@ -149,7 +152,7 @@ def extra_hosts(value: Any, spot: Spot) -> Items:
 
 
 def devices(value: Any, spot: Spot) -> Items:
-    """A list of SOURCE[:TARGET][:PERMISSIONS]; a map of the three is the same."""
+    """Read `devices` as a list of SOURCE[:TARGET][:PERMISSIONS]. A mapping with these three keys is converted."""
     made = Items(value.place)
     for index, each in enumerate(value):
         here = spot.of(value, index)
@@ -173,7 +176,7 @@ def _host_address(address: str, spot: Spot) -> str:
 
 
 def ulimits(value: Any, spot: Spot) -> Map:
-    """name → limit, or {soft, hard}"""
+    """Read `ulimits` as name → limit, or name → {soft, hard}."""
     for name, limit in value.items():
         value[name] = _ulimit(limit, spot.of(value, name))
     made: Map = value
@@ -193,7 +196,7 @@ def _ulimit(value: Any, spot: Spot) -> int | Map:
 
 
 def platform(value: Any, spot: Spot) -> str:
-    """OS[/ARCHITECTURE[/VARIANT]]"""
+    """Read a platform of the form OS[/ARCHITECTURE[/VARIANT]]."""
     parts = value.split("/")
     if not 1 <= len(parts) <= 3 or not all(parts):
         spot.fail(f"{value!r} is not OS/ARCHITECTURE, such as linux/arm64")
@@ -201,7 +204,7 @@ def platform(value: Any, spot: Spot) -> str:
 
 
 def restart(value: Any, spot: Spot) -> str:
-    """no, always, unless-stopped, on-failure[:MAX]"""
+    """Read a restart policy: no, always, unless-stopped or on-failure[:MAX]."""
     word = "no" if value is False else text_of(value)
     kind, colon, most = word.partition(":")
     if kind not in ("no", "always", "unless-stopped", "on-failure") or (colon and kind != "on-failure"):
@@ -216,7 +219,7 @@ def _bad_restart(word: str, spot: Spot) -> ComposeError:
 
 
 def health_test(value: Any, spot: Spot) -> Items:
-    """[NONE], [CMD, …] or [CMD-SHELL, LINE]; a string is a command line for the shell."""
+    """Read a health check test as [NONE], [CMD, …] or [CMD-SHELL, LINE]. A string is a shell command line."""
     if not isinstance(value, Items):
         return Items(spot.place, ["CMD-SHELL", text_of(value)])
     return texts(value, spot)

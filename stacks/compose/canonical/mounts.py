@@ -1,4 +1,4 @@
-"""Readers of volumes and tmpfs, short and long; and converts an entry to a mount."""
+"""Readers of volumes and tmpfs in their short and long forms, and the conversion of an entry to a Mount."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _READERS = readers(MOUNT_SETTINGS, {"volume": {"labels": pairs()}})
 
 
 def mounts(folder: str) -> Reader:
-    """A list of {type, source, target, read_only, …}; relative sources start at `folder`."""
+    """Return the reader for `volumes`, a list of {type, source, target, …}. Relative sources start at `folder`."""
 
     def read(value: Any, spot: Spot) -> Items:
         made = Items(value.place)
@@ -92,7 +92,7 @@ def _long_mount(entry: Map, folder: str, spot: Spot) -> Map:
 
 
 def _move_extension(entry: Map, spot: Spot) -> None:
-    """x-flota of the mount itself means the same as under its volume:."""
+    """Move a mount's own `x-flota` under its `volume:`, where it has the same meaning."""
     here = spot.of(entry, EXTENSION)
     if entry["type"] != "volume":
         here.fail(f"copies and leases are for volumes, not for a mount of type {entry['type']}")
@@ -105,7 +105,7 @@ def _move_extension(entry: Map, spot: Spot) -> None:
 
 
 def _move_on_loss(volume: Map, spot: Spot) -> None:
-    """on_loss under x-flota is another spelling of x-on-loss."""
+    """Rewrite `on_loss` under `x-flota` as its synonym `x-on-loss`."""
     if (rule := (volume.get(EXTENSION) or {}).get("on_loss")) is not None:
         if volume.get(_ON_LOSS) not in (None, rule):
             spot.of(volume, _ON_LOSS).fail(f"it contradicts on_loss: {rule} under {EXTENSION}")
@@ -114,7 +114,7 @@ def _move_on_loss(volume: Map, spot: Spot) -> None:
 
 
 def mount_of(entry: Map) -> Mount:
-    """The message of a canonical entry; volumes' names and drivers are not filled in."""
+    """Convert a canonical entry to a Mount. Volume names and drivers are not resolved yet."""
     mount = Mount(type=words(Mount.Type)[entry["type"]], source=entry.get("source", ""))
     fill(MOUNT_SETTINGS, mount, entry)
     set_recursive(mount, entry.get("bind", {}).get("recursive", "enabled"))

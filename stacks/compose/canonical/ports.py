@@ -1,4 +1,4 @@
-"""Readers of published ports, short and long."""
+"""Readers of published ports in their short and long forms."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def ports(value: Any, spot: Spot) -> Items:
 
 
 def _text(value: Any) -> str:
-    """A port as text. A number counts by its value: 0x50 is 80, and 012 is 10, as in Docker's tools."""
+    """Return a port as a string. Numbers use their YAML value, as in Docker's tools: 0x50 is 80, and 012 is 10."""
     return str(int(value)) if isinstance(value, int) else text_of(value)
 
 
@@ -73,7 +73,7 @@ def _address(text: str, whole: object) -> str:
 
 
 def _long_ports(entry: Map) -> list[Map]:
-    """An entry for each port of a range."""
+    """Expand a long-form port into one entry per port of its range."""
     shown = " ".join(f"{key}={text_of(value)}" for key, value in entry.items())
     common = PortConfig(
         protocol=protocol_of(entry.get("protocol") or "tcp", shown),

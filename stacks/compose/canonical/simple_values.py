@@ -51,12 +51,12 @@ def same(value: Any, spot: Spot) -> Any:
 
 
 def text(value: Any, spot: Spot) -> str:
-    """A scalar as a text."""
+    """Read a scalar as a string."""
     return text_of(value)
 
 
 def flag(value: Any, spot: Spot) -> bool:
-    """true or false; also the words that YAML 1.1 accepts."""
+    """Read a boolean. Also accepts YAML 1.1 words such as yes and off."""
     if isinstance(value, bool):
         return value
     word = text_of(value).strip().lower()
@@ -66,7 +66,7 @@ def flag(value: Any, spot: Spot) -> bool:
 
 
 def count(least: int = 0, most: int = _LARGEST) -> Reader:
-    """A whole number."""
+    """Return a reader for an integer from `least` to `most`."""
 
     def read(value: Any, spot: Spot) -> int:
         try:
@@ -89,12 +89,12 @@ def _parsed(value: Any, spot: Spot, parse: Callable[[str], Any]) -> Any:
 
 
 def duration(value: Any, spot: Spot) -> str:
-    """A duration, as Go writes it."""
+    """Read a duration, and normalize it to Go's format."""
     return format_duration(_parsed(value, spot, lambda text: parse_duration(text, days=True)))
 
 
 def one_of(setting: Setting) -> Reader:
-    """One of the setting's words."""
+    """Return a reader that accepts only the setting's choices."""
 
     def read(value: Any, spot: Spot) -> Any:
         if value not in setting.choices:
@@ -105,7 +105,7 @@ def one_of(setting: Setting) -> Reader:
 
 
 def in_syntax(syntax: Syntax) -> Reader:
-    """A value as that syntax writes it; a list is the words of a command."""
+    """Return a reader that parses and normalizes a value with `syntax`. A list is joined into a command line."""
 
     def read(value: Any, spot: Spot) -> str:
         given = shlex.join(texts(value, spot)) if isinstance(value, Items) else value
@@ -130,7 +130,7 @@ def cpus(value: Any, spot: Spot) -> str:
 
 
 def ratio(value: Any, spot: Spot) -> str:
-    """A share from 0 to 1."""
+    """Read a ratio from 0 to 1."""
     try:
         number = Decimal(text_of(value).strip())
         good = number.is_finite() and 0 <= number <= 1
@@ -143,7 +143,7 @@ def ratio(value: Any, spot: Spot) -> str:
 
 
 def words(value: Any, spot: Spot) -> Items:
-    """A command: a text that a shell would split, or a list."""
+    """Read a command, given as a list or as a string that is split as a shell would."""
     if not isinstance(value, Items):
         try:
             split = shlex.split(text_of(value))
@@ -156,7 +156,7 @@ def words(value: Any, spot: Spot) -> Items:
 
 
 def texts(value: Any, spot: Spot) -> Items:
-    """A list of texts; one text alone is a list of it."""
+    """Read a list of strings. A single string becomes a list with one item."""
     if not isinstance(value, Items):
         return Items(spot.place, [text_of(value)])
     made = Items(value.place)
@@ -166,7 +166,7 @@ def texts(value: Any, spot: Spot) -> Items:
 
 
 def addresses(value: Any, spot: Spot) -> Items:
-    """A list of texts, each once, without empty ones, which stand for variables that are not set."""
+    """Read a list of unique strings. Empty strings, which come from unset variables, are dropped."""
     listed = unique_texts(value, spot)
     made = Items(listed.place)
     for index, each in enumerate(listed):
@@ -176,18 +176,18 @@ def addresses(value: Any, spot: Spot) -> Items:
 
 
 def search_domains(value: Any, spot: Spot) -> Items:
-    """A list of DNS search domains. Only empty ones mean no domain, not even the node's, which Docker writes as "."."""
+    """Read DNS search domains. If all are empty, return ["."], Docker's form for "no domain, not even the node's"."""
     listed = addresses(value, spot)
     return Items(spot.place, ["."]) if not listed and value != [] else listed
 
 
 def unless_empty(reader: Reader) -> Reader:
-    """An empty text says nothing, as where a variable is not set."""
+    """Wrap a reader so that an empty string, such as an unset variable, counts as absent."""
     return lambda value, spot: None if value == "" else reader(value, spot)
 
 
 def unique_texts(value: Any, spot: Spot) -> Items:
-    """A list of texts, each once."""
+    """Read a list of strings without duplicates."""
     listed = texts(value, spot)
     made = Items(listed.place)
     for index, each in enumerate(listed):
@@ -197,7 +197,7 @@ def unique_texts(value: Any, spot: Spot) -> Items:
 
 
 def pairs(missing: str | None = "") -> Reader:
-    """A mapping of texts, also when written as a list of KEY=VALUE. A key without a value has `missing`."""
+    """Return a reader for a string mapping, or a list of KEY=VALUE. A key without a value gets `missing`."""
 
     def read(value: Any, spot: Spot) -> Map:
         if isinstance(value, Map):
@@ -222,9 +222,9 @@ def pairs(missing: str | None = "") -> Reader:
 
 
 def fields(readers: Mapping[str, Any]) -> Reader:
-    """A mapping whose keys each have a reader; keys without a value, or whose reader returns None, are removed.
+    """Return a reader for a mapping with one reader per key. A nested dict of readers reads a nested mapping.
 
-    Other keys (x-…) stay. In place of a reader there may be the readers of a nested mapping.
+    Keys that have no value, or whose reader returns None, are removed. Keys without a reader (x-…) are kept.
     """
     readers = {key: fields(each) if isinstance(each, Mapping) else each for key, each in readers.items()}
 

@@ -1,4 +1,4 @@
-# For people with a builder; `build` makes the same image offline from Debian packages alone.
+# For users with an image builder. The script `build` creates the same image from Debian packages alone.
 FROM debian:bookworm-slim
 RUN apt-get update \
  && apt-get install -y --no-install-recommends python3-minimal libpython3-stdlib python3-aiosmtpd \

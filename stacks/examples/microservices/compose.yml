@@ -3,7 +3,7 @@
 #   flota stack deploy -c compose.yml shop              # then open http://ANY-NODE:8080/
 #   APP_VERSION=1.1 flota stack deploy -c compose.yml shop    # a rolling update
 #
-# ./build makes the image, without a registry and without a builder.
+# ./build creates the image, without a registry and without a builder.
 x-service: &service
   image: microservices:${APP_VERSION:-1.0}
   stop_grace_period: 2s
@@ -19,7 +19,7 @@ services:
     command: [python3, -m, app.portal]
     ports:
       - 8080:8080
-    # Only a healthy task counts as running: it gets no visitors before.
+    # A task counts as running, and receives requests, only once it is healthy.
     healthcheck:
       test: [CMD, python3, -c, "from urllib.request import urlopen; urlopen('http://localhost:8080/health')"]
       interval: 5s
@@ -59,7 +59,7 @@ services:
       - results:/data
     deploy:
       <<: *deploy
-      # Its volume is on one node; with several managers name that node instead: node.hostname == m1.
+      # The volume is local to one node. With several managers, name that node instead: node.hostname == m1.
       placement:
         constraints: [node.role == manager]
   mail:

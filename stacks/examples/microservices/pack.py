@@ -33,7 +33,7 @@ def digest(data: bytes) -> str:
 
 
 def uncompressed_digest(file: Path) -> str:
-    """Digest of what is inside a gzip, kept beside it: it costs a second to compute."""
+    """Return the digest of a gzip file's content. It takes a second to compute, so it is cached next to the file."""
     note = file.with_suffix(".diffid")
     if not note.exists():
         sha = hashlib.sha256()

@@ -1,4 +1,4 @@
-# A registry of your own, with TLS, a password, and data that stays:
+# A private registry with TLS, a password and persistent storage:
 #
 #   REGISTRY_PASSWORD=choose-one flota stack deploy --build -c compose.yml registry
 #   flota login -u registry localhost:5000            # on any node: the name is the same on all
@@ -18,13 +18,13 @@ services:
   registry:
     <<: *registry
     environment:
-      # Where others than the nodes reach it: its certificate is for this name.
+      # The hostname for clients outside the swarm. The certificate is issued for this name.
       REGISTRY_HOST: ${REGISTRY_HOST:-localhost}
       REGISTRY_USER: ${REGISTRY_USER:-registry}
     secrets: [password]
     ports: ["${REGISTRY_PORT:-5000}:5000"]
     volumes:
-      # The task stays where its data is.
+      # Keep the task on the node that has its data.
       - {type: volume, source: images, target: /var/lib/registry, volume: {x-affinity: node}}
   mirror:
     <<: *registry

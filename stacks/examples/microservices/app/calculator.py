@@ -1,4 +1,4 @@
-"""Calculator: what a price earns. Demand falls with the square of the price, every piece costs 4."""
+"""Calculator: computes the profit at a price. Demand falls with the square of the price, and each unit costs 4."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ from app.web import serve
 
 
 def profit(price: float) -> float:
-    """Money earned in a day at this price."""
+    """Return the daily profit at this price."""
     demand = max(0.0, 1000 - 0.9 * price**2)
     return demand * (price - 4)
 

@@ -1,4 +1,4 @@
-"""Mail: a sink that takes every message and prints it, so that the example needs no real mail server."""
+"""Mail: an SMTP sink that prints every message, so that the example needs no real mail server."""
 
 import signal
 from email import message_from_bytes

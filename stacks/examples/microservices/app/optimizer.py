@@ -1,4 +1,4 @@
-"""Optimizer: the best price between two, by golden-section search over the calculator."""
+"""Optimizer: finds the best price in a range, by golden-section search over the calculator."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Persistence: remembers every result in SQLite, in a volume if there is one at /data."""
+"""Persistence: stores every result in SQLite under /data, where a volume can be mounted."""
 
 import os
 import sqlite3

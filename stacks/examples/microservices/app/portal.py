@@ -1,4 +1,4 @@
-"""Portal: the web page. Asks the optimizer, stores what it says, has the report mailed."""
+"""Portal: the web page. It calls the optimizer, stores the result, and asks the notifier to mail the report."""
 
 from html import escape
 from typing import Any

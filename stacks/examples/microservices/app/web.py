@@ -1,4 +1,4 @@
-"""The little that all services share: JSON over HTTP, with nothing but the standard library."""
+"""The code that all services share: JSON over HTTP, using only the standard library."""
 
 import json
 import os
@@ -15,11 +15,11 @@ Route = Callable[[dict[str, Any]], Any]
 
 
 class Page(str):
-    """An answer that is HTML."""
+    """An HTML response."""
 
 
 class Text(str):
-    """An answer that is plain text."""
+    """A plain text response."""
 
 
 def serve(name: str, routes: dict[str, Route]) -> None:
@@ -69,7 +69,7 @@ def serve(name: str, routes: dict[str, Route]) -> None:
 
 
 def version() -> str:
-    """Which version of the application this is: shows a rolling update at work."""
+    """Return the application's version, which makes a rolling update visible."""
     return os.environ.get("APP_VERSION", "dev")
 
 
