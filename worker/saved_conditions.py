@@ -1,7 +1,7 @@
-"""Passes what a worker has reported as failing on to the next worker of this node.
+"""Passes a worker's failure conditions on to the next worker of this node.
 
-A new worker needs up to a minute to find a lasting failure again. Without the saved report, each restart would resolve
-the node's problems and then open them again. The file is in the run directory, so a reboot discards it.
+A new worker needs up to a minute to detect a persistent failure again. Without the saved conditions, each restart would
+resolve the node's problems and then reopen them. The file is in the run directory, so a reboot discards it.
 """
 
 from contextlib import suppress
@@ -13,7 +13,7 @@ from flota.v1.objects_pb2 import NodeDescription
 
 
 class SavedConditions:
-    """`load` it once, `save` each new description, and `close` it before the checks of the node are stopped."""
+    """Call `load` once, `save` for each new description, and `close` before the node's checks are stopped."""
 
     def __init__(self, run_directory: Path) -> None:
         self._file = run_directory / "conditions"
@@ -29,7 +29,7 @@ class SavedConditions:
             return NodeDescription()
 
     def save(self, description: NodeDescription) -> None:
-        """Never raises: the description must reach the managers even if the file cannot be written."""
+        """Save the conditions. Never raises: the description must reach the managers even if the write fails."""
         data = NodeDescription(
             conditions=description.conditions,
             silent_ports=description.silent_ports,
@@ -45,5 +45,5 @@ class SavedConditions:
             self._saved = data
 
     def close(self) -> None:
-        """Keep the file as it is. Checks clear their conditions when they stop, although nothing was repaired."""
+        """Stop saving. Checks clear their conditions when they stop, even though nothing was repaired."""
         self._is_closed = True

@@ -1,8 +1,8 @@
-"""Keeps the managers' last word on networks, peers and services for a worker that restarts while no manager answers.
+"""Saves the last assigned networks, peers and services for a worker that restarts while no manager is reachable.
 
-The file is in RUN, so a reboot removes it with the containers. It is written only when the assignments stand still (the
-session is lost, or the worker stops) and removed with the next one: so it is never older than the kernel's rules. It
-has no secrets.
+The file is in RUN, so a reboot removes it together with the containers. It is written only while assignments cannot
+change (the session is lost, or the worker stops), and removed with the next assignment. It is therefore never older
+than the kernel's rules. It contains no secrets.
 """
 
 from collections.abc import Iterable, Sequence
@@ -18,16 +18,16 @@ _log = structlog.get_logger("worker")
 
 
 class SavedNetworks:
-    """Errors are only logged: without the file a new worker waits for the managers."""
+    """The saved network assignments. Errors are only logged: a worker without them just waits for the managers."""
 
     def __init__(self, run_directory: Path) -> None:
         self._path = run_directory / "saved-networks"
         self.exists = self._path.exists()
 
     def save(self, changes: Iterable[AssignmentChange]) -> None:
-        """Write a complete set."""
+        """Write a complete set of assignments."""
         new = self._path.with_suffix(".new")
-        # Also after an error: trying again and again would keep the worker busy.
+        # Set even if the write fails, because constant retries would keep the worker busy.
         self.exists = True
         try:
             new.touch(mode=0o600)
@@ -37,7 +37,7 @@ class SavedNetworks:
             _log.warning("cannot save the networks for the next worker", reason=str(error))
 
     def load(self) -> Sequence[AssignmentChange]:
-        """What was saved; nothing if there is no such file."""
+        """Return the saved assignments; empty if there are none."""
         try:
             return parse_message(self._path.read_bytes(), AssignmentsMessage, self._path).changes if self.exists else ()
         except (OSError, Unreadable) as error:
@@ -45,7 +45,7 @@ class SavedNetworks:
             return ()
 
     def discard(self) -> None:
-        """They are outdated."""
+        """Delete the saved assignments, because they are outdated."""
         if self.exists:
             self.exists = False
             with suppress(OSError):

@@ -7,7 +7,7 @@ import struct
 import tarfile
 from typing import Any, Self
 
-# Of one entry: names, links, extended attributes, maps of sparse files. Linux has 64 KiB for a file's attributes.
+# The limit for one entry's header: names, links, extended attributes, sparse maps. Linux allows 64 KiB of attributes.
 LARGEST_HEADER = 1 << 20
 MAX_ENTRIES = 5_000_000
 # A ustar header (pax(1), "ustar Interchange Format"), without its magic and version.
@@ -16,11 +16,11 @@ _TYPE_AT = 156
 
 
 class HeaderTooLarge(tarfile.TarError):
-    """The message is for users."""
+    """A tar's headers exceed the limits. The message is for users."""
 
 
 class _Source:
-    """What a tar is read from. `left` are the bytes that may still be read of it."""
+    """Wraps a tar's file with a read budget. `left` is the remaining number of bytes, or None for no limit."""
 
     def __init__(self, file: Any) -> None:
         self._file = file
@@ -41,7 +41,7 @@ class _Source:
 
 
 class _Entry(tarfile.TarInfo):
-    """Reads the usual header of a regular file over twice as fast as tarfile, to which it leaves all others."""
+    """Parses the common header of a regular file over twice as fast as tarfile, which handles all other headers."""
 
     __slots__ = ()
 
@@ -69,7 +69,7 @@ class _Entry(tarfile.TarInfo):
 
 
 class BoundedTar(tarfile.TarFile):
-    """For reading. Raises HeaderTooLarge, a TarError."""
+    """A read-only TarFile with header limits. Raises HeaderTooLarge, which is a TarError."""
 
     tarinfo = _Entry
 

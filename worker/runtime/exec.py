@@ -1,9 +1,10 @@
 """Interactive commands in a running container, with input, output, a terminal, signals and an exit code.
 
-The runtime's `exec` stays the command's parent and collects its exit code. Without a terminal the command inherits our
-three pipes. With one, the runtime makes a terminal in the container and copies between that and ours, so ours is in raw
-mode from the start. crun does not pass on a new size (1.8.1 ignores SIGWINCH), so we set it on crun's end of the inner
-terminal, through a temporary duplicate of its descriptor. The command has started when the runtime has written its pid.
+The runtime's `exec` stays the command's parent and collects its exit code. Without a terminal the command inherits the
+worker's three pipes. With a terminal, the runtime creates one in the container and copies between it and the worker's,
+so the worker's terminal is in raw mode from the start. crun does not forward resizes (1.8.1 ignores SIGWINCH), so the
+size is set on crun's end of the inner terminal, through a temporary duplicate of its descriptor. The command has
+started when the runtime has written its PID.
 
 There is backpressure: if the caller reads slowly, the command blocks in its writes.
 """
@@ -36,11 +37,11 @@ from flota.worker.runtime.container import ContainerError
 
 STDOUT, STDERR = 1, 2
 _CHUNK = 32 << 10
-# More chunks than the two terminals hold.
+# Exceeds the number of chunks that the two terminals can buffer.
 _LAST_CHUNKS = 256
 _START_LIMIT = 30.0
 _FIRST_PAUSE, _LAST_PAUSE = 0.002, 0.05
-# Seconds between the signal that asks a command to end and SIGKILL.
+# Seconds between the termination signal and SIGKILL.
 _GRACE = 10.0
 _NOT_EXECUTABLE, _NOT_FOUND = 126, 127
 _SYS_PIDFD_GETFD = 438
@@ -98,7 +99,7 @@ class Files:
 
 
 class Command:
-    """A command, made by `run`. Call `close` at the end: a command that still runs loses its input and output."""
+    """A command that `run` started. Always call `close`, which disconnects the stdio of a still running command."""
 
     def __init__(self, process: subprocess.Popen[bytes], terminal: bool, stdin: int, outputs: dict[int, int]) -> None:
         """`outputs`: descriptor → STDOUT or STDERR. The descriptors are non-blocking, and `close` closes them."""
@@ -127,7 +128,7 @@ class Command:
         except TimeoutError:
             raise ContainerError(f"the command was not begun within {_START_LIMIT:g} s") from None
         if not self.pid:
-            # The command may already have ended, and only its pid file is left.
+            # The command may have exited already, leaving only its PID file.
             self.pid = files.pid()
         if not self.pid:
             raise CannotRun(files.reason())
@@ -152,9 +153,9 @@ class Command:
             await everything
 
     async def _release_runtime(self, pipe: Pipe[tuple[int, bytes]]) -> None:
-        """Take the rest of the output when the command has ended, whether or not the caller reads.
+        """Buffer the remaining output once the command has exited, even if the caller does not read.
 
-        The runtime reaps the command only after it has written that. Until then the container cannot end.
+        The runtime reaps the command only after writing all output. Until then the container cannot exit.
         """
         with suppress(ProcessLookupError):
             pidfd = os.pidfd_open(self.pid)
@@ -174,7 +175,7 @@ class Command:
             try:
                 data = os.read(descriptor, _CHUNK)
             except BlockingIOError:
-                # Processes that it started may keep the pipe open for ever, so stop when the command itself has ended.
+                # The command's children may keep the pipe open forever, so stop when the command itself has exited.
                 if self.has_ended:
                     return
                 await self._readable(descriptor)
@@ -195,7 +196,7 @@ class Command:
             await cancel(waiting)
 
     async def write(self, data: bytes) -> None:
-        """Write to the command's input; blocks until it is read. Does nothing if the command has closed it."""
+        """Write to the command's stdin, waiting while it is full. Does nothing if the command has closed stdin."""
         rest = memoryview(data)
         while rest and self._stdin >= 0:
             try:
@@ -210,7 +211,7 @@ class Command:
     async def end_input(self) -> None:
         """Close the command's input."""
         if self._terminal:
-            # A terminal's input cannot be closed: send Ctrl-D, which its line discipline takes for the end.
+            # A terminal's input cannot be closed, so send Ctrl-D, which the line discipline treats as EOF.
             await self.write(b"\x04")
         elif self._stdin >= 0:
             os.close(self._stdin)
@@ -224,7 +225,7 @@ class Command:
                 _set_inner_size(self._process.pid, size)
 
     def signal(self, number: int) -> None:
-        """Send a signal to the command, SIGINT and SIGTERM to its children too; nothing happens if it has ended."""
+        """Send a signal to the command, unless it has exited. SIGINT and SIGTERM also go to its children."""
         if number in (signal.SIGINT, signal.SIGTERM):
             self._signal_tree(partial(process_tree.interrupt, self.pid, number))
         elif self._runs():
@@ -237,7 +238,7 @@ class Command:
         return 128 - code if code < 0 else code
 
     async def end(self) -> None:
-        """End the command with SIGHUP (terminal) or SIGTERM; if that does not help, SIGKILL. Children go first."""
+        """Stop the command, children first: with SIGHUP (terminal) or SIGTERM, then SIGKILL after a grace period."""
         number = signal.SIGHUP if self._terminal else signal.SIGTERM
         if not self._signal_tree(partial(process_tree.end, self.pid, number, _GRACE)) and not self.has_ended:
             self._process.send_signal(number)
@@ -259,13 +260,13 @@ class Command:
         self._stdin, self._outputs = -1, {}
 
     def _runs(self) -> bool:
-        """Its pid cannot have been reused while the runtime still waits for it."""
+        """Whether the command is running. Its PID cannot be reused while the runtime is still its parent."""
         with suppress(OSError, ValueError):
             return not self.has_ended and processes.parent(self.pid) == self._process.pid
         return False
 
     def _signal_tree(self, work: Callable[[], None]) -> bool:
-        """Whether the command runs. `work` has a time limit, and needs a thread that ends with it."""
+        """Run `work` in a one-off thread if the command is running, and return whether it is. `work` has a timeout."""
         if runs := self._runs():
             threading.Thread(target=work, name="end of a command", daemon=True).start()
         return runs
@@ -317,7 +318,7 @@ def _with_terminal(command: Sequence[str], size: Size | None) -> Command:
 
 @contextmanager
 def _output(quiet: bool) -> Iterator[int]:
-    """Unwanted output goes to a `cat`, which ends with the last writer: the command may outlive this worker."""
+    """Provide the output target. With `quiet` it is a pipe to a `cat`, because the command may outlive this worker."""
     if not quiet:
         yield subprocess.PIPE
         return

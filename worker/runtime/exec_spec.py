@@ -1,7 +1,7 @@
-"""The process specification of a command in a running container: the container's own, with the requested changes.
+"""Builds the process specification of an exec: the container's own, with the requested changes.
 
-The account is looked up in the container's root, which the container may be changing meanwhile: so no symlink is
-followed out of it, and only a regular file of modest size is read.
+The account is looked up in the container's root, which the container may be changing concurrently. The lookup therefore
+follows no symlink out of the root, and reads only regular files of limited size.
 """
 
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ _NAME_SYNTAX = "KEY=VALUE is needed, with a key, or KEY"
 
 @dataclass(frozen=True)
 class Execution:
-    """The options of an exec. Empty = as in the container's own process."""
+    """The options of an exec. Empty fields default to the values of the container's main process."""
 
     command: Sequence[str]
     env: Sequence[str] = ()
@@ -32,7 +32,7 @@ class Execution:
 
 
 def process_of(base: dict[str, Any], wanted: Execution, root: Path, available: frozenset[str]) -> dict[str, Any]:
-    """The `process` part for the runtime. `available`: the capabilities this machine can give.
+    """Return the `process` section for the runtime. `available` are the capabilities that this machine can grant.
 
     Raises BadContainer, ContainerError.
     """
@@ -61,7 +61,7 @@ def process_of(base: dict[str, Any], wanted: Execution, root: Path, available: f
         if equals:
             values[name] = value
         else:
-            # As in a service's spec: the name alone takes the variable away.
+            # As in a service's spec, a bare name unsets the variable.
             values.pop(name, None)
     result["env"] = [f"{name}={value}" for name, value in values.items()]
     if wanted.terminal and wanted.size is not None:

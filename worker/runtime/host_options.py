@@ -1,4 +1,4 @@
-"""Adds to config.json what only containers without a service can ask for (HostOptions)."""
+"""Adds the options that only standalone containers have (HostOptions) to config.json."""
 
 import os
 import stat

@@ -1,7 +1,7 @@
-"""What is looked up in a container's root before it starts: its user, and whether its program can be executed.
+"""Cached lookups in a container's root before it starts: its user, and whether its program can be executed.
 
-Layers never change, and their names are not used twice. So the answers for one replica hold for the next, and are
-cached; refusals are not. A container that is started again may have changed its files, and is always looked into.
+Layers are immutable and their names are never reused, so the results for one replica hold for the next. Errors are not
+cached. A restarted container may have changed its files, so it bypasses the cache.
 """
 
 from collections.abc import Callable, Hashable, Sequence
@@ -17,12 +17,12 @@ from flota.worker.runtime.users import Account
 
 T = TypeVar("T")
 
-# Most cached answers of each kind.
+# The maximum number of cached results of each kind.
 _KEPT = 256
 
 
 class ImageLookups:
-    """One for all containers of a node. Blocking; may be called in any thread."""
+    """The lookup cache, shared by all containers of a node. Methods block, and may be called in any thread."""
 
     def __init__(self) -> None:
         self._accounts: dict[Hashable, Account] = {}

@@ -23,8 +23,10 @@ _UNLIMITED = (1 << 64) - 1
 
 @dataclass(frozen=True)
 class Ability:
-    """What a machine supports: swap accounting, swappiness for each container (cgroup v1 only), and its processors and
-    memory nodes, in the kernel's list format."""
+    """The resource controls that a machine supports.
+
+    `swappiness` is per container (cgroup v1 only). `cpus` and `memory_nodes` are in the kernel's list format.
+    """
 
     swap_accounting: bool = True
     swappiness: bool = True
@@ -33,7 +35,7 @@ class Ability:
 
 
 def resources(wanted: ResourceRequirements, machine: Ability) -> dict[str, Any]:
-    """linux.resources, without what the machine does not support, as in Docker. Raises ValueError naming the field."""
+    """Return linux.resources. As in Docker, unsupported limits are omitted. Raises ValueError naming the field."""
     result: dict[str, Any] = {"devices": [{"allow": False, "access": "rwm"}]}
     if cpu := _cpu(wanted, machine):
         result["cpu"] = cpu
@@ -48,9 +50,9 @@ def resources(wanted: ResourceRequirements, machine: Ability) -> dict[str, Any]:
 
 
 def changed_resources(wanted: ResourceRequirements, machine: Ability) -> dict[str, Any]:
-    """linux.resources for an existing container: its devices stay as they are. Raises ValueError.
+    """Return linux.resources for an update of an existing container, without its devices. Raises ValueError.
 
-    crun cannot lift the limit of processes: see Cgroups.allow_processes.
+    crun cannot remove a PID limit: see Cgroups.allow_processes.
     """
     result = resources(wanted, machine)
     del result["devices"]

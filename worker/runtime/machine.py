@@ -26,7 +26,7 @@ class RuntimeUnavailable(Exception):
 
 @dataclass(frozen=True)
 class Machine:
-    """`ceilings` are the highest possible ulimits, where this process may not exceed its own."""
+    """The features of this machine. `ceilings` caps ulimits if this process may not raise its own hard limits."""
 
     cgroup_parent: str
     # cgroup v2 everywhere; otherwise one directory per v1 hierarchy.
@@ -41,10 +41,10 @@ class Machine:
     # Whether the kernel has AppArmor, and our profile (apparmor.py) is loaded.
     apparmor: bool = False
     apparmor_profile: bool = False
-    # Those that exist, in the kernel's list format.
+    # The online CPUs and memory nodes, in the kernel's list format.
     cpus: str = "0"
     memory_nodes: str = "0"
-    # Without CAP_SYS_RESOURCE, this process may be unable to give a lower oom_score_adj than its own.
+    # Without CAP_SYS_RESOURCE, this process may be unable to set an oom_score_adj below its own.
     lowest_oom_score: int = 0
 
     @property
@@ -76,7 +76,7 @@ def inspect(cgroup_parent: str, init: str) -> Machine:
 
 
 def enforceable(wanted: ResourceRequirements, root: Path = CGROUPS) -> ResourceRequirements:
-    """The limits without those whose controller the kernel lacks, with which a container would not start."""
+    """Drop the limits whose cgroup controller the kernel lacks, because they would prevent a container's start."""
     listed = root / "cgroup.controllers"
     controllers = listed.read_text().split() if listed.exists() else os.listdir(root)
     kept = ResourceRequirements(pids_limit=wanted.pids_limit if "pids" in controllers else 0)
@@ -112,7 +112,7 @@ def _cgroup_mounts() -> dict[Path, str]:
 def with_swap_known(machine: Machine, root: Path = CGROUPS) -> Machine:
     """Detect swap accounting once the parent group exists (Cgroups.prepare): on v2 the root group has no limit files.
 
-    A machine without systemd may have no other group, and swap limits would be left out there.
+    Before that, a machine without systemd may have no other group, and swap limits would wrongly be omitted.
     """
     if not machine.unified_cgroups:
         return machine
@@ -128,7 +128,7 @@ def _swap_accounting(unified: bool) -> bool:
 
 
 def _capabilities() -> frozenset[str]:
-    """The capabilities that this process can give to containers."""
+    """The capabilities that this process can grant to containers."""
     masks = {}
     for line in Path("/proc/self/status").read_text().splitlines():
         name, _, value = line.partition(":")

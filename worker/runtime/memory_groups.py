@@ -1,7 +1,7 @@
 """The memory controller of the containers' parent group and of the groups below it, on cgroup v1 and v2.
 
-It limits and protects all containers together, measures them, and tells why the kernel killed in one. Files and their
-meaning: the kernel's Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst. All methods block briefly.
+It limits and protects all containers together, measures them, and determines the cause of an OOM kill. The files are
+described in the kernel's Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst. All methods block briefly.
 """
 
 import errno
@@ -17,7 +17,7 @@ from flota.worker.runtime.usage import read_number, read_table
 
 # On v1 a limit above this means "no limit".
 _UNLIMITED = 1 << 60
-# A lower limit is set only while the containers stay this far below it.
+# A lower limit is set only while the containers' usage is at least this many bytes below it.
 _HEADROOM = 32 << 20
 # The kernel charges in batches, so a group's peak may stay this far below the limit that it ran into.
 _PEAK_SLACK = 2 << 20
@@ -25,17 +25,17 @@ _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 class Shortage(Enum):
-    """Which memory ran out when the kernel killed a process of a container."""
+    """The memory limit that caused an OOM kill in a container."""
 
     OWN_LIMIT = auto()
     NODE = auto()
 
 
 class MemoryGroups:
-    """Without a memory controller nothing is limited, and all figures are 0."""
+    """Controls the containers' memory cgroups. Without a memory controller nothing is limited, and all values are 0."""
 
     def __init__(self, machine: Machine, record: Path, root: Path = CGROUPS) -> None:
-        """`record`: a file for the limit that was set last, which lasts as long as the groups do."""
+        """`record` is a file that stores the last limit set. It has the same lifetime as the groups."""
         self._unified = machine.unified_cgroups
         hierarchy = root if self._unified else root / "memory"
         self._parent = hierarchy / machine.cgroup_parent.strip("/")
@@ -45,9 +45,9 @@ class MemoryGroups:
         self._usage_file = "memory.current" if self._unified else "memory.usage_in_bytes"
 
     def limit_all(self, wanted: int) -> bool:
-        """Limit all containers together. False if that must wait, because they use more: the kernel would kill.
+        """Limit all containers together. Returns False if they use too much, since the limit would cause an OOM kill.
 
-        A lower limit that an administrator has set stays. Raises OSError.
+        A lower limit that an administrator has set is kept. Raises OSError.
         """
         file, wanted = self._parent / self._limit_file, wanted // _PAGE * _PAGE
         present = self._limit(self._parent)
@@ -69,21 +69,21 @@ class MemoryGroups:
         return True
 
     def protect_all(self, reserved: int) -> None:
-        """Keep the containers' reservations from reclaim: on v2 a group's memory.low counts only within its parent's.
+        """Protect the containers' reservations from reclaim. Raises OSError.
 
-        Raises OSError.
+        On v2, a group's memory.low is effective only up to its parent's value.
         """
         file, reserved = self._parent / "memory.low", reserved // _PAGE * _PAGE
         if not self._contains_flota and file.exists() and read_number(str(file)) != reserved:
             small_files.write(file, str(reserved).encode())
 
     def left_and_limit(self) -> tuple[int, int]:
-        """The bytes that containers can still get, and their common limit; both 0 without one."""
+        """Return the bytes still available to containers, and their shared limit. Both are 0 if there is no limit."""
         limit = self._limit(self._parent)
         return max(0, limit - self.used()), limit
 
     def used(self, container_id: str = "") -> int:
-        """The bytes of one container or of all, without clean page cache, which the kernel can drop."""
+        """Return the bytes used by one container or by all, excluding clean page cache, which the kernel can drop."""
         group = self._parent / container_id
         stat = read_table(f"{group}/memory.stat")
         if self._unified:
@@ -94,12 +94,12 @@ class MemoryGroups:
         return max(0, read_number(f"{group}/{self._usage_file}") - clean)
 
     def exceeds(self, container_id: str, reserved: int) -> bool:
-        """Whether a container uses more than that. memory.stat is costly, and read only if the page cache decides."""
+        """Whether a container uses more than `reserved` bytes. The costly memory.stat is read only if necessary."""
         usage = read_number(f"{self._parent}/{container_id}/{self._usage_file}")
         return usage > reserved and self.used(container_id) > reserved
 
     def set_oom_score(self, container_id: str, score: int) -> bool:
-        """Give all processes of a container this `oom_score_adj`. True if one had another."""
+        """Set the `oom_score_adj` of all processes of a container, and return whether any changed."""
         changed = False
         for directory, _, _ in os.walk(self._parent / container_id):
             # Groups and processes may end at any time.
@@ -113,13 +113,13 @@ class MemoryGroups:
         return changed
 
     def shortage(self, container_id: str) -> Shortage | None:
-        """Why the kernel killed a process of the container; None if it killed none."""
+        """Return the cause of an OOM kill in the container; None if there was none."""
         group = self._parent / container_id
         events = read_table(f"{group}/{'memory.events' if self._unified else 'memory.oom_control'}")
         if not events.get("oom_kill"):
             return None
         if self._unified:
-            # `oom` counts in the group whose limit was reached, `oom_kill` in that of the victim.
+            # `oom` is counted in the group whose limit was reached, and `oom_kill` in the victim's group.
             is_own = bool(events.get("oom"))
         else:
             limit = self._limit(group)
@@ -127,6 +127,6 @@ class MemoryGroups:
         return Shortage.OWN_LIMIT if is_own else Shortage.NODE
 
     def _limit(self, group: Path) -> int:
-        """0 = none."""
+        """Return the group's memory limit in bytes; 0 if it has none."""
         limit = read_number(f"{group}/{self._limit_file}")
         return limit if limit < _UNLIMITED else 0

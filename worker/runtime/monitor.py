@@ -1,8 +1,7 @@
-"""conmon, the monitor of one container: it reads the container's output, writes its log and exit code, and outlives
-this process.
+"""conmon, the monitor of one container. It logs the container's output and exit code, and outlives the worker.
 
-`launch` starts a conmon that creates a container. `Monitored` watches container and monitor through pidfds, also those
-started by an earlier worker. conmon writes the exit code to the file `exit` in the container's bundle.
+`launch` starts a conmon that creates a container. `Monitored` watches a container and its monitor through pidfds, even
+if an earlier worker started them. conmon writes the exit code to the file `exit` in the container's bundle.
 """
 
 import asyncio
@@ -50,13 +49,13 @@ class Record:
 
     @classmethod
     def read(cls, bundle: Path) -> "Record | None":
-        """None when the container was not completely created. Raises Unreadable."""
+        """Read the record; None if the container was not completely created. Raises Unreadable."""
         found = read_json(bundle / _RECORD)
         return to_dataclass(cls, found, bundle / _RECORD) if found is not None else None
 
     @classmethod
     def lost(cls) -> "Record":
-        """The record of a container of which only the log survived a reboot."""
+        """Return the record for a container of which only the log survived a reboot."""
         return cls("", 0, 0, 0, 0)
 
 
@@ -72,14 +71,14 @@ class Order:
     terminal: bool
     stdin: bool
     log: Log
-    # The input stays open when an attached client leaves.
+    # Whether stdin stays open when an attached client disconnects.
     keeps_input: bool = False
 
 
 async def launch(order: Order, conmon: str, program: Program, place: Place, limit: float) -> Record:
-    """Start conmon and let it create the container. Raises ContainerError, after conmon has ended.
+    """Start conmon and let it create the container. Raises ContainerError, but only after conmon has exited.
 
-    `place` moves conmon into its control group before it starts anything; if it is cancelled, it finishes that first.
+    `place` moves conmon into its cgroup before conmon starts anything. It must finish the move even if cancelled.
     """
     with Pipe() as reports, Pipe() as start:
         try:
@@ -91,7 +90,7 @@ async def launch(order: Order, conmon: str, program: Program, place: Place, limi
                 stderr=reports.writer,
                 pass_fds=(reports.writer, start.reader),
                 start_new_session=True,
-                umask=0o022,  # for what the runtime makes in the container
+                umask=0o022,  # for files that the runtime creates in the container
                 # The terminal's socket is made in TMPDIR, and a socket's path has 107 bytes at most.
                 env={
                     "PATH": os.environ.get("PATH") or _DEFAULT_PATH,
@@ -114,14 +113,14 @@ async def launch(order: Order, conmon: str, program: Program, place: Place, limi
             if isinstance(error, TimeoutError):
                 raise ContainerError(f"the container could not be created within {limit:g} s") from None
             raise
-    # Monitored waits for its end through a pidfd, perhaps in a later worker; Popen must not wait for it.
+    # `Monitored` waits for conmon through a pidfd, perhaps in a later worker, so Popen must not wait for it.
     process.returncode = 0
     # From now on conmon only copies output: lower its priority, so that a container that floods its log does not slow
     # down the daemon. The container's process exists already and does not inherit this.
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, process.pid, os.getpriority(os.PRIO_PROCESS, 0) + _NICENESS)
     for stream in range(3):
-        # It may have ended already.
+        # The container's process may have exited already.
         with suppress(OSError):
             processes.open_to_all(f"/proc/{pid}/fd/{stream}")
     return Record(boot_id(), pid, started(pid), process.pid, started(process.pid))
@@ -193,7 +192,7 @@ class Monitored:
     """Watches a created container and its monitor. `exit` is set when the container has ended."""
 
     def __init__(self, record: Record, bundle: Path, with_cause: Callable[[Exit], Exit]) -> None:
-        """`with_cause` is called when the container has failed, and adds whether it ran out of memory."""
+        """`with_cause` is called if the container fails, and adds the OOM details to its exit."""
         self.record = record
         self.exit: asyncio.Future[Exit] = asyncio.get_running_loop().create_future()
         self._bundle = bundle
@@ -214,7 +213,7 @@ class Monitored:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the container's first process exists at this moment. On a busy machine `exit` is set much later."""
+        """Whether the container's main process exists right now. On a busy machine `exit` is set much later."""
         if self._init < 0:
             return False
         ended = select.poll()
@@ -222,7 +221,7 @@ class Monitored:
         return not ended.poll(0)
 
     async def until_dead(self) -> None:
-        """Wait until `is_alive` is false. That needs nothing of the monitor."""
+        """Wait until `is_alive` is false. This works even if the monitor is blocked."""
         if (pidfd := self.pidfd()) >= 0:
             try:
                 await programs.readable(pidfd)
@@ -305,5 +304,5 @@ def started(pid: int) -> int:
 
 @cache
 def boot_id() -> str:
-    """Changes with every start of the machine."""
+    """Return the kernel's boot ID, which changes at every boot."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()

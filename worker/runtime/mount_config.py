@@ -55,11 +55,11 @@ def bind(mount: Mount) -> HostMount:
             f"invalid bind propagation {propagation} of {mount.source!r}: that is not on a shared mount of this node"
         )
     if mount.bind_nonrecursive:
-        # No mounts are below it, and crun would take the r of the propagation for a recursive bind.
+        # Drop the "r" of the propagation: there are no submounts, and crun would treat it as a recursive bind.
         return directory(mount, str(source), "bind", propagation.removeprefix("r"))
     bound = directory(mount, str(source), "rbind", propagation)
     if mount.read_only and not mount.bind_writable_below and source.is_dir() and _can_set_all():
-        # Recursively read-only, as in Docker. crun supports it for directories only, and no mounts are below a file.
+        # Recursively read-only, as in Docker. crun supports this only for directories, and files have no submounts.
         return replace(bound, options=(*bound.options, "rro"))
     return bound
 
@@ -92,12 +92,12 @@ def tmpfs(mount: Mount) -> HostMount:
 
 
 def file(path: str, source: Path, *, read_only: bool) -> HostMount:
-    """A bind mount of a single file that the daemon made."""
+    """Return a bind mount of a single file that the daemon created."""
     return HostMount(target(path), "bind", str(source), ("bind", "rprivate", "ro" if read_only else "rw"))
 
 
 def arrange(wanted: Iterable[HostMount], own: Iterable[HostMount]) -> list[HostMount]:
-    """All mounts, parents first. The spec's replace our `own` with the same target. Raises BadContainer."""
+    """Return all mounts, parents first. `wanted` overrides flota's `own` at the same target. Raises BadContainer."""
     places: dict[str, HostMount] = {}
     for one in wanted:
         if one.target in places:

@@ -70,7 +70,7 @@ def bind(source: Path, target: Path) -> None:
 def secret_tmpfs(target: Path, size: int, *, again: bool = False) -> None:
     """Mount a tmpfs that is never swapped out, if the kernel supports that. Raises OSError.
 
-    `again`: resize the existing one.
+    With `again`, resize the existing tmpfs instead.
     """
     data = f"mode=0700,size={size}"
     flags = MS_NOSUID | MS_NODEV | MS_NOEXEC | (_MS_REMOUNT if again else 0)
@@ -88,13 +88,13 @@ def small_tmpfs(target: Path, size: int) -> None:
 
 
 def open_inside(root: Path, path: str, flags: int) -> int:
-    """open(2) a path below `root`, which may be changing meanwhile: no symlink leads out of it. Raises OSError."""
+    """open(2) a path below `root` without letting a symlink escape, even under concurrent changes. Raises OSError."""
     top = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         how = struct.pack("QQQ", flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT)
         for _ in range(_OPEN_ATTEMPTS):
             found: int = _libc.syscall(_SYS_OPENAT2, top, os.fsencode(path), how, len(how))
-            # Any mount or rename on the machine while a ".." is resolved means EAGAIN (openat2(2)).
+            # Any mount or rename on the machine while a ".." is being resolved causes EAGAIN (openat2(2)).
             if found >= 0 or ctypes.get_errno() != errno.EAGAIN:
                 break
         _check(min(found, 0), Path(path))
@@ -104,9 +104,9 @@ def open_inside(root: Path, path: str, flags: int) -> int:
 
 
 def bind_inside(root: Path, path: str, target: Path) -> None:
-    """Bind-mount `path` of `root`, which may be changing meanwhile: no symlink leads out of it. Raises OSError.
+    """Bind-mount `path` below `root` without letting a symlink escape, even under concurrent changes. Raises OSError.
 
-    `target` is created as a file or a directory, like `path`.
+    `target` is created as a file or a directory, to match `path`.
     """
     found = open_inside(root, path, os.O_PATH)
     try:
@@ -140,7 +140,7 @@ def bind_at(source: Path, part: str, place: Path, *, read_only: bool) -> None:
 
 def unmount_below(directory: Path) -> None:
     """Unmount everything at and below `directory`. Raises OSError."""
-    # Repeat until no mount is left: the files on a remaining one would be deleted with the directory.
+    # Repeat until no mount is left. Otherwise deleting the directory would delete the mounted files.
     while found := below(directory):
         for target in found:
             unmount(target)
@@ -149,14 +149,14 @@ def unmount_below(directory: Path) -> None:
 def unmount_directories(parent: Path) -> None:
     """Unmount everything at and below the directories in `parent`, and remove empty ones. Raises OSError.
 
-    The node's table of mounts has lines for every container, so it is read only if a directory is left.
+    The node's mount table is large, so it is read only if a directory cannot be removed.
     """
     try:
         with os.scandir(parent) as entries:
             directories = [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
         for directory in directories:
             _libc.umount2(os.fsencode(directory), _MNT_DETACH)
-            # Fails if something is still mounted there, or could be further down.
+            # This fails if anything is still mounted at or below the directory.
             os.rmdir(directory)
     except OSError:
         unmount_below(parent)
@@ -172,7 +172,7 @@ def delete(directory: Path) -> None:
             # Containers can nest directories deeper than Python can recurse.
             blocking_programs.run(["rm", "-rf", "--one-file-system", "--", str(directory)], timeout=3600.0)
         except OSError as error:
-            # An ending monitor may write or rename a last file there meanwhile.
+            # An exiting monitor may write or rename one last file in the directory.
             if error.errno not in (errno.ENOTEMPTY, errno.ENOENT) or last:
                 raise
         if not directory.exists():
@@ -197,12 +197,12 @@ def below(directory: Path) -> list[Path]:
 
 
 def is_mounted(path: Path) -> bool:
-    """Whether `path` is a mount point, also of a bind within the same file system."""
+    """Whether `path` is a mount point, including a bind mount within the same file system."""
     return _as_listed(path) in below(path)
 
 
 def _as_listed(path: Path) -> Path:
-    """The kernel lists mounts without symbolic links. The path itself, perhaps a hung share, is not looked at."""
+    """Resolve symlinks as the mount table does. `path` itself is not accessed, because it may be a hung share."""
     return Path(os.path.realpath(path.parent), path.name)
 
 
@@ -247,13 +247,13 @@ class Mounter:
         seen: Callable[[Path], Path] | None = None,
         self_contained: bool = False,
     ) -> None:
-        """Called on the thread: mount `base` and layers (names, lowest first) below a writable `upper`. Raises OSError.
+        """Mount an overlay of `base`, `layers` (names, lowest first) and the writable `upper`. Raises OSError.
 
-        `again`: the same `upper` will be mounted again later. `seen` maps a directory to the mount of it that has the
-        owners for the container (UserNamespace.inside). `self_contained`: whatever the kernel's defaults are, nothing
-        in `upper` refers to a file below, so it can become a layer.
+        Must be called on the mounting thread. `again`: the same `upper` will be mounted again later. `seen` maps a
+        directory to its idmapped mount (UserNamespace.inside). `self_contained`: disable the overlayfs features that
+        make `upper` refer to lower files, so that it can become a layer.
         """
-        # `upper` determines the root's owner and mode: copy them from the highest layer.
+        # `upper` determines the root's owner and mode, so copy them from the top layer.
         top = os.stat(layers[-1] if layers else base)
         os.chown(upper, top.st_uid, top.st_gid)
         os.chmod(upper, stat.S_IMODE(top.st_mode))
@@ -265,7 +265,7 @@ class Mounter:
 
     @contextmanager
     def _among_layers(self, seen: Callable[[Path], Path] | None) -> Iterator[None]:
-        """Resolve layer names in the directory that `seen` maps the layers' to."""
+        """Change the working directory to the idmapped mount of the layer store, if `seen` is given."""
         if seen is None:
             yield
             return
@@ -294,13 +294,13 @@ class Mounter:
     def lowers(
         self, target: Path, base: Path, layers: Sequence[str], seen: Callable[[Path], Path] | None = None
     ) -> None:
-        """Called on the thread: mount `base` and layers as `overlay` does, but read-only. Raises OSError."""
+        """Like `overlay`, but read-only. Must be called on the mounting thread. Raises OSError."""
         lower = ":".join([*reversed(layers), _escape(base)])
         with self._among_layers(seen):
             mount("overlay", target, "overlay", MS_RDONLY, f"lowerdir={lower}")
 
     def stop(self) -> None:
-        """End the thread."""
+        """Stop the thread."""
         self._thread.stop()
 
 

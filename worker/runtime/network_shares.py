@@ -1,6 +1,6 @@
-"""Blocking calls on paths that may be on a network share, which hangs for as long as its server does not answer.
+"""Blocking calls on paths that may be on a network share, which hangs while its server is unreachable.
 
-They must not take a thread of any pool. Each path has at most one thread, however many tasks wait for it.
+Such calls must not occupy a pool's threads. Each path has at most one thread, however many tasks wait for it.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ _turns: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
 
 async def call(key: Hashable, function: Callable[[], T]) -> T:
-    """Run `function` in a thread, after earlier calls with the same key. If the caller is cancelled, it goes on."""
+    """Run `function` in a thread, after earlier calls with the same key. Cancellation does not stop it."""
     loop = asyncio.get_running_loop()
     turn = _turns.setdefault((loop, key), asyncio.Lock())
     await turn.acquire()
@@ -50,9 +50,9 @@ async def call(key: Hashable, function: Callable[[], T]) -> T:
 
 
 async def until_it_answers(path: Path, mounted: Hashable = None) -> None:
-    """Wait until the file system of `path` answers, even with an error. No cache answers statfs(2) for a server.
+    """Wait until the file system of `path` responds, even with an error. statfs(2) always reaches the server.
 
-    `mounted` tells apart what is mounted there at different times: a call for the former may never return.
+    `mounted` distinguishes successive mounts at the same path, because a call on an earlier mount may never return.
     """
     with suppress(OSError):
         await call(path if mounted is None else (path, mounted), lambda: os.statvfs(path))

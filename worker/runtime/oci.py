@@ -1,8 +1,9 @@
 """Runs the OCI runtime program: crun, or runc if crun is not installed.
 
-There are two optimizations, each with the ordinary way as a fallback. The program is executed from a sealed copy in
-memory; otherwise both crun and runc copy themselves on every call, so that no container can overwrite them through
-/proc (CVE-2019-5736). And crun's `start` only writes one byte to a fifo, which we do without a new process.
+There are two optimizations, each with a fallback. First, the program is executed from a sealed copy in memory.
+Otherwise crun and runc copy themselves on every call, so that no container can overwrite them through /proc
+(CVE-2019-5736). Second, crun's `start` only writes one byte to a fifo, which the worker does itself without a new
+process.
 """
 
 import errno
@@ -30,7 +31,7 @@ _HYBRID = (
     "Unmount it where the daemon is started (unshare -m, then umount /sys/fs/cgroup/unified), or boot with cgroup v2 "
     "alone"
 )
-# Temporary errors; after any other error of the runtime a retry does not help.
+# Texts of temporary errors. After any other runtime error, a retry does not help.
 _TEMPORARY = (
     "resource temporarily unavailable",
     "cannot allocate memory",
@@ -124,7 +125,7 @@ class Program:
     async def execute(self, container_id: str, process: dict[str, Any], scratch: Path, limit: float) -> Completed:
         """Run `process` (as in config.json) in a running container. `scratch` is a directory for temporary files.
 
-        Raises TimeoutError; the process and its descendants are killed then.
+        Raises TimeoutError after killing the process and its descendants.
         """
         self._executed += 1
         wanted, pid_file = (scratch / f"exec-{self._executed}.{kind}" for kind in ("json", "pid"))
@@ -187,7 +188,7 @@ def error_from(output: str) -> ContainerError:
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     text = lines[-1] if lines else "it said nothing"
     if text.startswith("open executable: Permission denied"):
-        # A program in the image is checked before (entrypoint.py), so this one is on a mount.
+        # Programs in the image were already checked (entrypoint.py), so this one is on a mount.
         text = "the file of the program to run has no permission to be executed (chmod +x), or its mount is noexec"
     elif sysctl := re.match(r"open /proc/sys/(\S+): No such file", text):
         text = f"there is no sysctl {sysctl[1].replace('/', '.')} on this node"
@@ -197,7 +198,7 @@ def error_from(output: str) -> ContainerError:
 
 
 def _scored(command: list[str], process: Mapping[str, Any]) -> list[str]:
-    """The command with the OOM score of `process`. `crun exec` ignores that field, and would pass on the worker's."""
+    """Wrap the command to set the OOM score of `process`. `crun exec` ignores that field and inherits the worker's."""
     script = '{ echo "$0" >/proc/self/oom_score_adj; } 2>/dev/null; exec "$@"'
     return ["/bin/sh", "-c", script, str(process.get("oomScoreAdj", 0)), *command]
 

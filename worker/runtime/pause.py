@@ -1,7 +1,7 @@
 """Pauses containers: the OCI runtime freezes their processes through the kernel's cgroup freezer.
 
-A frozen process reacts to a signal only once it is thawed, so ending a container includes `thaw`, and running a command
-in one first awaits `thawed`. After a restart the worker asks the kernel which containers are frozen.
+A frozen process handles a signal only once it is thawed. Stopping a container therefore includes `thaw`, and an exec
+first awaits `thawed`. After a restart the worker asks the kernel which containers are frozen.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from flota.worker.runtime.cgroups import Cgroups
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.oci import Program
 
-# Seconds: a process freezes when it next returns from the kernel, which a slow disk or server may delay.
+# The freeze timeout in seconds. A process freezes on its next return from the kernel, which slow storage may delay.
 _STOP_LIMIT = 10.0
 _STOP_PAUSE = 0.002
 _RUN_LIMIT = 30.0
@@ -27,12 +27,12 @@ class Freezer:
         self._cgroups = cgroups
         # Frozen containers; the event is set when the container is thawed.
         self._frozen: dict[str, asyncio.Event] = {}
-        # Likewise those that a helper process freezes for a moment, to copy their volumes.
+        # The same for containers that a helper process freezes briefly to copy their volumes.
         self._resting: dict[str, asyncio.Event] = {}
 
     @contextmanager
     def resting(self, container_ids: Iterable[str]) -> Iterator[None]:
-        """While the block lasts, `thawed` waits for these containers."""
+        """Mark containers as frozen by a helper for the duration of the block, so that `thawed` waits for them."""
         over, ids = asyncio.Event(), set(container_ids)
         self._resting |= dict.fromkeys(ids, over)
         try:
@@ -42,7 +42,7 @@ class Freezer:
             over.set()
 
     async def rested(self, container_id: str) -> None:
-        """Wait until the container is not `resting`."""
+        """Wait until no helper is freezing the container (see `resting`)."""
         while (over := self._resting.get(container_id)) is not None:
             await over.wait()
 
@@ -96,7 +96,7 @@ class Freezer:
             await frozen.wait()
 
     def forget(self, container_id: str) -> None:
-        """Called when a container was thawed or removed: wakes up waiters."""
+        """Mark a container as thawed or removed, and wake its waiters."""
         if (frozen := self._frozen.pop(container_id, None)) is not None:
             frozen.set()
 

@@ -1,9 +1,9 @@
-"""Ends a command in a container with its descendants, and leaves none of them to the container's first process.
+"""Stops a command in a container together with its descendants, without leaving orphans to the container's PID 1.
 
-A process that dies hands its children, dead ones too, to process 1. PostgreSQL as process 1 takes one that died
-of a signal for a crashed server process, and restarts all others. So children die first, and their parent is killed
-when it has collected them. It is held with ptrace(2) meanwhile, and runs one system call at a time: a shell would
-start its next command at once.
+When a process dies, its children, including zombies, are reparented to PID 1. PostgreSQL as PID 1 mistakes an orphan
+that died of a signal for a crashed backend, and restarts all its backends. Children are therefore killed first, and
+their parent is killed once it has reaped them. Meanwhile ptrace(2) lets the parent run only one system call at a time,
+because a shell would otherwise start its next command immediately.
 """
 
 import ctypes
@@ -19,11 +19,11 @@ _DETACH, _SYSCALL, _SEIZE, _INTERRUPT = 17, 24, 0x4206, 0x4207
 # Stops at system calls are reported as SIGTRAP | 0x80.
 _TRACESYSGOOD = 1
 _ANY_CHILD = 0x40000000
-# Seconds for the whole tree; what is left then is killed in any order.
+# The time limit in seconds for the whole tree. The remaining processes are then killed in any order.
 _LIMIT = 3.0
-# Seconds to wait for a stop before looking at the children again: a parent in vfork(2) waits for its child.
+# Seconds to wait for a ptrace stop before checking the children again. A parent in vfork(2) waits for its child.
 _STOPS_WITHIN = 0.2
-# Seconds for a parent to collect its dead children before it gets a signal that it may handle; some never do.
+# Seconds for a parent to reap its dead children before it gets a signal that it may handle. Some never reap them.
 _COLLECTS_WITHIN = 1.0
 _PAUSE = 0.000_2
 # Seconds between checks of a process that is slow to exit.
@@ -32,7 +32,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def kill(pid: int) -> None:
-    """Blocks. Call it in a thread that ends afterwards: that lets go of a process that could not die yet."""
+    """Kill the process tree. Blocks. Call it in a one-off thread, whose exit detaches any process still traced."""
     _kill(pid, time.monotonic() + _LIMIT)
 
 
@@ -43,7 +43,7 @@ def interrupt(pid: int, number: int) -> None:
 
 
 def end(pid: int, number: int, grace: float) -> None:
-    """Likewise, and `kill` it if it has not ended after `grace` seconds. Blocks, like `kill`."""
+    """Like `interrupt`, but `kill` the command if it has not exited after `grace` seconds. Blocks, like `kill`."""
     deadline = time.monotonic() + grace
     with suppress(ProcessLookupError):
         _signal(pid, number, os.getpgid(pid), deadline, insist=False)
@@ -54,7 +54,7 @@ def end(pid: int, number: int, grace: float) -> None:
 
 
 def _signal(pid: int, number: int, group: int, deadline: float, insist: bool) -> None:
-    """Without `insist` a process whose children outlast the deadline gets no signal."""
+    """Signal a process after its children. Without `insist`, it is skipped if its children outlast the deadline."""
     is_traced = _ptrace(_SEIZE, pid, _TRACESYSGOOD) and _ptrace(_INTERRUPT, pid)
     pending = _wait(pid, time.monotonic() + _STOPS_WITHIN) if is_traced else None
     signalled: set[int] = set()
@@ -86,7 +86,7 @@ def _signal(pid: int, number: int, group: int, deadline: float, insist: bool) ->
 
 
 def _is_spared(pid: int, number: int, group: int) -> bool:
-    """Whether it is meant to outlive the command: it ignores the signal (nohup), or is a job in the background."""
+    """Whether a process is meant to outlive the command: it ignores the signal (nohup), or is a background job."""
     try:
         state, _, own_group, _, _, foreground, *rest = _stat(pid)
     except (OSError, ValueError):
@@ -98,7 +98,7 @@ def _is_spared(pid: int, number: int, group: int) -> bool:
 
 def _kill(pid: int, deadline: float) -> None:
     is_traced = _ptrace(_SEIZE, pid, _TRACESYSGOOD) and _ptrace(_INTERRUPT, pid)
-    # The signal that it is about to get when it goes on; None while it is not stopped.
+    # The signal to deliver when the stopped process resumes; None while it is not stopped.
     pending = _wait(pid, min(deadline, time.monotonic() + _STOPS_WITHIN)) if is_traced else None
     while children := _children(pid):
         for child in filter(_is_alive, children):
@@ -114,13 +114,13 @@ def _kill(pid: int, deadline: float) -> None:
     if _is_alive(pid):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    # Its parent hears of its end only after its tracer has.
+    # The parent is notified of the exit only after the tracer has waited for it.
     while is_traced and _wait(pid, deadline) is not None:
         pass
 
 
 def _wait(pid: int, deadline: float) -> int | None:
-    """Wait until a traced process stops; the signal that it was getting, or 0. None if it has ended, or runs on."""
+    """Wait for a traced process to stop, and return its pending signal or 0. None on exit or at the deadline."""
     while True:
         try:
             found, status = os.waitpid(pid, os.WNOHANG | _ANY_CHILD)
@@ -148,12 +148,12 @@ def _is_alive(pid: int) -> bool:
 
 
 def _stat(pid: int) -> list[bytes]:
-    """The fields after the program's name."""
+    """Return the fields of /proc/PID/stat after the program name."""
     return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
 
 
 def _children(pid: int) -> list[int]:
-    """Those that have ended but are not collected, too."""
+    """Return the PIDs of a process's children, including zombies."""
     found: list[int] = []
     if os.path.exists("/proc/thread-self/children"):
         with suppress(OSError):

@@ -1,8 +1,8 @@
 """Runs short commands (crun, cp, mount) without blocking the event loop and without helper processes.
 
-A pidfd signals a child's end. The output of our own tools goes to a memory file: that needs no reader task, and a
-daemonized grandchild that keeps the descriptor open blocks nothing. The output of a user's command may be endless, so
-it goes through a pipe, and only its beginning is kept.
+A pidfd signals a child's exit. The output of flota's own tools goes to a memfd, which needs no reader task and is not
+blocked by a daemonized grandchild that keeps the descriptor open. The output of a user's command may be endless, so it
+goes through a pipe, and only its beginning is kept.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ _KILL_LIMIT = 5.0
 
 @dataclass(frozen=True)
 class Completed:
-    """`code` is negative for a signal. `output` is from both standard streams, at most 64 KiB."""
+    """A command's result. `code` is negative for a signal. `output` combines stdout and stderr, at most 64 KiB."""
 
     code: int
     output: str
@@ -36,7 +36,7 @@ def parent(pid: int) -> int:
 
 @contextmanager
 def no_input() -> Iterator[int]:
-    """An empty input for a container. Not the node's /dev/null, which the runtime would give to its user."""
+    """Provide an empty stdin for a container. The runtime would chown the node's /dev/null to the container's user."""
     reader, writer = os.pipe()
     os.close(writer)
     try:
@@ -47,7 +47,7 @@ def no_input() -> Iterator[int]:
 
 
 def open_to_all(pipe: int | str) -> None:
-    """Let any user in a container open /dev/stdout and its like again, as after gosu. Only pipes. Raises OSError."""
+    """Let any user in a container reopen a stdio pipe (/dev/stdout), for example after gosu. Raises OSError."""
     if stat.S_ISFIFO(os.stat(pipe).st_mode):
         os.chmod(pipe, 0o666)
 
@@ -76,9 +76,9 @@ async def run(
 
 
 async def run_users(command: Sequence[str], *, limit: float, end: Callable[[int], None]) -> Completed:
-    """Run a user's command. At the limit, or when cancelled, `end` is called to end it.
+    """Run a user's command. On timeout or cancellation, `end` is called with the child's PID to stop it.
 
-    `end` gets the child's process id. Raises TimeoutError, OSError when it cannot be started.
+    Raises TimeoutError, or OSError if the command cannot be started.
     """
     reader, writer = os.pipe()
     loop = asyncio.get_running_loop()
@@ -124,18 +124,18 @@ async def _ended(process: subprocess.Popen[bytes]) -> None:
         await finished(process, _KILL_LIMIT)
     except TimeoutError:
         process.kill()
-        # One that is stuck in a file system survives this. `subprocess` reaps it later.
+        # A process that hangs in a file system survives SIGKILL. `subprocess` reaps it later.
         with suppress(TimeoutError):
             await finished(process, _KILL_LIMIT)
 
 
 async def finished(process: subprocess.Popen[bytes], limit: float) -> None:
-    """Wait for a child's end and collect its exit code. Raises TimeoutError."""
+    """Wait for a child to exit, and reap it. Raises TimeoutError."""
     async with asyncio.timeout(limit):
         await ended(process)
 
 
 async def ended(process: subprocess.Popen[bytes]) -> None:
-    """Wait for a child's end without a limit, and collect its exit code."""
+    """Wait without a timeout for a child to exit, and reap it."""
     await programs.exited(process)
     process.wait()

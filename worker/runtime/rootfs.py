@@ -36,14 +36,14 @@ _FILES_SLACK = 64 << 10
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 _NETWORK = "network"
 _FILES = "files"
-# Most bytes that a container can add to its /etc/hosts, hostname and resolv.conf.
+# The maximum number of bytes that a container can add to its /etc/hosts, hostname and resolv.conf.
 NETWORK_FILES_ROOM = 1 << 20
 
 
 _SKELETON_DIRECTORIES = ("dev", "etc", "proc", "sys")
-# Programs detect by Docker's /.dockerenv that they run in a container.
+# Programs check for Docker's /.dockerenv to detect that they run in a container.
 _SKELETON_FILES = ("etc/hosts", "etc/hostname", "etc/resolv.conf", ".dockerenv")
-# Older tools and older versions of Java read the mounted file systems there.
+# Older tools and older versions of Java read the mount table from /etc/mtab.
 _MOUNTS = ("etc/mtab", "/proc/mounts")
 
 
@@ -78,9 +78,9 @@ def container_paths(bundles: Path, states: Path, skeleton: Path, container_id: s
 
 
 def make_skeleton(skeleton: Path) -> None:
-    """Make the lowest layer: mount points for every container, so that none has to create them in its own layer.
+    """Create the lowest layer, with the standard mount points, so that no container creates them in its own layer.
 
-    An image's own files hide them.
+    An image's own files hide these entries.
     """
     for name in _SKELETON_DIRECTORIES:
         (skeleton / name).mkdir(parents=True, exist_ok=True)
@@ -134,7 +134,7 @@ def assemble(
 
 
 def _owner(users: UserNamespace | None) -> Account:
-    """The node's account for root in the container."""
+    """Return the host account that the container's root user maps to."""
     return Account(0, 0, (), "") if users is None else Account(users.ids.first_user, users.ids.first_group, (), "")
 
 
@@ -176,9 +176,9 @@ def _network_files(container: Container, directory: Path, root: Account) -> list
 
 
 def network_file(paths: ContainerPaths, name: str) -> Path:
-    """The file that a container has as /etc/NAME."""
+    """Return the host file that is mounted at /etc/NAME in the container."""
     file = paths.bundle / _NETWORK / name
-    # Earlier releases kept it in the bundle itself.
+    # Earlier releases kept the file directly in the bundle.
     return file if file.exists() else paths.bundle / name
 
 
@@ -192,18 +192,15 @@ def edit_hosts(paths: ContainerPaths, change: Callable[[str], str]) -> None:
 
 
 def renew_files(paths: ContainerPaths, files: tuple[PlacedFile, ...]) -> bool:
-    """Rewrite a running container's files in place, with the same inodes; whether any content changed.
-
-    Raises OSError.
-    """
+    """Rewrite a running container's secrets and configs in place, and return whether any changed. Raises OSError."""
     place = paths.bundle / _FILES
     sources = {one["destination"]: Path(one["source"]) for one in json.loads(paths.config.read_text())["mounts"]}
     there = [(one, sources[one.path]) for one in files if sources.get(one.path, place).parent == place]
     changed = [(one, source) for one, source in there if source.read_bytes() != one.data]
     if changed:
-        # Room for the old and the new content at the same time.
+        # Grow the tmpfs to hold the old and the new content at the same time.
         mounts.secret_tmpfs(place, 2 * _room(files) + sum(source.stat().st_size for _, source in there), again=True)
-    # The directory belongs to the container's root: owners are relative to that, as when the files were made.
+    # The directory belongs to the container's root user. File owners are offsets from that ID, as at creation.
     root = place.stat()
     for one, source in changed:
         _write(source, one.data, one.mode, root.st_uid + one.uid, root.st_gid + one.gid)

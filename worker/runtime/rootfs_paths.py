@@ -1,6 +1,7 @@
-"""Resolves paths inside a root file system, so that no symlink of an image leads out of it.
+"""Resolves paths inside a root file system, so that no symlink of an image can escape it.
 
-`resolve` is only for roots in which nothing runs yet, because nothing may change between resolving a path and using it.
+Use `resolve` only for roots in which nothing runs yet, because nothing may change between resolving a path and using
+it.
 """
 
 import errno
@@ -12,7 +13,7 @@ from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer
 
 _MAX_LINKS = 40
-# Errors that come from what the root holds, not from the machine's state. EXDEV: a magic link (openat2(2)).
+# Errors that the root's content causes, rather than the machine's state. EXDEV means a magic link (openat2(2)).
 _ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG, errno.EACCES, errno.EXDEV)
 # Limit for /etc/passwd and /etc/group; a line has about 60 bytes.
 LARGEST_TEXT = 1 << 20
@@ -63,9 +64,9 @@ def _resolve(root: Path, path: str) -> str:
 
 
 def read_text(root: Path, path: str) -> str:
-    """Text of a file in `root`, where processes may run; empty if it does not exist or is no regular file.
+    """Read a text file in a `root` that may be in use. Returns "" if it is missing or not a regular file.
 
-    Raises BadContainer when it is too large, OSError when it cannot be told whether it exists.
+    Raises BadContainer if it is too large, and OSError if its existence cannot be determined.
     """
     try:
         found = mounts.open_inside(root, path, os.O_PATH)

@@ -25,7 +25,7 @@ from flota.worker.volumes.store import Volumes
 
 @dataclass
 class Roots:
-    """The root of a stopped container is mounted below `_mount_points` while it is in use."""
+    """Provides containers' root file systems. A stopped container's is mounted below `_mount_points` while in use."""
 
     _containers: KnownContainers
     _directories: Directories

@@ -101,9 +101,9 @@ class Runtime:
         cgroup_parent: str,
         users: SubordinateIds | None = None,
     ) -> None:
-        """`run_directory` is RUN, `state_directory` is STATE, `layers_directory` has the images' layers.
+        """`run_directory` is RUN, `state_directory` is STATE, and `layers_directory` has the images' layers.
 
-        `users` are this machine's ids for the users in containers; None: the same ids.
+        `users` is the host ID range for the containers' user namespace; None disables the remapping.
         """
         self._run = run_directory.absolute()
         self._users = UserNamespace(self._run, state_directory.absolute(), users) if users is not None else None
@@ -118,7 +118,7 @@ class Runtime:
         self._rotation = Rotation()
         self._shipper = Shipper(state_directory.absolute() / "shipping", self._directories.states)
         self._moves_are_free = False
-        # Names the container that uses most memory, for the error of one that was killed on a full node.
+        # Describes the container that uses the most memory, for the error of an OOM kill on a full node.
         self.largest_user: Callable[[], str] = str
         self.described_devices = cdi.Reader()
         self.volumes = Volumes(state_directory.absolute() / "volumes")
@@ -153,7 +153,7 @@ class Runtime:
             os.chown(self._directories.bundles, -1, self._users.ids.first_group)
             self._directories.bundles.chmod(0o710)
         self._mounter = mounts.Mounter(self._layers)
-        # Some calls wait for a disk, removals use the processors.
+        # Some calls wait for a disk, and removals use CPU time.
         self._threads = Threads("runtime", 4 + (os.cpu_count() or 1))
         # The kernel has one lock for changes of control groups: more threads would only wait for it.
         self._cgroup_thread = Threads("cgroups")
@@ -215,7 +215,7 @@ class Runtime:
         return replace(found, apparmor_profile=True)
 
     async def stop(self) -> None:
-        """Stop watching the containers. They run on, and so do their monitors."""
+        """Stop watching the containers. They and their monitors keep running."""
         for one in self._containers.values():
             one.close()
         self._containers.clear()
@@ -249,13 +249,13 @@ class Runtime:
         return self._directories.paths(container_id).log
 
     def anonymous_volumes(self, container_id: str) -> Path:
-        """The directory of its anonymous volumes, which stay as long as its log."""
+        """The directory of the container's anonymous volumes, which are kept as long as its log."""
         return self._directories.anonymous_volumes(container_id)
 
     async def create(self, container: Container) -> None:
         """Create a container and everything it needs, up to the moment before its program starts.
 
-        Raises BadContainer when a retry would not help, else ContainerError; in both cases after cleaning up.
+        On failure it cleans up, and raises BadContainer if a retry would not help, or else ContainerError.
         """
         if not _ID.fullmatch(container.id):
             raise BadContainer(f"invalid container id {container.id!r}: letters, digits, _ . and -")
@@ -269,7 +269,7 @@ class Runtime:
         target = self._containers.get(target_id)
         if target is not None and target.is_alive:
             if not self._program.started(target_id):
-                # Its first process is still the OCI runtime's own, which has files of the node open.
+                # The target's main process is still the OCI runtime itself, which has host files open.
                 raise BadContainer("the program of the task to debug has not started yet")
             try:
                 paths = self._directories.paths(target_id)
@@ -277,7 +277,7 @@ class Runtime:
             except (OSError, ContainerError) as error:
                 if target.is_alive:
                     raise BadContainer(str(error)) from None
-        # Checked again afterwards: had it ended, its process id could have led to another process's namespaces.
+        # Check again afterwards: if the target had exited, its PID could have led to another process's namespaces.
         if target is None or not target.is_alive:
             await self.remove(container.id)
             raise BadContainer("the task to debug has ended")
@@ -320,17 +320,17 @@ class Runtime:
         return self._containers.runs(container_id)
 
     def is_alive(self, container_id: str) -> bool:
-        """Whether the kernel has the container's first process at this moment."""
+        """Whether the container's main process exists right now."""
         one = self._containers.get(container_id)
         return one is not None and one.is_alive
 
     async def until_dead(self, container_id: str) -> None:
-        """Wait until `is_alive` is false, also while the container's monitor is blocked."""
+        """Wait until `is_alive` is false, even if the container's monitor is blocked."""
         if (one := self._containers.get(container_id)) is not None:
             await one.until_dead()
 
     async def wait(self, container_id: str) -> Exit:
-        """Wait until the container has ended, also one of an earlier worker. Raises ContainerError if it is unknown."""
+        """Wait for the container to exit, even if it was adopted. Raises ContainerError if it is unknown."""
         return await asyncio.shield(self._containers.require(container_id).exit)
 
     async def signal(self, container_id: str, number: int) -> None:
@@ -341,7 +341,7 @@ class Runtime:
             try:
                 await self._freezer.thaw(container_id)
             except ContainerError:
-                # The signal may have ended it already.
+                # The signal may have terminated the container already.
                 if self._cgroups.is_frozen(container_id):
                     raise
 
@@ -350,13 +350,13 @@ class Runtime:
         return self._freezer.is_frozen(container_id) and self.runs(container_id)
 
     async def pause(self, container_id: str) -> None:
-        """Freeze all its processes until `resume` or `signal`. Raises ContainerError."""
+        """Freeze all processes of the container until `resume` or `signal`. Raises ContainerError."""
         if not self.runs(container_id) or not self._program.started(container_id):
             raise ContainerError(f"container {container_id} does not run")
         await self._freezer.freeze(container_id)
 
     def resting(self, container_ids: Sequence[str]) -> AbstractContextManager[None]:
-        """Health checks and commands in these containers wait while the block lasts: a helper freezes them."""
+        """Delay health checks and execs in these containers during the block, while a helper freezes them."""
         return self._freezer.resting(container_ids)
 
     async def resume(self, container_id: str) -> None:
@@ -364,7 +364,7 @@ class Runtime:
         await self._freezer.thaw(container_id)
 
     async def update(self, container_id: str, wanted: ResourceRequirements) -> None:
-        """Change a running container's limits; for others only check them.
+        """Change a running container's limits. For a stopped container, only validate them.
 
         Raises BadContainer (invalid limits), ContainerError.
         """
@@ -394,7 +394,7 @@ class Runtime:
         await self.watchdogs.share_lease(holder_id, container_id)
 
     async def append_log(self, source_id: str, container_id: str) -> None:
-        """Append an ended container's log to that of one that has not started yet. Raises OSError."""
+        """Append the log of the exited container `source_id` to that of one not yet started. Raises OSError."""
 
         def append() -> None:
             with suppress(FileNotFoundError), self.log_file(container_id).open("r+b") as log:
@@ -408,17 +408,17 @@ class Runtime:
         return self._directories.paths(container_id).state / "upper"
 
     async def members(self, container_id: str) -> set[int]:
-        """The processes of a container, in this machine's numbering. Raises ContainerError."""
+        """Return the host PIDs of a container's processes. Raises ContainerError."""
         self._containers.require(container_id)
         return await self._in_thread(self._cgroups.members, container_id)
 
     def members_now(self, container_id: str) -> set[int]:
-        """The same, but blocking, and empty unless the container runs: call it in a thread."""
+        """Like `members`, but blocking, and empty unless the container is running. Call it in a thread."""
         return self._cgroups.members(container_id) if self.runs(container_id) else set()
 
     @asynccontextmanager
     async def workspace(self, container_id: str, skeleton: Path) -> AsyncIterator[Workspace]:
-        """For a step of a build; all of it is removed after the block. `skeleton` is its container's lowest layer."""
+        """Provide a workspace for the duration of a build step. `skeleton` is its container's lowest layer."""
         try:
             yield Workspace(
                 self._maker,
@@ -434,7 +434,7 @@ class Runtime:
         return await self._in_thread(self.usage_now, container_ids)
 
     def usage_now(self, container_ids: Sequence[str]) -> Mapping[str, TaskStats]:
-        """The same, but blocking: call it in a thread."""
+        """Like `usage`, but blocking. Call it in a thread."""
         known = ((one, self._containers.get(one)) for one in container_ids)
         return self._gauges.read({one: it.record.pid for one, it in known if it is not None and not it.has_ended})
 
@@ -455,15 +455,14 @@ class Runtime:
         await self._in_thread(rootfs.edit_hosts, self._directories.paths(container_id), change)
 
     async def renew_files(self, container_id: str, files: tuple[PlacedFile, ...]) -> bool:
-        """Update secrets and configs of a running container; whether any content changed. Raises OSError."""
+        """Update a running container's secrets and configs, and return whether any changed. Raises OSError."""
         return await self._in_thread(rootfs.renew_files, self._directories.paths(container_id), files)
 
     async def remove(self, container_id: str, *, keep_log: bool = False, keep_files: bool = False) -> None:
-        """Remove a container with all its files, except its log and anonymous volumes, or all that it wrote.
+        """Remove a container and its files, killing it if it is running. No error if it does not exist.
 
-        A running one is killed. No error if it does not exist.
-
-        Raises ContainerError when something of it cannot be removed; a retry may help.
+        `keep_log` keeps its log and anonymous volumes, and `keep_files` keeps everything that it wrote. Raises
+        ContainerError if the removal is incomplete, in which case a retry may help.
         """
         async with self._containers.locked(container_id):
             await to_the_end(self._discard(container_id, keep_log=keep_log, keep_files=keep_files))
@@ -471,7 +470,8 @@ class Runtime:
     async def adopt(self, again: Set[str] = frozenset()) -> dict[str, ContainerState]:
         """Find the containers of earlier workers, and watch them. Incompletely created ones are removed.
 
-        Containers in `again` may be started again: their files are kept. Those with only files left are not returned.
+        The containers in `again` may be restarted, so their files are kept. If only files are left of such a container,
+        it is not returned.
         """
         result = {}
         for container_id, record in (await self._in_thread(self._directories.scan, again)).items():
@@ -495,7 +495,7 @@ class Runtime:
         return result
 
     async def replace_sockets(self) -> None:
-        """Give adopted containers the daemon's new sockets, if they have mounted those of an earlier one."""
+        """Mount the daemon's new sockets in adopted containers that have an earlier daemon's sockets mounted."""
         sockets = [self._run / name for name in _DAEMON_SOCKETS]
 
         async def replace_in(container_id: str, pid: int) -> None:
@@ -525,7 +525,7 @@ class Runtime:
         return one
 
     def _with_cause(self, container_id: str, ended: Exit) -> Exit:
-        # Not conmon's file `oom`: on cgroup v1 every container gets one when the parent group runs out.
+        # conmon's file `oom` is unreliable: on cgroup v1 every container gets one when the parent group runs out.
         shortage = self.memory.shortage(container_id)
         if shortage is Shortage.NODE:
             return replace(ended, oom_killed=True, node_was_full=True, largest_user=self.largest_user())
@@ -551,7 +551,8 @@ class Runtime:
         if not keep_log and not keep_files:
             await self._shipper.detach(container_id, self._directories.paths(container_id).log)
         try:
-            # Delete files last, and of them the bundle: after an interruption it shows that the container exists.
+            # Delete the files last, and the bundle very last: after an interruption, the bundle shows that cleanup is
+            # due.
             if not keep_files:
                 await self.volumes.release(container_id)
             await self._in_thread(self._directories.delete, container_id, keep_log, keep_files)

@@ -15,8 +15,8 @@ _EPERM, _ENOSYS = 1, 38
 _ADMIN = "CAP_SYS_ADMIN"
 # CLONE_NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID, NEWNET, NEWNS
 _NEW_NAMESPACES = 0x7E020000
-# AF_ALG: the kernel's ciphers, whose bugs let programs become root. AF_VSOCK: not limited by network namespaces, it
-# reaches the host of a virtual machine.
+# Blocked socket families. AF_ALG (the kernel's ciphers) has had privilege escalation bugs. AF_VSOCK bypasses network
+# namespaces and reaches the host of a virtual machine.
 _AF_ALG, _AF_VSOCK = 38, 40
 # Allowed execution domains: Linux, 32-bit, with an old release number, both; and the query for the current one.
 _PERSONALITIES = (0x0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)
@@ -27,7 +27,7 @@ _ARCHITECTURES = {
 
 
 def profile(capabilities: Collection[str], architecture: str) -> dict[str, Any]:
-    """The profile for a container with these capabilities. Do not change it: many containers have the same."""
+    """Return the profile for a container with these capabilities. The result is shared, so do not modify it."""
     return _profile(frozenset(capabilities), architecture)
 
 

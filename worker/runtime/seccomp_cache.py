@@ -1,8 +1,8 @@
-"""Writes config.json, most of which is the seccomp profile, and caches what crun compiles of that.
+"""Serializes config.json, which is mostly the seccomp profile, and caches the filters that crun compiles.
 
-Releases of crun before 1.10 compile the profile for every container, which takes some 15 ms of processor time.
-crun leaves the filter beside its state, and accepts one through an annotation; a runtime that does not know the
-annotation uses the profile, which is always there, too. `compile` has the usual profile cached before it is needed.
+Before 1.10, crun compiles the profile for every container, which takes about 15 ms of CPU time. crun leaves the filter
+in its state directory, and accepts a precompiled one through an annotation. The profile is always included too, for
+runtimes that ignore the annotation. `compile` caches the default profile in advance.
 """
 
 import base64
@@ -22,14 +22,14 @@ from flota.worker.runtime.oci import Program
 _ANNOTATION = "run.oci.seccomp_bpf_data"
 _FILE = "seccomp.bpf"
 _STATE = "state"
-# Most cached filters; containers with the same capabilities share a profile.
+# The maximum number of cached filters. Containers with the same capabilities share a profile.
 _KEPT = 32
-# The container that `compile` makes.
+# The ID of the container that `compile` creates.
 _ID = "filter"
 
 
 class Filters:
-    """`state_root` is the runtime's state directory. All but `compile` may be called in any thread."""
+    """The filter cache. `state_root` is the runtime's state directory. All methods but `compile` work in any thread."""
 
     def __init__(self, state_root: Path) -> None:
         self._state_root = state_root
@@ -68,7 +68,7 @@ class Filters:
                 self._known.popitem(last=False)
 
     async def compile(self, program: Program, machine: Machine, scratch: Path) -> None:
-        """Cache the filter of containers that ask for nothing special, from a container that is never started.
+        """Cache the default profile's filter by creating a container that is never started.
 
         `scratch` is a directory that does not exist yet; see `forget`. Raises ContainerError.
         """
@@ -88,11 +88,11 @@ class Filters:
             },
         }
         (scratch / "config.json").write_text(json.dumps(config))
-        # Nothing waits for it. With a state directory of its own: it is no container of this node.
+        # Run at low priority, since nothing waits for it, and with a separate state directory, so it is never adopted.
         state = scratch / _STATE
         quietly = _quietly(program, scratch)
         try:
-            # If it were killed before it has recorded the container, `delete` would not find its process.
+            # If `create` were killed before it recorded the container, `delete` would not find the container's process.
             done = await to_the_end(processes.run([*quietly, "create", "--bundle", str(scratch), _ID]))
             if done.code != 0:
                 raise ContainerError(f"{program.name} could not compile the seccomp profile: {done.output}")
@@ -101,7 +101,7 @@ class Filters:
             await to_the_end(processes.run([*quietly, "delete", "--force", _ID]))
 
     async def forget(self, program: Program, scratch: Path) -> None:
-        """End the container of a `compile` that was killed: it would wait for its start for good."""
+        """Delete the container that an interrupted `compile` left behind, which would wait forever to be started."""
         if (scratch / _STATE / _ID).exists():
             await processes.run([*_quietly(program, scratch), "delete", "--force", _ID])
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
-# Without SCMP_ACT_NOTIFY, which needs a listener: a container would wait for it for ever.
+# SCMP_ACT_NOTIFY is excluded: without a listener, the container would block forever.
 _ACTIONS = frozenset(
     f"SCMP_ACT_{name}" for name in ("ALLOW", "ERRNO", "KILL", "KILL_PROCESS", "KILL_THREAD", "LOG", "TRAP")
 )
@@ -23,7 +23,7 @@ _MACHINES = {
 
 
 class BadProfile(ValueError):
-    """The message is for users."""
+    """A seccomp profile is invalid. The message is for users."""
 
 
 def chosen(text: str, capabilities: Collection[str], architecture: str, kernel: str) -> dict[str, Any]:

@@ -1,8 +1,9 @@
-"""Gives running containers the daemon's new sockets in place of those that they mounted before it restarted.
+"""Replaces the daemon's stale sockets in running containers after the daemon has restarted.
 
-A bind mount of a socket holds its inode, and a daemon that starts has to bind a new one (unix(7)). So the new socket is
-mounted over the same path in the container's mount namespace; its programs only have to connect again. The container's
-config.json says which mounts it was given: its own table of mounts is not trusted for that. Everything here blocks.
+A bind mount of a socket refers to its inode, and a restarted daemon must bind a new one (unix(7)). The new socket is
+therefore mounted at the same path in the container's mount namespace, and the container's programs only have to
+reconnect. The mounts are taken from config.json, because the container's own mount table cannot be trusted. All
+functions block.
 """
 
 import ctypes
@@ -29,18 +30,18 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def replace(pid: int, config: Path, sockets: Collection[Path]) -> list[str]:
-    """Mount `sockets` anew in the container of process `pid`, where it has earlier ones; returns those targets.
+    """Remount `sockets` where they are stale in the container of process `pid`. Returns those targets.
 
     Raises OSError.
     """
     table = Path(f"/proc/{pid}/mountinfo").read_text(errors="replace")
-    # Most containers have none. Their sources are not looked at: one may be on a share that hangs.
+    # Most containers have no stale socket. Their mount sources are not accessed, since one may be a hung share.
     stale = {os.path.realpath(one) for one in sockets if f"/{one.name}//deleted " in table}
     replaced = []
     for mount in json.loads(config.read_text())["mounts"] if stale else ():
         source = os.path.realpath(mount["source"]) if mount["type"] == "bind" else ""
         if source in stale and stat.S_ISSOCK(os.stat(source).st_mode):
-            # The thread cannot leave the container's namespace again, so it ends afterwards.
+            # The thread cannot leave the container's namespace again, so it is used only once.
             with ThreadPoolExecutor(1, "sockets") as thread:
                 thread.submit(_mount_in, pid, source, mount["destination"], "ro" in mount["options"]).result()
             replaced.append(mount["destination"])
@@ -59,7 +60,7 @@ def _mount_in(pid: int, source: str, target: str, read_only: bool) -> None:
         _checked(_libc.setns(namespace, _CLONE_NEWNS))
         if not stat.S_ISSOCK(os.stat(target).st_mode):
             return
-        # The kernel mounts nothing on top of a deleted file.
+        # The kernel cannot mount on top of a deleted file.
         mounts.unmount(Path(target))
         flags = _MOVE_MOUNT_F_EMPTY_PATH | _MOVE_MOUNT_T_SYMLINKS
         _checked(_libc.syscall(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), flags))

@@ -1,6 +1,6 @@
-"""Mounts the volumes and bind mounts of a container that does not run into its root, so that `docker cp` reaches them.
+"""Mounts a stopped container's volumes and bind mounts into its root, so that `docker cp` reaches them.
 
-Without this a copy into a volume would land in the directory below it, and be hidden once the container runs.
+Otherwise a copy into a volume would land in the directory underneath, and be hidden once the container runs.
 """
 
 from collections.abc import Sequence
@@ -16,9 +16,9 @@ from flota.worker.volumes.store import Volumes
 async def mount_all(
     container_id: str, wanted: Sequence[Mount], root: Path, volumes: Volumes, mounter: mounts.Mounter
 ) -> None:
-    """Mount them below `root`, parents first; whoever mounted that unmounts all of it.
+    """Mount the `wanted` mounts below `root`, parents first. The caller unmounts them together with `root`.
 
-    Volumes get the image's content first, as at the container's start. Raises ContainerError, OSError.
+    Volumes are first populated from the image, as at the container's start. Raises ContainerError, OSError.
     """
     for mount in sorted(wanted, key=lambda one: mount_config.target(one.target).count("/")):
         place = rootfs_paths.resolve(root, mount_config.target(mount.target))
@@ -28,7 +28,7 @@ async def mount_all(
             source = Path((await network_shares.call(Path(mount.source), partial(mount_config.bind, mount))).source)
             await network_shares.until_it_answers(source)
         else:
-            # What is in memory is gone, and images are read from their own files.
+            # A tmpfs has lost its content, and image mounts are read from their own files.
             continue
         try:
             await mounter.call(mounts.bind_at, source, mount.volume_subpath, place, read_only=mount.read_only)

@@ -111,6 +111,5 @@ add_key keyctl request_key userfaultfd io_uring_setup io_uring_enter io_uring_re
 kexec_load kexec_file_load swapon swapoff pivot_root nfsservctl migrate_pages move_pages sysfs uselib ustat
 """
 
-# Always denied, as "not permitted": after "not implemented" a program would take the kernel for an older one and try a
-# fallback.
+# Always denied with EPERM. After ENOSYS a program would assume an older kernel and try a fallback.
 NEVER = frozenset(_NEVER.split())

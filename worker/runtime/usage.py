@@ -1,7 +1,7 @@
-"""Resource usage of containers, from their control groups (v1 and v2), network namespaces and the machine's /proc/stat.
+"""Resource usage of containers, from their cgroups (v1 and v2), network namespaces and the machine's /proc/stat.
 
-The figures are the kernel's raw counters. A container that ends meanwhile is left out; a counter that the kernel does
-not have is 0.
+The values are the kernel's raw counters. A container that exits meanwhile is omitted, and a counter that the kernel
+lacks is 0.
 """
 
 import os
@@ -31,7 +31,7 @@ class Gauges:
         self._memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
     def read(self, containers: Mapping[str, int]) -> dict[str, TaskStats]:
-        """Figures by container id. `containers`: id → first process."""
+        """Return the statistics by container ID. `containers` maps IDs to main PIDs."""
         machine, processors = self._machine_time()
         found = {}
         for container_id, pid in containers.items():

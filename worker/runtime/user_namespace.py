@@ -42,7 +42,7 @@ def _checked(result: int, what: str) -> int:
 
 @dataclass(frozen=True)
 class UserNamespace:
-    """See the module's docstring. `ids` are the node's user and group ids that those in containers are mapped to."""
+    """See the module's docstring. `ids` is the range of host user and group IDs that container IDs map to."""
 
     run: Path
     state: Path
@@ -89,7 +89,7 @@ class UserNamespace:
 
     def _shift_state(self) -> None:
         self._shifted.mkdir()
-        # Without the mounts below it: owners on a network file system cannot be shifted.
+        # Do not clone submounts, because a network file system cannot be idmapped.
         tree = _checked(
             _libc.syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(self.state), _CLONE | _CLOEXEC), "open_tree"
         )
@@ -105,24 +105,23 @@ class UserNamespace:
             os.close(tree)
 
     def inside(self, path: Path) -> Path:
-        """The path with shifted owners for a path in the state directory; `path` itself where another file system is
-        mounted."""
+        """Return the idmapped equivalent of a path in the state directory, or `path` itself on another file system."""
         if not path.is_relative_to(self.state):
             return path
         there = self._shifted / path.relative_to(self.state)
         return there if there.exists() and os.path.samestat(there.stat(), path.stat()) else path
 
     def give(self, path: Path, uid: int = 0, gid: int = 0) -> None:
-        """Change the owner of a file or directory to a user and group in containers. Raises OSError."""
+        """Change a file's owner to a user and group as seen in containers. Raises OSError."""
         os.chown(path, self.ids.first_user + uid, self.ids.first_group + gid, follow_symlinks=False)
 
     @contextmanager
     def acting(self) -> Iterator[None]:
-        """Let the calling thread create files as the containers' root; so does an overlay that is mounted meanwhile."""
+        """Make the calling thread, and any overlay it mounts in the block, create files as the containers' root."""
         _libc.setfsgid(self.ids.first_group)
         _libc.setfsuid(self.ids.first_user)
         try:
-            # setfsuid has cleared root's capabilities for files.
+            # setfsuid has cleared the thread's file-related capabilities.
             _raise_capabilities()
             yield
         finally:
@@ -142,7 +141,7 @@ def _raise_capabilities() -> None:
 
 
 def forget(run: Path) -> None:
-    """Remove the namespace for new containers; existing ones keep it. Blocks. Raises OSError."""
+    """Unmount the namespace, so that new containers do not use it. Existing ones keep it. Blocks. Raises OSError."""
     place = (run / USERS).parent
     if place.exists():
         mounts.unmount_below(place)

@@ -1,10 +1,10 @@
-"""The watchdog of one container: kills it when its lease has run out, and thaws it when a freeze lasts too long.
+"""The watchdog of one container: kills it when its lease expires, and thaws it when a freeze lasts too long.
 
     python -I -S watchdog_program.py BUNDLE FREEZER_GROUP PIDFD
 
-It is a process of its own, outside the daemon's control groups, so that it also acts when the worker is stopped or
-dead. It reads two deadlines from files in the container's bundle, and ends with the container. Only the standard
-library may be imported here.
+It is a separate process outside the daemon's cgroups, so that it also acts when the worker is stopped or dead. It reads
+two deadlines from files in the container's bundle, and exits with the container. Only the standard library may be
+imported here.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ _POLL_INTERVAL = 0.1
 
 
 def now() -> float:
-    """Seconds of a clock that also counts while the machine is suspended."""
+    """Return the time in seconds from a clock that also runs while the machine is suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -33,7 +33,7 @@ def write_deadline(path: str, at: float) -> None:
 
 
 def read_deadline(path: str) -> float:
-    """Infinite if there is none."""
+    """Return the deadline in the file; infinity if the file does not exist."""
     try:
         with open(path) as file:
             return float(file.read())
@@ -52,7 +52,7 @@ def set_frozen(group: str, frozen: bool) -> None:
 
 
 def is_all_frozen(group: str) -> bool:
-    """Whether every process of the group stands still. Raises OSError."""
+    """Whether every process of the group is frozen. Raises OSError."""
     name = "cgroup.events" if os.path.exists(f"{group}/cgroup.freeze") else "freezer.state"
     with open(f"{group}/{name}") as file:
         return not {"frozen 1", "FROZEN"}.isdisjoint(file.read().splitlines())
@@ -61,7 +61,7 @@ def is_all_frozen(group: str) -> bool:
 def _kill(group: str, pidfd: int) -> None:
     with contextlib.suppress(OSError):
         signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-    # The others too: the container may share the node's process ids.
+    # Kill the other processes too, because the container may share the node's PID namespace.
     for directory, _, _ in os.walk(group):
         with contextlib.suppress(OSError), open(f"{directory}/cgroup.procs") as file:
             for pid in filter(None, map(int, file.read().split())):
@@ -70,12 +70,12 @@ def _kill(group: str, pidfd: int) -> None:
 
 
 def keep(bundle: str, group: str, pidfd: int) -> None:
-    """Returns when the container's first process has ended."""
+    """Enforce the deadlines until the container's main process has exited."""
     end = select.poll()
     end.register(pidfd, select.POLLIN)
     wait = 0.0
     while not end.poll(wait * 1000):
-        # The time first: a deadline that is extended meanwhile is seen.
+        # Read the time before the deadlines, so that a concurrent extension is not missed.
         at = now()
         lease, thaw = read_deadline(f"{bundle}/{LEASE_FILE}"), read_deadline(f"{bundle}/{THAW_FILE}")
         if lease <= at:
@@ -88,7 +88,7 @@ def keep(bundle: str, group: str, pidfd: int) -> None:
 
 
 def main() -> None:
-    """Begins when its input is closed: it is in its control group then. The first process ends at once."""
+    """Wait for stdin to close, which signals that this process is in its cgroup. Then fork the watchdog and exit."""
     bundle, group, pidfd = sys.argv[1:]
     sys.stdin.read()
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
@@ -99,7 +99,7 @@ def main() -> None:
         try:
             keep(bundle, group, int(pidfd))
         except BaseException:
-            # Without its watchdog a container must not outlive its lease.
+            # If the watchdog crashes, kill a leased container, which could otherwise outlive its lease.
             if os.path.exists(f"{bundle}/{LEASE_FILE}"):
                 _kill(group, int(pidfd))
             raise

@@ -1,4 +1,4 @@
-"""Starts the watchdogs of containers (watchdog_program.py), and tells them their deadlines."""
+"""Starts the watchdogs of containers (watchdog_program.py), and sets their deadlines."""
 
 import asyncio
 import fcntl
@@ -23,14 +23,14 @@ _END_LIMIT, _END_PAUSE = 5.0, 0.01
 
 @dataclass(frozen=True)
 class Freezable:
-    """What a helper process needs to freeze a container: its control group, and the file for the deadline."""
+    """The cgroup and deadline file that a helper process needs to freeze a container."""
 
     group: str
     deadline_file: str
 
 
 class Watchdogs:
-    """All methods on the event loop. `pidfd_of` gives a new pidfd of a container's first process, or -1."""
+    """Manages watchdogs, on the event loop. `pidfd_of` returns a new pidfd of a container's main process, or -1."""
 
     def __init__(self, bundles: Path, cgroups: Cgroups, thread: Threads, pidfd_of: Callable[[str], int]) -> None:
         self._bundles = bundles
@@ -41,7 +41,7 @@ class Watchdogs:
     now = staticmethod(watchdog_program.now)
 
     async def lease(self, container_id: str, until: float) -> None:
-        """Have the container killed at `until`, by the clock of `now`. Raises ContainerError."""
+        """Have the watchdog kill the container at `until`, on the clock of `now`. Raises ContainerError."""
         try:
             watchdog_program.write_deadline(f"{self._bundles}/{container_id}/{LEASE_FILE}", until)
         except OSError as error:
@@ -49,7 +49,7 @@ class Watchdogs:
         await self._ensure(container_id)
 
     async def share_lease(self, holder_id: str, container_id: str) -> None:
-        """Have a created container killed when the lease of another ends, if that has one. Raises ContainerError."""
+        """Make a created container share the lease of `holder_id`, if that has one. Raises ContainerError."""
         lease = self._bundles / holder_id / LEASE_FILE
         if lease.exists():
             try:
@@ -59,11 +59,11 @@ class Watchdogs:
             await self._ensure(container_id)
 
     def leased_until(self, container_id: str) -> float:
-        """Infinite if it has no lease."""
+        """Return the expiry of the container's lease; infinity if it has none."""
         return watchdog_program.read_deadline(f"{self._bundles}/{container_id}/{LEASE_FILE}")
 
     async def freezable(self, container_id: str) -> Freezable:
-        """Make sure that a freeze of the container ends at its deadline, whoever dies. Raises ContainerError."""
+        """Ensure a watchdog thaws the container at its deadline, even if the worker dies. Raises ContainerError."""
         await self._ensure(container_id)
         return Freezable(self._cgroups.freezer_group(container_id), f"{self._bundles}/{container_id}/{THAW_FILE}")
 
@@ -76,7 +76,7 @@ class Watchdogs:
             file.unlink(missing_ok=True)
 
     async def until_gone(self, container_id: str) -> None:
-        """Wait a moment for the watchdog of a container that has ended, if it had one."""
+        """Wait briefly for the watchdog of an exited container to exit, if it had one."""
         with suppress(OSError), ExitStack() as stack:
             lock = os.open(f"{self._bundles}/{container_id}/keeper", os.O_RDWR | os.O_CLOEXEC)
             stack.callback(os.close, lock)

@@ -1,7 +1,7 @@
-"""A container for one step of a build: it runs in the foreground, and what it changes is read from its upper directory.
+"""A container for one build step. It runs in the foreground, and its changes are read from its upper directory.
 
-It is confined as any other (bundle.py), but has no monitor and no log: it does not outlive the call. Its files are
-where those of other containers are, so the next worker removes one that a crash has left.
+It is confined like any other container (bundle.py), but has no monitor and no log, because it does not outlive the
+call. Its files are in the usual container directories, so the next worker removes them after a crash.
 """
 
 import os
@@ -25,14 +25,14 @@ _CHUNK = 32 << 10
 
 @dataclass(frozen=True)
 class Tree:
-    """Files: layers (names, lowest first), or a directory in STATE."""
+    """A file tree: either layers (names, lowest first) or a directory in STATE."""
 
     layers: tuple[str, ...] = ()
     directory: Path | None = None
 
 
 class Workspace:
-    """See the module's docstring; `Runtime.workspace` makes and removes it. Methods raise OSError."""
+    """See the module's docstring. `Runtime.workspace` creates and removes it. Methods raise OSError."""
 
     def __init__(self, maker: Maker, paths: ContainerPaths) -> None:
         self._maker = maker
@@ -51,20 +51,20 @@ class Workspace:
         return made
 
     async def readable(self, tree: Tree) -> Path:
-        """The tree's root, for this process to read."""
+        """Return a path at which this process can read the tree."""
         return tree.directory or await self._overlay(tree, self.directory())
 
     async def writable(self, tree: Tree) -> Path:
-        """The tree's root, for this process to change. Once, and not with `run`."""
+        """Return a path at which this process can modify the tree. Call it at most once, and not with `run`."""
         self.upper.mkdir(parents=True)
         return await self._overlay(tree, self.upper)
 
     async def view(self, target: str, tree: Tree, part: str, *, read_only: bool) -> HostMount:
-        """A mount for `run` of a file or directory in a tree. What is written there is dropped."""
+        """Return a mount, for `run`, of a file or directory in a tree. Writes to it are discarded."""
         return await self._bind(target, await self._overlay(tree, self.directory(), shifted=True), part, read_only)
 
     async def share(self, target: str, directory: Path, part: str, *, read_only: bool = False) -> HostMount:
-        """A mount for `run` of a directory in STATE, or of something in it."""
+        """Return a mount, for `run`, of a directory in STATE or a path within it."""
         users = self._maker.users
         seen = users.inside(directory) if users is not None else directory
         return await self._bind(target, seen, part, read_only)
@@ -81,7 +81,7 @@ class Workspace:
         return parent / str(self._count)
 
     async def _overlay(self, tree: Tree, upper: Path, *, shifted: bool = False) -> Path:
-        """`shifted`: with the owners that the container's user namespace needs."""
+        """Mount an overlay of the tree. With `shifted`, it is idmapped for the container's user namespace."""
         place, work, base = self._mount_point(), self.directory(), tree.directory or self.directory()
         place.mkdir()
         users, mounter = self._maker.users if shifted else None, self._maker.mounter
@@ -97,7 +97,7 @@ class Workspace:
     async def run(
         self, container: Container, wanted: Sequence[HostMount], write: Callable[[bytes], Awaitable[None]]
     ) -> int:
-        """Run the container to its end, and give its output to `write`; its exit status. Raises ContainerError."""
+        """Run the container, pass its output to `write`, and return its exit status. Raises ContainerError."""
         stubs = await to_the_end(self._maker.mounter.call(self._prepare, container, wanted))
         reader, writer = os.pipe()
         try:
@@ -138,7 +138,7 @@ class Workspace:
         placed = mount_config.arrange(wanted, (one for one in own if one.target != "/etc/hostname"))
         users = maker.users.path if maker.users is not None else None
         config = bundle.configuration(container, account, placed, paths.rootfs, maker.machine, users=users)
-        # Secrets may be among the variables: RUN is in memory.
+        # The environment may contain secrets. They do not reach the disk, because the RUN directory is in memory.
         paths.config.touch(0o600)
         paths.config.write_text(maker.filters.text(config))
         stubs: set[Path] = set()
@@ -147,13 +147,13 @@ class Workspace:
             path = rootfs_paths.resolve(paths.rootfs, one["destination"])
             if path == paths.rootfs:
                 raise BadContainer(f"invalid mount target {one['destination']!r}: it leads to the root")
-            # A mount point within another mount, such as /sys/fs/cgroup, is not made in the root.
+            # A mount point within another mount, such as /sys/fs/cgroup, is not created in the root.
             if not covered.isdisjoint(path.parents):
                 continue
             covered.add(path)
             missing = [each for each in (path, *path.parents) if not os.path.lexists(each)]
             stubs.update(each.relative_to(paths.rootfs) for each in missing)
-            # The container may keep files in a parent, to which crun would give the mode 1755.
+            # Create the parents here: crun would give them mode 1755, and they stay in the layer if they get files.
             with maker.users.acting() if maker.users is not None else nullcontext():
                 for parent in reversed(missing[1:]):
                     parent.mkdir()
@@ -161,7 +161,7 @@ class Workspace:
         return stubs
 
     def _remove_stubs(self, stubs: set[Path]) -> None:
-        """Mount points are no changes of the container's, unless it has put something into them."""
+        """Remove the created mount points from the step's changes, unless the container has put content into them."""
         for stub in sorted(stubs, reverse=True):
             path = self.upper / stub
             with suppress(OSError):

@@ -1,1 +1,1 @@
-"""Standalone containers of this node, which belong to no service, and the networks that are this node's alone."""
+"""This node's standalone containers, which belong to no service, and its local networks."""

@@ -1,4 +1,4 @@
-"""Chooses a container's addresses on a network of this node alone. Pure."""
+"""Chooses a container's addresses on a local network. Pure."""
 
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator
@@ -10,7 +10,7 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def choose(network: Network, asked: Iterable[str], taken: Collection[Address]) -> Iterator[str]:
-    """One for each IP version that the network has, with prefix length: an asked one, or the first that is not taken.
+    """Yield one address, with prefix length, per IP version of the network: the requested one or the first free one.
 
     Raises InvalidArgument, FailedPrecondition, ResourceExhausted.
     """

@@ -1,7 +1,7 @@
-"""Volumes of this node's containers, which are theirs from their creation on, as in Docker: no prune takes them.
+"""The volumes of standalone containers. As in Docker, they count as in use from creation on, so prune skips them.
 
-Anonymous ones, the image's and those of `-v /PATH`, have generated names, so users can list them and mount them in
-another container. They outlive their container unless the removal includes them.
+Anonymous volumes (declared by the image, or by `-v /PATH`) have generated names, so users can list them and mount them
+in another container. They outlive their container unless its removal includes them.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from flota.worker.volumes.store import Volumes
 
 
 async def make(volumes: Volumes, task: Task) -> None:
-    """Create the volumes of `task`, with a name for each mount without a source. Raises InvalidArgument, OSError."""
+    """Create the volumes of `task`, and generate names for anonymous ones. Raises InvalidArgument, OSError."""
     try:
         for mount in task.spec.container.mounts:
             if mount.type == Mount.TYPE_VOLUME and mount.source:

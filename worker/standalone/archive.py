@@ -1,19 +1,20 @@
-"""Files in and out of a container, as `docker cp` copies them: a separate program, run in the container's root.
+"""Copies files into and out of a container (`docker cp`). It is a separate program that runs in the container's root.
 
     python -m flota.worker.standalone.archive ROOT stat|read|write PATH [keep-kinds] [owner=OWNER]
     python -m flota.worker.standalone.archive ROOT export|layer
 
-It makes ROOT its own root directory before it looks at anything, so that no symbolic link of the container leads
-anywhere else, and loads nothing from then on: a library or a module found in there is the container's. No device, pipe
-or link that the container puts in a file's place meanwhile is opened for its content.
+It chroots into ROOT first, so that no symlink of the container can escape. It loads no library or module afterwards,
+because those would be the container's. If the container swaps a file for a device, pipe or symlink during the copy,
+that content is not read.
 
-`stat` and `read` write one line of JSON that tells of PATH, `read` then a tar of it; `write` unpacks the tar on its
-standard input into the directory PATH, and with keep-kinds puts no file in the place of a directory, nor a directory in
-the place of a file; all of it then belongs to OWNER, user[:group] of the container, if that is given. What went wrong
-is one line on standard error; the exit status is 2 for a path that is not there, 3 for one that cannot be used so.
+`stat` and `read` print one line of JSON that describes PATH, and `read` follows it with a tar. `write` unpacks the tar
+on its standard input into the directory PATH. With keep-kinds, it does not replace a directory with a file or vice
+versa. With OWNER (user[:group] in the container), all files get that owner.
+
+An error is one line on standard error. The exit status is 2 for a missing path, and 3 for an unsuitable one.
 """
 
-# What tarfile imports when it needs it: in the container's root there is no Python to import from.
+# Preload the modules that tarfile imports lazily, because nothing can be imported after the chroot.
 import bz2  # noqa: F401
 import errno
 import gzip  # noqa: F401
@@ -36,7 +37,7 @@ from flota.worker.tars import BoundedTar
 MISSING, UNFIT = 2, 3
 _OPAQUE, _REDIRECT, _CAPABILITY = "trusted.overlay.opaque", "trusted.overlay.redirect", "security.capability"
 _LARGEST_TEXT = 8 << 20
-# Go's os.FileMode: what tools know kinds of files by.
+# The file type bits of Go's os.FileMode, which Docker clients expect.
 _KINDS = {
     stat.S_IFDIR: 1 << 31,
     stat.S_IFLNK: 1 << 27,
@@ -55,7 +56,7 @@ def _described(path: Path, name: str) -> dict[str, object]:
         "size": found.st_size,
         "mode": stat.S_IMODE(found.st_mode) & 0o777 | _KINDS.get(stat.S_IFMT(found.st_mode), 0),
         "seconds": int(found.st_mtime),
-        # What clients then ask for must be absolute.
+        # Clients request the target next, so it must be absolute.
         "linkTarget": os.path.normpath(path.parent / target) if target else "",
     }
 
@@ -81,7 +82,7 @@ def _write(directory: Path, *, keep_kinds: bool, owner: Account | None) -> None:
 
 
 def _account(wanted: str) -> Account:
-    """By the container's own files. Raises OSError."""
+    """Resolve user[:group] with the container's /etc/passwd and /etc/group. Raises OSError."""
     passwd, group = (_text(Path(name)) for name in ("/etc/passwd", "/etc/group"))
     try:
         return resolve(wanted, (), passwd, group)
@@ -97,9 +98,9 @@ def _text(path: Path) -> str:
 
 
 class _Received(BoundedTar):
-    """A tar whose files are always new ones: what was there gives way, as Docker has it."""
+    """A tar that replaces existing files with new ones instead of overwriting them, as Docker does."""
 
-    # All of it is extracted as it stands. Python 3.11.2, which Debian 12 has, knows no argument `filter` yet.
+    # Extract all members unfiltered. Debian 12's Python 3.11.2 does not have the `filter` argument yet.
     extraction_filter = staticmethod(lambda member, _: member)
 
     def makefile(self, tarinfo: tarfile.TarInfo, targetpath: Any) -> None:
@@ -111,7 +112,7 @@ class _Received(BoundedTar):
         except OSError as error:
             if error.errno != errno.EBUSY:
                 raise
-            # Mounted there, as /etc/hosts is: it stays, with new content.
+            # The file is a mount point, like /etc/hosts, so overwrite it in place.
             how = os.O_TRUNC
         descriptor = os.open(targetpath, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | how, 0o600)
         with os.fdopen(descriptor, "wb") as target:
@@ -143,7 +144,7 @@ def _export() -> None:
 
 
 def _layer() -> None:
-    """Deletions become files called .wh.NAME, what hides a whole directory below .wh..wh..opq in it."""
+    """Write the root as a layer tar: whiteouts become .wh.NAME files, and opaque directories get .wh..wh..opq."""
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
         for folder, directories, files in os.walk("/"):
             if _attribute(folder, _REDIRECT):
@@ -160,14 +161,14 @@ def _layer() -> None:
 
 
 def _add(archive: tarfile.TarFile, path: Path, name: str) -> None:
-    """One entry, with the privileges that a file gives."""
+    """Add one entry to the archive, including its file capabilities."""
     try:
         entry = archive.gettarinfo(str(path), name)
     except FileNotFoundError:
-        # Gone meanwhile.
+        # The file was deleted meanwhile.
         return
     if entry is None:
-        # A socket.
+        # Sockets cannot be archived.
         return
     if entry.isreg():
         if capability := _attribute(str(path), _CAPABILITY):
@@ -177,7 +178,7 @@ def _add(archive: tarfile.TarFile, path: Path, name: str) -> None:
             archive.addfile(entry, content)
     else:
         archive.addfile(entry)
-    # It would remember them all.
+    # tarfile would keep every entry in memory.
     archive.members.clear()  # type: ignore[attr-defined]
 
 
@@ -196,7 +197,7 @@ def _check_kind(there: Path, member: tarfile.TarInfo) -> None:
 
 
 def main(root: str, work: str, name: str = "", *more: str) -> int:
-    """Gives the exit status."""
+    """Run the requested operation, and return the exit status."""
     enter(root)
     if work in ("export", "layer"):
         (_export if work == "export" else _layer)()
@@ -212,7 +213,7 @@ def main(root: str, work: str, name: str = "", *more: str) -> int:
         owner = next((_account(each.removeprefix("owner=")) for each in more if each.startswith("owner=")), None)
         _write(path, keep_kinds="keep-kinds" in more, owner=owner)
         return 0
-    # Clients that ask for DIRECTORY/. want what is in it, without the directory.
+    # DIRECTORY/. requests the directory's content without the directory itself.
     only_content = name == "." or name.endswith("/.")
     print(json.dumps(_described(path, "." if only_content else path.name or "/")), flush=True)
     if work == "read":

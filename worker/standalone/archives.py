@@ -14,7 +14,7 @@ _PROGRAM = "flota.worker.standalone.archive"
 
 
 async def read(root: Path, path: str, *, only_stat: bool) -> AsyncIterator[ReadArchiveMessage]:
-    """What is at `path`, then a tar of it. Raises NotFound, InvalidArgument."""
+    """Yield the metadata of `path`, and then a tar of it. Raises NotFound, InvalidArgument."""
     async with _run(root, "stat" if only_stat else "read", path) as child:
         if told := await child.receive():
             stat = ReadArchiveMessage.Stat(
@@ -28,7 +28,7 @@ async def read(root: Path, path: str, *, only_stat: bool) -> AsyncIterator[ReadA
 
 
 async def whole(root: Path, *, as_layer: bool = False) -> AsyncIterator[bytes]:
-    """A tar of everything in `root`, or of a container's writable layer as an image has it. Raises InvalidArgument."""
+    """Yield a tar of `root`, or with `as_layer` of a writable layer in image format. Raises InvalidArgument."""
     async with _run(root, "layer" if as_layer else "export", "") as child:
         while data := await child.stdout.read():
             yield data
@@ -36,7 +36,7 @@ async def whole(root: Path, *, as_layer: bool = False) -> AsyncIterator[bytes]:
 
 
 async def write(root: Path, path: str, data: AsyncIterator[bytes], *, keep_kinds: bool, owner: str = "") -> None:
-    """Unpack a tar into the directory `path`, for `owner` if there is one. Raises NotFound, InvalidArgument."""
+    """Unpack a tar into the directory `path`, owned by `owner` if given. Raises NotFound, InvalidArgument."""
     more = (*(("keep-kinds",) if keep_kinds else ()), *((f"owner={owner}",) if owner else ()))
     async with _run(root, "write", path, *more) as child:
         # A child that exits before it has read everything reports the reason itself.

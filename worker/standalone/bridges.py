@@ -1,9 +1,9 @@
-"""Local networks: the predefined `bridge`, and those that users create with that driver, macvlan or ipvlan.
+"""Local networks: the predefined `bridge`, and user-created networks with the bridge, macvlan or ipvlan driver.
 
-To the overlay each is a network like any other, but without VXLAN. This module allocates their subnets and addresses;
-the overlay stores which are in use, with the attached tasks. All code that attaches containers calls this module
-instead of the overlay: a container on a local network has no address from the managers, so it gets one here. So does a
-standalone container on a network of the swarm (network_attachments.py).
+The overlay treats each like any other network, but without VXLAN. This module allocates their subnets and addresses,
+and the overlay stores the addresses in use with the attached tasks. All code attaches containers through this module
+instead of the overlay, because managers assign no addresses on local networks. A standalone container also gets its
+addresses on swarm networks here (network_attachments.py).
 """
 
 import asyncio
@@ -35,7 +35,7 @@ _log = structlog.get_logger("containers")
 
 
 class Overlay(Protocol):
-    """overlay.Network"""
+    """The part of overlay.Network that this module uses."""
 
     def set_local(self, networks: list[Network]) -> None: ...
     def apply(self, changes: list[AssignmentChange], complete: bool) -> None: ...
@@ -47,12 +47,12 @@ class Overlay(Protocol):
     async def detach(self, task_id: str) -> None: ...
 
 
-# A container without a service, what becomes of it (connect, disconnect), the network.
+# Called with a standalone container's ID, the action (connect or disconnect), and the network.
 OnEvent = Callable[[str, str, Network], None]
 
 
 class Bridges:
-    """`start` it before the overlay adopts what is there, `restore` after that."""
+    """The local networks. Call `start` before the overlay adopts existing containers, and `restore` afterwards."""
 
     def __init__(
         self,
@@ -61,29 +61,29 @@ class Bridges:
         places: NetworkAttachments,
         avoided: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """Networks are stored in `directory`; `avoided` reads the ranges that subnets keep clear of. Raises OSError."""
+        """`directory` stores the networks. `avoided` returns ranges that subnets must not overlap. Raises OSError."""
         self._avoided = avoided
         self._records = Records(directory, Network)
-        # Kept, as containers also start while no manager answers.
+        # The offered subnets are stored, because containers also start while no manager is reachable.
         self._offers = Records(directory.with_name("local-subnets"), LocalSubnets)
         self._offered = next(self._offers.all(), LocalSubnets())
         self._overlay = overlay
         self._swarm = places
         self._networks: dict[str, Network] = {}
-        # What has been given here or by way of here, by task.
+        # Task ID → the attachments that this module allocated or obtained from the managers.
         self._attachments: dict[str, list[NetworkAttachment]] = {}
-        # Tasks that have their namespace, and what they are called; changes of one are made one at a time.
+        # Task ID → name, for tasks that have a network namespace. The locks serialize the changes of each task.
         self._attached: dict[str, str] = {}
         self._locks: dict[str, asyncio.Lock] = {}
         self.on_event: OnEvent = lambda task_id, action, network: None
 
     def start(self) -> None:
-        """Know the networks again."""
+        """Load the stored networks."""
         own = Network(id=BRIDGE, ipam=[subnets.PREDEFINED], local=True)
         own.spec.annotations.name = own.spec.driver.name = BRIDGE
         self._networks = {own.id: own} | {network.id: network for network in self._records.all()}
         for network in self._networks.values():
-            # Older releases did not write that down.
+            # Older releases did not store this field.
             network.local = True
         self._overlay.set_local(list(self._networks.values()))
 
@@ -99,7 +99,7 @@ class Bridges:
         self._keep_bridge_clear()
 
     def offer(self, offered: LocalSubnets) -> None:
-        """Choose from these subnets from now on; none means that the managers have not told."""
+        """Set the subnets to choose from. An empty offer is ignored: it means that the managers have sent none."""
         if not offered.subnets or offered == self._offered:
             return
         self._offered = offered
@@ -110,7 +110,7 @@ class Bridges:
             _log.warning("cannot store the subnets for networks of this node", reason=str(error))
 
     def _keep_bridge_clear(self) -> None:
-        """Move the network `bridge` out of a collision while no container is on it. Raises OSError."""
+        """Renumber the network `bridge` if its subnet collides and no container uses it. Raises OSError."""
         if self._is_bridge_used():
             return
         bridge = self._networks[BRIDGE]
@@ -127,34 +127,34 @@ class Bridges:
     def _subnets(self) -> list[str]:
         return [config.subnet for one in self._networks.values() for config in one.ipam]
 
-    # What there is.
+    # Queries and network management.
 
     def all(self) -> list[Network]:
-        """Every network of this node alone."""
+        """Return all local networks."""
         return list(self._networks.values())
 
     def misplaced(self) -> list[str]:
-        """Ids of those whose chosen subnet the managers do not offer (any longer)."""
+        """Return the IDs of the networks whose automatically chosen subnet the managers do not offer."""
         offered = self._offered.subnets
         return [one.id for one in self.all() if offered and is_chosen(one) and one.ipam[0].subnet not in offered]
 
     def held(self) -> list[str]:
-        """The chosen IPv4 subnets that cannot make way for a network of the swarm."""
-        # Docker's usual one is left out: each first and last container would be a change of the node.
+        """Return the automatically chosen IPv4 subnets that cannot be renumbered for a swarm network."""
+        # Omit Docker's default subnet, or every first and last container would change the node's description.
         is_stuck = self._networks[BRIDGE].ipam[0] != subnets.PREDEFINED and self._is_bridge_used()
         staying = (one for one in self.all() if (is_stuck or one.id != BRIDGE) and is_chosen(one))
         return sorted(one.ipam[0].subnet for one in staying)
 
     def attachments(self, task_id: str) -> list[NetworkAttachment]:
-        """A task's places that are known here."""
+        """Return the task's network attachments that this module tracks."""
         return self._attachments.get(task_id, [])
 
     def is_attached(self, task_id: str) -> bool:
-        """Whether the task has its namespace."""
+        """Whether the task has a network namespace."""
         return task_id in self._attached
 
     def is_local(self, network_id: str) -> bool:
-        """Whether a network is of this node alone."""
+        """Whether a network is local to this node."""
         return network_id in self._networks
 
     def name_of(self, network_id: str) -> str:
@@ -165,7 +165,7 @@ class Bridges:
         return network_id if network_id in PREDEFINED else self._overlay.name_of(network_id)
 
     def create(self, spec: NetworkSpec) -> Network:
-        """A new one. Raises AlreadyExists, InvalidArgument, ResourceExhausted, OSError."""
+        """Create a local network. Raises AlreadyExists, InvalidArgument, ResourceExhausted, OSError."""
         name = spec.annotations.name
         if not name.strip():
             raise InvalidArgument(f"invalid name {name!r}: a network has to have one")
@@ -204,7 +204,7 @@ class Bridges:
     # Containers on the networks.
 
     async def attach(self, task: Task) -> Sandbox:
-        """As the overlay does, with addresses for networks of this node. Raises OverlayError, FlotaError too."""
+        """Allocate any missing addresses, and attach the task through the overlay. Raises OverlayError, FlotaError."""
         for wanted in task.networks:
             if wanted.network_id.startswith(SHARED):
                 return await self._join(wanted.network_id.removeprefix(SHARED))
@@ -231,7 +231,7 @@ class Bridges:
         return sandbox
 
     async def _join(self, other: str) -> Sandbox:
-        """The sandbox of another container, whose ports stay its own. Raises FailedPrecondition."""
+        """Return another container's sandbox, without its published ports. Raises FailedPrecondition."""
         if other not in self._attached:
             raise FailedPrecondition(f"cannot join network namespace of a non running container: {container_id(other)}")
         on_host = Task(id=other, networks=[NetworkAttachment(network_id=HOST)])
@@ -239,9 +239,9 @@ class Bridges:
         return replace(await self._overlay.attach(there), ports=())
 
     async def connect(self, task: Task, wanted: NetworkAttachment) -> NetworkAttachment:
-        """One more network for a task without a service that has its namespace; gives its place there.
+        """Connect a running standalone container to another network, and return the attachment.
 
-        Raises NotAttached (it has none, or no longer), OverlayError, FlotaError; it is as it was then.
+        Raises NotAttached (it has no namespace), OverlayError or FlotaError, in which case nothing has changed.
         """
         given = self._attachments.get(task.id)
         if given is None or task.id not in self._attached:
@@ -261,9 +261,9 @@ class Bridges:
         return placed
 
     async def disconnect(self, task: Task, network_id: str) -> None:
-        """One network less for a task without a service: no name leads to it, it is off, its address is free.
+        """Disconnect a standalone container from a network: remove its DNS names and interface, and free its address.
 
-        Raises NotAttached (it is not on it, or no longer), OverlayError; it is as it was then.
+        Raises NotAttached (it is not on that network) or OverlayError, in which case nothing has changed.
         """
         given = self._attachments.get(task.id, [])
         place = next((one for one in given if one.network_id == network_id), None)
@@ -288,12 +288,12 @@ class Bridges:
         self._report(task.id, "disconnect", [place])
 
     def _require_attached(self, task_id: str, given: list[NetworkAttachment]) -> None:
-        """It has not been detached, and perhaps attached again, since `given` was looked up. Raises NotAttached."""
+        """Raise NotAttached if the task has been detached since `given` was looked up, even if it was reattached."""
         if self._attachments.get(task_id) is not given or task_id not in self._attached:
             raise NotAttached(task_id)
 
     def _precedence(self, place: NetworkAttachment) -> tuple[int, str]:
-        """Which of a container's networks comes first, for its default routes and its names. As Docker has it."""
+        """Return the sort key that orders a container's networks for default routes and DNS, as in Docker."""
         return -place.gateway_priority, self.name_of(place.network_id)
 
     def _lock(self, task_id: str) -> asyncio.Lock:
@@ -302,7 +302,7 @@ class Bridges:
     async def _allocate(
         self, task: Task, wanted: NetworkAttachment, given: list[NetworkAttachment]
     ) -> NetworkAttachment:
-        """The task's place on one network, from managers or from here."""
+        """Return the task's attachment to one network, allocated locally or by the managers."""
         is_local = wanted.network_id in self._networks
         if wanted.network_id == HOST or (task.service_id and not is_local):
             return wanted
@@ -318,21 +318,18 @@ class Bridges:
         return known
 
     def rename(self, task: Task) -> None:
-        """Names on networks of this node lead to a task under the name that it has now, and under no other.
-
-        (On networks of the swarm from its next start on.)
-        """
+        """Update the task's DNS name on local networks. On swarm networks, the name changes at its next start."""
         name = task_name(task)
         if self._attached.get(task.id, name) != name:
             self._attached[task.id] = name
             self._add_names(task, self._attachments.get(task.id, []))
 
     async def close(self, task_id: str) -> None:
-        """As the overlay does."""
+        """Forward the call to the overlay."""
         await self._overlay.close(task_id)
 
     async def detach(self, task_id: str) -> None:
-        """As the overlay does. Raises OverlayError."""
+        """Detach the task from all networks, and release its names and addresses. Raises OverlayError."""
         async with self._lock(task_id):
             given = self._attachments.get(task_id, [])
             self._remove_names(task_id, given)
@@ -344,7 +341,7 @@ class Bridges:
         self._report(task_id, "disconnect", given)
 
     def _remove_names(self, task_id: str, given: Iterable[NetworkAttachment]) -> None:
-        """Names on networks of this node lead to the task no longer."""
+        """Remove the task's DNS names from the local networks in `given`."""
         peers = (
             NetworkPeer(network_id=one.network_id, task_id=task_id) for one in given if one.network_id in self._networks
         )
@@ -369,7 +366,7 @@ class Bridges:
         return placed
 
     def _add_names(self, task: Task, given: list[NetworkAttachment]) -> None:
-        """Names on these networks lead to the task."""
+        """Add the task's DNS names to the local networks in `given`."""
         peers = (
             NetworkPeer(
                 network_id=one.network_id,

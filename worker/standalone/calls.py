@@ -1,4 +1,4 @@
-"""The Containers service (proto/flota/v1/containers.proto): calls, passed to this node's containers and tasks."""
+"""The Containers service (proto/flota/v1/containers.proto), which delegates to this node's containers and tasks."""
 
 import asyncio
 import signal
@@ -58,7 +58,7 @@ class ContainerCalls(ContainersServicer):
         history: History,
         removed_tasks: RemovedTasks,
     ) -> None:
-        """`task_calls` answers what is the same for tasks and other containers."""
+        """`task_calls` serves the calls that work the same for tasks and standalone containers."""
         self._runtime = runtime
         self._images = images
         self._history = history
@@ -70,7 +70,7 @@ class ContainerCalls(ContainersServicer):
     def _container(self, container_id: str) -> StandaloneContainer:
         return self._containers.standalone.find(container_id)
 
-    # Their lives.
+    # Container lifecycle.
 
     async def CreateContainer(
         self, request: messages.CreateContainerRequest, context: Any
@@ -82,7 +82,7 @@ class ContainerCalls(ContainersServicer):
     async def ListContainers(
         self, request: messages.ListContainersRequest, context: Any
     ) -> messages.ListContainersResponse:
-        """Those without a service."""
+        """List the standalone containers."""
         found = self._containers.standalone.all()
         for plain in found:
             plain.log_path = str(self._runtime.log_file(plain.task.id))
@@ -190,11 +190,11 @@ class ContainerCalls(ContainersServicer):
     async def WatchContainers(
         self, request: messages.WatchContainersRequest, context: Any
     ) -> AsyncIterator[messages.ContainerEvent]:
-        """Runs until the caller goes."""
+        """Stream container events until the caller cancels."""
         async for event in self._history.events(request.since if request.HasField("since") else None):
             yield event
 
-    # What is the same for tasks.
+    # Calls for both standalone containers and tasks.
 
     async def ContainerLogs(
         self, request: messages.ContainerLogsRequest, context: Any
@@ -208,7 +208,7 @@ class ContainerCalls(ContainersServicer):
         def log() -> TaskLog:
             status = self._containers.status(request.id)
             ended = status is None or is_over(status.state) or not self._runtime.runs(request.id)
-            # As in Docker, its next run is followed by another request: clients make one when they see it start.
+            # As in Docker, the stream ends with this run. Clients send a new request when they see the next start.
             ended = ended or (container is not None and container.exits > exits)
             return TaskLog(request.id, "", self._runtime.log_file(request.id), ended)
 
@@ -219,12 +219,12 @@ class ContainerCalls(ContainersServicer):
             return
 
     async def ExecIn(self, requests: AsyncIterator[ExecRequest], context: Any) -> AsyncIterator[ExecResponse]:
-        """As Tasks.Exec."""
+        """See Tasks.Exec."""
         async for answer in self._task_calls.Exec(requests, context):
             yield answer
 
     async def AttachTo(self, requests: AsyncIterator[AttachRequest], context: Any) -> AsyncIterator[AttachResponse]:
-        """As Tasks.Attach; one that does not run yet is attached to just before it does."""
+        """Like Tasks.Attach. For a container that is not running, attaches just before it starts."""
         first = await anext(aiter(requests), None)
         if first is None or first.WhichOneof("part") != "start":
             raise InvalidArgument("the first message of an attach must be its start")
@@ -278,15 +278,15 @@ class ContainerCalls(ContainersServicer):
         return messages.PauseContainerResponse()
 
     async def TopOf(self, request: TopRequest, context: Any) -> TopResponse:
-        """As Tasks.Top."""
+        """See Tasks.Top."""
         return await self._task_calls.Top(request, context)
 
     async def StatsOf(self, request: StatsRequest, context: Any) -> AsyncIterator[StatsResponse]:
-        """As Tasks.Stats."""
+        """See Tasks.Stats."""
         async for answer in self._task_calls.Stats(request, context):
             yield answer
 
-    # Their files.
+    # Container files.
 
     async def ReadArchive(
         self, request: messages.ReadArchiveRequest, context: Any
@@ -324,7 +324,7 @@ class ContainerCalls(ContainersServicer):
     async def ContainerSizes(
         self, request: messages.ContainerSizesRequest, context: Any
     ) -> messages.ContainerSizesResponse:
-        """Never fails: of what is being removed less is counted."""
+        """Return the sizes of the writable layers. Never fails, but undercounts a container that is being removed."""
         places = {task.id: self._runtime.upper_directory(task.id) for task in self._containers.all()}
 
         def count() -> dict[str, int]:
@@ -360,7 +360,7 @@ class ContainerCalls(ContainersServicer):
             if freezes:
                 await self._runtime.pause(task.id)
             upper = self._runtime.upper_directory(task.id)
-            # One that never ran has written nothing.
+            # A container that never ran has no upper directory yet.
             await asyncio.to_thread(upper.mkdir, parents=True, exist_ok=True)
             layer = archives.whole(upper, as_layer=True)
             made = await self._images.commit(self._containers.image_id(task.id), options, layer)
@@ -373,7 +373,7 @@ class ContainerCalls(ContainersServicer):
         return messages.CommitContainerResponse(image_id=made.id)
 
     def _task(self, container_id: str) -> Task:
-        """The task whose files are there: of one of a service only while it runs, for what it wrote goes with it."""
+        """Return the container's task. A service's task must be running: its files are deleted when it exits."""
         container = self._containers.standalone.get(container_id)
         return container.record.task if container is not None else self._task_calls.named(container_id)
 
@@ -385,7 +385,7 @@ class ContainerCalls(ContainersServicer):
             self._history.record_task(action, self._task(container_id))
 
     def _with_volumes(self, container_id: str) -> Callable[[str, Sequence[str]], AbstractAsyncContextManager[Path]]:
-        """For `_root`: also what is mounted in the container while it runs."""
+        """Return a root provider for `_root` that includes the container's volumes and bind mounts."""
         return partial(self._runtime.roots.root_of, wanted=self._task(container_id).spec.container.mounts)
 
     @asynccontextmanager
@@ -400,10 +400,10 @@ class ContainerCalls(ContainersServicer):
         except ContainerError as error:
             raise FailedPrecondition(str(error)) from None
 
-    # Networks of this node.
+    # Local networks.
 
     async def ListBridges(self, request: messages.ListBridgesRequest, context: Any) -> messages.ListBridgesResponse:
-        """All of them."""
+        """List the local networks."""
         bridges = self._containers.standalone.bridges
         return messages.ListBridgesResponse(networks=bridges.all(), misplaced=bridges.misplaced())
 
@@ -428,7 +428,7 @@ class ContainerCalls(ContainersServicer):
 
 
 def _until(container: StandaloneContainer, until: "messages.WaitContainerRequest.Until.ValueType") -> Awaitable[None]:
-    """What is waited for, from now on."""
+    """Return an awaitable for the requested condition, relative to the time of this call."""
     return {
         messages.WaitContainerRequest.UNTIL_STOPPED: container.until_stopped,
         messages.WaitContainerRequest.UNTIL_NEXT_EXIT: container.until_next_exit,

@@ -1,6 +1,6 @@
-"""What users can ask of a container without a service: start, stop, restart, kill, update and removal.
+"""User requests for a standalone container: start, stop, restart, kill, update and remove.
 
-Requests take turns, and each is answered when its effect is there. The runs themselves are in supervision.py.
+Requests are serialized, and each returns when it has taken effect. supervision.py manages the runs themselves.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from flota.worker.tasks.dependencies import TaskDependencies
 
 T = TypeVar("T")
 
-# Seconds for which a kill waits for the container's end, as with Docker.
+# Seconds that a kill waits for the container to exit, as in Docker.
 KILL_LIMIT = 10.0
 
 
@@ -46,7 +46,7 @@ class StandaloneContainer(SupervisedContainer):
         self._requests: set[asyncio.Task[Any]] = set()
 
     async def start(self) -> bool:
-        """Let it run; false if it does already. Raises FailedPrecondition when it cannot, NotFound."""
+        """Start the container; False if it is already running. Raises FailedPrecondition, NotFound."""
         return await self._finish(self._start)
 
     async def _start(self) -> bool:
@@ -72,7 +72,7 @@ class StandaloneContainer(SupervisedContainer):
         self.neighbours.require_running()
 
     async def restart(self, signal_name: str, grace: Duration | None) -> bool:
-        """Stop it and start it again; whether it ran. Raises what `start` does."""
+        """Restart the container, and return whether it was running. Raises the errors of `start`."""
         return await self._finish(partial(self._restart, signal_name, grace))
 
     async def _restart(self, signal_name: str, grace: Duration | None) -> bool:
@@ -87,7 +87,7 @@ class StandaloneContainer(SupervisedContainer):
         return ran
 
     async def stop(self, signal_name: str = "", grace: Duration | None = None) -> bool:
-        """Have it end, and not start again by itself; false if it did not run."""
+        """Stop the container and suppress its restart policy; False if it was not running."""
         return await self._finish(partial(self._stop, signal_name, grace))
 
     async def _stop(self, signal_name: str, grace: Duration | None, *, removing: bool = False) -> bool:
@@ -106,7 +106,7 @@ class StandaloneContainer(SupervisedContainer):
         return True
 
     async def shut_down(self) -> bool:
-        """The machine shuts down: have it end, until the next worker starts it again; false if it did not run."""
+        """Stop the container for a machine shutdown, without marking it as stopped; False if it was not running."""
         async with self._lock:
             if not self.is_active:
                 return False
@@ -116,7 +116,7 @@ class StandaloneContainer(SupervisedContainer):
             return True
 
     def cancel_shutdown(self) -> None:
-        """The machine stays up after all: run if the next worker would have it run."""
+        """Restart the container after a cancelled shutdown, if a new worker would restart it."""
         if not self.is_active:
             self._stop_requested.clear()
             self.resume(None)
@@ -126,21 +126,21 @@ class StandaloneContainer(SupervisedContainer):
         if not self.is_running:
             raise FailedPrecondition(f"container {self.id} is not running")
         if number in (signal.SIGKILL, signal.SIGTERM):
-            # As Docker has it: that is meant.
+            # As in Docker, these signals count as a deliberate stop, which suppresses restarts.
             self.record.stopped = True
             self._stop_requested.set()
         before = self._exits
         await self._parts.containers.signal(self.id, number)
         self._record_event("kill", self.record)
         if number == signal.SIGKILL:
-            # Docker answers when it is dead.
+            # Like Docker, return only when the container has exited.
             with suppress(TimeoutError):
                 async with asyncio.timeout(KILL_LIMIT):
                     await self._changes.wait_for(lambda: self._exits > before or self.removed)
                     await self._until_cleaned_up()
 
     def update(self, wanted: UpdateContainerRequest) -> None:
-        """Remember other limits and another restart policy. Raises FailedPrecondition."""
+        """Store new limits and a new restart policy. Raises FailedPrecondition."""
         spec = self.record.task.spec
         if wanted.HasField("restart"):
             if self.record.auto_remove and wanted.restart.condition != RestartPolicy.CONDITION_NONE:
@@ -150,7 +150,7 @@ class StandaloneContainer(SupervisedContainer):
             spec.restart.CopyFrom(wanted.restart)
             self.record.unless_stopped = wanted.unless_stopped
             if self._has_ended_for_good():
-                # It may be waiting for a restart that is not to come.
+                # Cancel a pending restart that the new policy no longer allows.
                 self._stop_requested.set()
         if wanted.HasField("resources"):
             spec.resources.CopyFrom(wanted.resources)
@@ -159,9 +159,9 @@ class StandaloneContainer(SupervisedContainer):
         self._record_event("update", self.record)
 
     async def delete(self, *, force: bool, with_volumes: bool = False) -> None:
-        """Leave nothing of it, but for volumes that came with it unless that is said.
+        """Remove the container. Its anonymous volumes are removed only with `with_volumes`.
 
-        Raises FailedPrecondition when it runs and `force` is not said, ContainerError.
+        Raises FailedPrecondition if it is running and `force` is not set, and ContainerError.
         """
         if force and self.is_running and self._lock.locked():
             # Do not wait for the grace period of a stop that is under way.
@@ -180,7 +180,7 @@ class StandaloneContainer(SupervisedContainer):
             await self._remove_all(with_volumes=with_volumes)
 
     async def _finish(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Requests take turns, and are completed even if their callers leave."""
+        """Run a request after earlier ones, and complete it even if the caller is cancelled."""
 
         async def in_turn() -> T:
             async with self._lock:
@@ -189,11 +189,11 @@ class StandaloneContainer(SupervisedContainer):
         work = asyncio.create_task(in_turn(), name=f"container {self.id}: request")
         self._requests.add(work)
         work.add_done_callback(self._requests.discard)
-        # Nobody may be left to look at its error.
+        # Mark the exception as retrieved, because the caller may be gone.
         work.add_done_callback(lambda _: work.cancelled() or work.exception())
         return await asyncio.shield(work)
 
     async def leave(self) -> None:
-        """The worker stops: look after it no longer. It runs on."""
+        """Stop supervising the container, because the worker stops. The container keeps running."""
         await self.wiring.leave()
         await cancel(*self._requests, self._runs)

@@ -14,30 +14,29 @@ class ContainerIndex:
 
     def __init__(self, tasks: Tasks, standalone: Containers) -> None:
         self._tasks = tasks
-        # Those without a service.
         self.standalone = standalone
         self._changes = Notifier()
 
     def all(self) -> list[Task]:
-        """Every one of this node."""
+        """Return all tasks and standalone containers of this node."""
         return [*self._tasks.all(), *(task for task, _ in self.standalone.tasks())]
 
     def status(self, task_id: str) -> TaskStatus | None:
-        """How far one is."""
+        """Return the status of a task or standalone container; None if it is unknown."""
         container = self.standalone.get(task_id)
         return container.record.task.status if container else self._tasks.status(task_id)
 
     def image_id(self, task_id: str) -> str:
-        """What one runs or ran; empty before there is an image."""
+        """Return the ID of a container's image; empty until it has one."""
         container = self.standalone.get(task_id)
         return container.record.image_id if container else self._tasks.image_id(task_id)
 
     def changed(self) -> None:
-        """A task's status has changed, or a task is gone."""
+        """Signal that a task's status has changed, or that a task was removed."""
         self._changes.notify()
 
     async def ended(self, task_id: str) -> TaskStatus:
-        """How a task ended, once it has. Raises NotFound when that is not known any longer."""
+        """Wait for a task to terminate, and return its final status. Raises NotFound if it has been removed."""
         while True:
             status = self.status(task_id)
             if status is None:
@@ -47,5 +46,5 @@ class ContainerIndex:
             await self._changes.wait()
 
     async def until_removed(self, task_id: str) -> None:
-        """Until nothing is left of a task."""
+        """Wait until a task has been removed."""
         await self._changes.wait_for(lambda: self.status(task_id) is None)

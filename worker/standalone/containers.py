@@ -1,4 +1,4 @@
-"""The standalone containers of this node: creates, finds and lists them; container.py manages the life of each."""
+"""Creates, finds and lists this node's standalone containers. container.py manages the lifecycle of each."""
 
 import asyncio
 import copy
@@ -33,14 +33,14 @@ _NAME = re.compile("[a-zA-Z0-9][a-zA-Z0-9_.-]*")
 
 
 class Containers:
-    """See the module's docstring. Usable once `start`ed with what the runtime found."""
+    """See the module's docstring. Call `start` first, with the containers that the runtime adopted."""
 
     def __init__(
         self, directory: Path, parts: TaskDependencies, bridges: Bridges, history: History, runtime: Runtime
     ) -> None:
-        """What is known of them is in `directory`; `parts` are those of tasks, but that containers live again.
+        """Records are stored in `directory`, and `history` receives the events. Raises OSError.
 
-        `history` gets the events. Raises OSError.
+        `parts` are the same dependencies as for tasks, except that containers can be restarted.
         """
         self._parts = parts
         self.bridges = bridges
@@ -64,38 +64,38 @@ class Containers:
         return [record.task for record in self._remembered.values()]
 
     def start(self, found: Mapping[str, ContainerState]) -> None:
-        """Take up what an earlier worker left."""
+        """Resume supervising the containers of an earlier worker."""
         for record in self._remembered.values():
-            # It may have been in no cluster, or in another one.
+            # The machine may have joined or left a cluster since the record was written.
             record.task.node_id = self._parts.node.id
             mounted = _mounted(self._parts, record.task, missing=True)
             self._parts.images.hold(record.task.id, record.image_id, *mounted)
             container = self._add(record)
-            # The overlay remembers what it was called when it was attached.
+            # The overlay still has the name that the container had when it was attached.
             self.bridges.rename(container.record.task)
             container.resume(found.get(container.id))
 
     def set_node(self, node_id: str) -> None:
-        """The machine has joined a cluster, or left one (no id)."""
+        """Update the containers' node ID after the machine has joined a cluster, or left one (empty ID)."""
         for container in self._containers.values():
             container.record.task.node_id = node_id
 
     async def stop(self) -> None:
-        """The worker stops: look after them no longer. They run on."""
+        """Stop supervising the containers, because the worker stops. They keep running."""
         await asyncio.gather(*(container.leave() for container in self._containers.values()))
         await cancel(*self._relinking)
 
     def shut_down(self) -> list[Coroutine[Any, Any, bool]]:
-        """The machine shuts down: what ends each one that runs, until `cancel_shutdown` or the next boot."""
+        """Return coroutines that stop containers for a machine shutdown, until `cancel_shutdown` or the next boot."""
         return [container.shut_down() for container in self._containers.values()]
 
     def cancel_shutdown(self) -> None:
-        """The machine stays up after all: let those run whose restart policy says so."""
+        """Restart containers according to their restart policies, after a cancelled shutdown."""
         for container in self._containers.values():
             container.cancel_shutdown()
 
     async def stop_on_swarm_networks(self) -> None:
-        """The machine has left its swarm: what was on its networks runs no longer, and keeps what it wrote."""
+        """Stop the containers on swarm networks, because the machine has left its swarm. Their files are kept."""
         here = {network.id for network in self.bridges.all()} | {*PREDEFINED}
         gone = [
             container
@@ -104,14 +104,14 @@ class Containers:
         ]
         await asyncio.gather(*(container.stop() for container in gone))
 
-    # Looking.
+    # Queries.
 
     def all(self) -> list[PlainContainer]:
-        """As they are now, with the addresses they have."""
+        """Return the current state of all containers, including their addresses."""
         return [self.shown(container) for container in self._containers.values()]
 
     def shown(self, container: StandaloneContainer) -> PlainContainer:
-        """One of them, as it is now."""
+        """Return a container's current state for the API, without registry credentials."""
         shown = copy.deepcopy(container.record)
         shown.task.spec.container.registry_auth = ""
         shown.restarting = container.is_restarting
@@ -122,25 +122,28 @@ class Containers:
         return shown
 
     def tasks(self) -> Iterable[tuple[Task, TaskStatus]]:
-        """Each as a task, with how far it is. May be called from another thread."""
+        """Yield each container's task and status. May be called from another thread."""
         for container in list(self._containers.values()):
             yield container.record.task, container.record.task.status
 
     def get(self, container_id: str) -> StandaloneContainer | None:
-        """By its whole id."""
+        """Return the container with this full ID, or None."""
         return self._containers.get(container_id)
 
     def find(self, container_id: str) -> StandaloneContainer:
-        """By its whole id. Raises NotFound."""
+        """Return the container with this full ID. Raises NotFound."""
         container = self._containers.get(container_id)
         if container is None:
             raise NotFound(f"No such container: {container_id}")
         return container
 
-    # Making and naming.
+    # Creating and renaming.
 
     async def create(self, wanted: PlainContainer) -> StandaloneContainer:
-        """Make one; nothing of it runs. Raises AlreadyExists, ImageNotFound, InvalidArgument, FailedPrecondition."""
+        """Create a container without starting it.
+
+        Raises AlreadyExists, ImageNotFound, InvalidArgument, FailedPrecondition.
+        """
         record = copy.deepcopy(wanted)
         task = record.task
         task.id = task.id or secrets.token_hex(32)
@@ -232,7 +235,7 @@ class Containers:
                 work.add_done_callback(self._relinking.discard)
 
     async def links_settled(self) -> None:
-        """Wait until links lead to the containers that have started so far."""
+        """Wait until legacy links point to the current addresses of the containers that have started."""
         if self._relinking:
             await asyncio.wait(self._relinking)
 
@@ -242,7 +245,7 @@ class Containers:
 
 
 def _mounted(parts: TaskDependencies, task: Task, *, missing: bool = False) -> Iterator[str]:
-    """The ids of images that are mounted in a container. Raises ImageNotFound, unless some may be `missing`."""
+    """Yield the IDs of the images that a container mounts. Raises ImageNotFound, unless `missing` is set."""
     for mount in task.spec.container.mounts:
         if mount.type == Mount.TYPE_IMAGE:
             with suppress(*([ImageNotFound] if missing else [])):

@@ -21,14 +21,17 @@ DELETED = ContainerChangesResponse.KIND_DELETED
 
 
 def changes(upper: Path, lower: Path) -> list[Change]:
-    """By path; a directory in which something changed is modified. `lower` shows the image. Blocks. Raises OSError."""
+    """Return the changes in `upper` against the image mounted at `lower`, sorted by path. Blocks. Raises OSError.
+
+    A directory counts as modified if anything in it has changed.
+    """
     with _opened(str(upper)) as above, _opened(str(lower)) as below:
         found = list(_within(above, below, "")) if above is not None else []
     return sorted(found, key=lambda change: change.path.split("/"))
 
 
 def _within(above: int, below: int | None, path: str) -> Iterator[Change]:
-    """Of a directory. `below` is the image's at the same path, if that is one that shows."""
+    """Yield the changes within a directory. `below` is the image's directory at the same path, if there is one."""
     names = set(os.listdir(above))
     for name in names:
         try:
@@ -71,7 +74,7 @@ def _status(name: str, directory: int | None) -> os.stat_result | None:
 
 
 def _same_attributes(one: os.stat_result, other: os.stat_result) -> bool:
-    """A directory that was only copied up is as it was."""
+    """Whether mode, owner and mtime match. A directory that overlayfs merely copied up counts as unchanged."""
     return (one.st_mode, one.st_uid, one.st_gid, one.st_mtime_ns) == (
         other.st_mode,
         other.st_uid,
@@ -82,7 +85,7 @@ def _same_attributes(one: os.stat_result, other: os.stat_result) -> bool:
 
 @contextmanager
 def _opened(name: str, directory: int | None = None) -> Iterator[int | None]:
-    """A directory's descriptor; None if it is none (any longer), or there is none to look in."""
+    """Provide a directory's descriptor; None if `name` is not a directory, or its parent does not exist."""
     if directory is None and not name.startswith("/"):
         yield None
         return

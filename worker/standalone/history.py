@@ -12,7 +12,7 @@ from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.tasks.state_machine import READY, RUNNING, STARTING, is_over
 
-# As many as Docker remembers of all kinds.
+# The same number of events that Docker keeps.
 _REMEMBERED = 256
 
 
@@ -22,7 +22,7 @@ class History:
     def __init__(self) -> None:
         self._events: deque[ContainerEvent] = deque(maxlen=_REMEMBERED)
         self._listeners: set[asyncio.Queue[ContainerEvent]] = set()
-        # Of tasks, how each was last seen.
+        # The last observed status of each task.
         self._seen: dict[str, TaskStatus] = {}
 
     def record(
@@ -32,13 +32,13 @@ class History:
         network: Network | None = None,
         attributes: Mapping[str, str] | None = None,
     ) -> None:
-        """Something has happened to a container without a service; to its place on `network`, if that is said."""
+        """Record an event of a container, or of its connection to `network` if that is given."""
         event = ContainerEvent(action=action, container=container, network=network, attributes=attributes)
         event.container.task.spec.container.registry_auth = ""
         self._publish(event)
 
     def record_object(self, kind: str, action: str, actor: str, **attributes: str) -> None:
-        """Something has happened to an image or a volume."""
+        """Record an event of an image, a volume or a network."""
         self._publish(
             ContainerEvent(action=action, thing=ContainerEvent.Thing(kind=kind, id=actor), attributes=attributes)
         )
@@ -50,30 +50,30 @@ class History:
             queue.put_nowait(event)
 
     def record_task(self, action: str, task: Task, attributes: Mapping[str, str] | None = None) -> None:
-        """Something has happened to a task's container, or in any. The status is that of the last `observed`."""
+        """Record an event of a task's container, with the status from the last call of `observed`."""
         container = PlainContainer(task=task)
         container.task.status.CopyFrom(self._seen.get(task.id, task.status))
         self.record(action, container, attributes=attributes)
 
     def restore(self, task_id: str, status: TaskStatus) -> None:
-        """An earlier worker has told how far the task is."""
+        """Set a task's last status from an earlier worker, without recording events."""
         self._seen[task_id] = status
 
     def observed(self, task: Task, status: TaskStatus) -> None:
-        """How far a task is now."""
+        """Record the events that follow from a task's new status."""
         before = self._seen.get(task.id, TaskStatus())
         self._seen[task.id] = status
         for action in actions(before, status):
             self.record_task(action, task)
 
     def forgotten(self, task: Task) -> None:
-        """Nothing of a task is left."""
+        """Record that a task has been removed."""
         if self._seen.get(task.id, TaskStatus()).state >= READY:
             self.record_task("destroy", task)
         self._seen.pop(task.id, None)
 
     async def events(self, since: Timestamp | None) -> AsyncIterator[ContainerEvent]:
-        """What has happened `since`, one without an action, and then what happens."""
+        """Yield the past events from `since` on, then an empty marker event, and then new events."""
         queue: asyncio.Queue[ContainerEvent] = asyncio.Queue()
         self._listeners.add(queue)
         try:
@@ -89,7 +89,7 @@ class History:
 
 
 def actions(before: TaskStatus, now: TaskStatus) -> list[str]:
-    """What has happened to a task's container between two of its statuses, in order."""
+    """Return the Docker event actions between two statuses of a task, in order."""
     found = []
     if before.state < READY <= now.state <= RUNNING:
         found.append("create")
@@ -103,11 +103,11 @@ def actions(before: TaskStatus, now: TaskStatus) -> list[str]:
 
 
 def health_action(before: TaskStatus, now: TaskStatus) -> str | None:
-    """Whether its health check has another answer than before."""
+    """Return the health_status event action if the container's health has changed; otherwise None."""
     if is_over(now.state):
         return "health_status: unhealthy" if now.container.unhealthy and not before.container.unhealthy else None
     if now.unready != before.unready:
         return f"health_status: {'unhealthy' if now.unready else 'healthy'}"
-    # One that is RUNNING without having been seen in STARTING as a process has no check.
+    # A task has a health check only if it was seen in STARTING with a PID before it became RUNNING.
     begun = before.state == STARTING and before.container.pid
     return "health_status: healthy" if begun and now.state == RUNNING and not now.unready else None

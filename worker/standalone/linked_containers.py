@@ -1,4 +1,4 @@
-"""What a container without a service has of other containers: legacy links, and a shared PID namespace."""
+"""A standalone container's dependencies on other containers: legacy links, and a shared PID namespace."""
 
 import copy
 from collections.abc import Callable, Iterator
@@ -28,7 +28,7 @@ class Neighbours:
         save: Callable[[], None],
         edit_hosts: EditHosts,
     ) -> None:
-        """`others` finds the node's containers by id; `save` writes the record down."""
+        """`others` finds the node's containers by ID, and `save` persists the record."""
         self._record = record
         self._others = others
         self._bridges = bridges
@@ -36,20 +36,20 @@ class Neighbours:
         self._edit_hosts = edit_hosts
 
     def require_running(self) -> None:
-        """Before a user starts it; a link to a removed container no longer counts. Raises FailedPrecondition."""
+        """Require that all linked containers are running, ignoring removed ones. Raises FailedPrecondition."""
         for link in self._record.links:
             if (other := self._others(link.container_id)) is not None and not other.status.container.pid:
                 own = f"/{task_name(self._record.task)}/{link.alias}"
                 raise FailedPrecondition(f"Cannot link to a non running container: /{task_name(other)} AS {own}")
 
     def add_links(self, task: Task) -> None:
-        """Give its next run the lines and variables of its links; its own variables take precedence."""
+        """Add the links' /etc/hosts lines and variables to the next run's task. Its own variables take precedence."""
         for link, other in self._linked():
             task.spec.container.hosts.append(links.host_line(link, other))
             task.spec.container.env[:0] = links.variables(task_name(task), link, other)
 
     def options(self) -> HostOptions:
-        """Those of its next run. Raises FailedPrecondition."""
+        """Return the host options for the container's next run. Raises FailedPrecondition."""
         options = copy.deepcopy(self._record.options)
         options.ClearField("pid_namespace_path")
         if owner := options.pid_namespace_of:
@@ -69,7 +69,7 @@ class Neighbours:
         await self._set_line(alias, "")
 
     async def follow(self, container_id: str) -> None:
-        """A container has started, perhaps at another address: links to it lead there."""
+        """Update the links to a container that has just started, because its address may have changed."""
         for link, other in list(self._linked()):
             if link.container_id == container_id:
                 await self._set_line(link.alias, links.host_line(link, other))
@@ -82,7 +82,7 @@ class Neighbours:
             _log.warning("cannot update a container's /etc/hosts", container=self._record.task.id, reason=str(error))
 
     def _linked(self) -> Iterator[tuple[Link, links.Linked]]:
-        """Its links to containers that have an address on `bridge`."""
+        """Yield this container's links to containers that have an address on `bridge`."""
         for link in self._record.links:
             for place in self._bridges.attachments(link.container_id):
                 if place.network_id == BRIDGE and (other := self._others(link.container_id)) is not None:

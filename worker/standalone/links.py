@@ -1,6 +1,6 @@
-"""Docker's legacy links, those on the network `bridge`: lines of /etc/hosts and variables, made at each start. Pure.
+"""Docker's legacy links on the network `bridge`: /etc/hosts lines and variables, generated at each start. Pure.
 
-Links on other networks are names in DNS (overlay/dns/resolver.py).
+Links on other networks are DNS names (overlay/dns/resolver.py).
 """
 
 from collections.abc import Iterable, Iterator
@@ -16,7 +16,7 @@ _PRIVATE = ("HOME", "PATH")
 
 
 class Linked(NamedTuple):
-    """The container that a link leads to, and its address on `bridge`."""
+    """The target container of a link, and its address on `bridge`."""
 
     task: Task
     address: str
@@ -29,7 +29,7 @@ def host_line(link: Link, other: Linked) -> str:
 
 
 def with_line(hosts: str, alias: str, line: str) -> str:
-    """/etc/hosts with `line`, which may be empty, in place of the alias's."""
+    """Return /etc/hosts with the alias's line replaced by `line`, or removed if `line` is empty."""
     kept = [each for each in hosts.splitlines() if each.split()[1:2] != [alias]]
     return "".join(map(written, filter(None, [*kept, line])))
 

@@ -1,11 +1,10 @@
-"""Attachments to the swarm's networks, for standalone containers of this node.
+"""Attachments of this node's standalone containers to the swarm's networks.
 
-    take ──► managers make a task for it ──► it comes with the assignments, with its addresses ──► used ──► left
-                                                                                  └──► withdrawn ──┘
+    take ──► managers create a task ──► it is assigned, with its addresses ──► used ──► (withdrawn) ──► left
 
-The task's status informs the managers: RUNNING when the container is attached, SHUTDOWN when it has left the network. A
-withdrawn attachment still has its addresses, but DNS no longer returns them. An attachment for a container that does
-not hold it (any longer) is released.
+The task's status informs the managers: RUNNING when the container is attached, and SHUTDOWN when it has left the
+network. A withdrawn attachment keeps its addresses, but DNS no longer returns them. An attachment that its container
+does not hold is released.
 """
 
 import asyncio
@@ -20,9 +19,9 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NetworkAttachment, NetworkAttachmentConfig, TaskState, TaskStatus
 
-# Until addresses have come: a network may have none left for a while.
+# Seconds to wait for addresses. A network may be out of addresses temporarily.
 _LIMIT = 20.0
-# Until names are withdrawn: a node without managers leaves all the same.
+# Seconds to wait for DNS names to be withdrawn. Without managers, the container leaves anyway.
 _TIMEOUT = 1.0
 
 Ask = Callable[[AttachNetworkRequest], Awaitable[str]]
@@ -30,28 +29,28 @@ Report = Callable[[str, TaskStatus], None]
 
 
 class NetworkAttachments:
-    """See the module's docstring. `ask` has managers make a place, and gives its id; `report` tells them of it."""
+    """See the module's docstring. `ask` requests an attachment task and returns its ID. `report` sends its status."""
 
     def __init__(self, ask: Ask, report: Report) -> None:
         self._ask = ask
         self._report = report
         self._tasks: dict[str, Task] = {}
-        # (container, network) where one is → the task that is its place; empty where an earlier worker knew that.
+        # (container, network) → the ID of the attachment task; empty if only an earlier worker knew the ID.
         self._holders: dict[tuple[str, str], str] = {}
-        # Containers that are about to have a place. Which one is theirs is known once managers have answered.
+        # Containers with a pending request. Their attachment task is unknown until the managers respond.
         self._asking: Counter[str] = Counter()
-        # Tasks that no name is to lead to any longer.
+        # Attachment tasks whose DNS names are being withdrawn.
         self._withdrawn: set[str] = set()
-        # Tasks that have left a network, until managers have been told.
+        # Attachment tasks that have left their network, until the managers remove them.
         self._left: set[str] = set()
         self._changes = Notifier()
 
     def hold(self, container_id: str, network_ids: Iterable[str]) -> None:
-        """After a restart: the container has its places on these networks still."""
+        """Record, after a worker restart, that the container is still attached to these networks."""
         self._holders |= {(container_id, network_id): "" for network_id in network_ids}
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
-        """Take over places (other kinds are skipped). `complete`: there are no others."""
+        """Apply the attachment tasks among the assignments. If `complete` is set, they replace all earlier ones."""
         if complete:
             self._tasks.clear()
         for change in changes:
@@ -73,7 +72,10 @@ class NetworkAttachments:
         self._changes.notify()
 
     async def take(self, container_id: str, name: str, wanted: NetworkAttachment) -> NetworkAttachment:
-        """A place on a network for a container. Raises NotFound, FailedPrecondition, InvalidArgument, Unavailable."""
+        """Get a container's attachment from the managers.
+
+        Raises NotFound, FailedPrecondition, InvalidArgument, Unavailable.
+        """
         attachment = NetworkAttachmentConfig(target=wanted.network_id, addresses=wanted.addresses)
         attachment.aliases.extend(wanted.aliases)
         request = AttachNetworkRequest(container_id=container_id, container_name=name, attachment=attachment)
@@ -91,11 +93,11 @@ class NetworkAttachments:
         finally:
             self._asking -= Counter([container_id])
             if task_id and task_id not in self._tasks:
-                # It may never come here, for it waits for an address.
+                # Cancel the task: it may be waiting for an address, and never be assigned to this node.
                 self._report_status(Task(id=task_id), TaskState.TASK_STATE_SHUTDOWN, "given up")
             for task in self._of(container_id):
                 if not self._is_held(task):
-                    # Of an earlier try.
+                    # This task is left over from an earlier attempt.
                     self._leave(task)
 
     def use(self, container_id: str) -> None:
@@ -104,7 +106,7 @@ class NetworkAttachments:
             self._report_status(task, TaskState.TASK_STATE_RUNNING, "attached")
 
     async def withdraw(self, container_id: str, network_id: str) -> None:
-        """Withdraw the container's names from a network; returns when this node knows that they are gone."""
+        """Withdraw the container's DNS names from a network, and wait briefly for the managers to confirm."""
         tasks = [task for task in self._of(container_id) if task.networks[0].network_id == network_id]
         for task in tasks:
             self._withdrawn.add(task.id)
@@ -115,7 +117,7 @@ class NetworkAttachments:
         self._withdrawn -= {task.id for task in tasks}
 
     def leave(self, container_id: str, network_id: str = "") -> None:
-        """The container is on a network no longer; on none without `network_id`."""
+        """Release the container's attachment to a network, or all its attachments if `network_id` is empty."""
         for holder in [one for one in self._holders if one[0] == container_id and network_id in ("", one[1])]:
             del self._holders[holder]
         for task in self._of(container_id):
@@ -123,12 +125,12 @@ class NetworkAttachments:
                 self._leave(task)
 
     def _is_held(self, task: Task) -> bool:
-        """Whether it is its container's, or may turn out to be."""
+        """Whether the task's container holds this attachment, or has a pending request that may return it."""
         place = self._holders.get((task.attachment_of, task.networks[0].network_id))
         return place in ("", task.id) or self._asking[task.attachment_of] > 0
 
     def _needs_report(self, task: Task) -> bool:
-        """Its container is there, and managers do not know."""
+        """Whether the container is attached, but the managers do not have the task as RUNNING."""
         is_used = task.id not in self._left and not self._asking[task.attachment_of]
         return is_used and task.status.state < TaskState.TASK_STATE_RUNNING
 

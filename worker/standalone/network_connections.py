@@ -1,10 +1,10 @@
-"""Connects one standalone container to networks and disconnects it, whether it runs or not.
+"""Connects one standalone container to networks and disconnects it, whether or not it is running.
 
-    connect / disconnect ──► checked ──► if it runs: its namespace is changed (bridges.py) ──► the record
-    a run has its namespace ──► settle: what the record says and the namespace has not, or the other way round
+    connect / disconnect ──► validate ──► if running, change its namespace (bridges.py) ──► update the record
+    a run gets its namespace ──► settle: reconcile the namespace with the record
 
-The record is authoritative: it is written last when a network is added, and first when one is removed. So `settle`
-completes what a crash, or a concurrent start, leaves half done.
+The record is authoritative: it is written last when a network is added, and first when one is removed. `settle` can
+therefore complete a change that a crash or a concurrent start has interrupted.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from flota.worker.standalone.bridges import Bridges
 
 _log = structlog.get_logger("containers")
 
-# Between tries to settle: doubled each time.
+# The range of the exponential backoff for `settle`, in seconds.
 _FIRST_PAUSE, _MAX_PAUSE = 0.5, 30.0
 _NAMES_ONLY = (HOST, NONE)
 
@@ -37,12 +37,12 @@ EditHosts = Callable[[Callable[[str], str]], Awaitable[None]]
 
 
 class Wiring:
-    """See the module's docstring. All methods on the event loop; `leave` it before the worker ends."""
+    """See the module's docstring. Call all methods on the event loop, and call `leave` before the worker exits."""
 
     def __init__(
         self, record: PlainContainer, bridges: Bridges, save: Callable[[], None], edit_hosts: EditHosts
     ) -> None:
-        """`save` writes the record down; `edit_hosts` changes the /etc/hosts of the container that runs."""
+        """`save` persists the record. `edit_hosts` changes /etc/hosts of the running container."""
         self._record = record
         self._edit_hosts = edit_hosts
         self._bridges = bridges
@@ -55,7 +55,7 @@ class Wiring:
         return self._record.task
 
     def shown(self) -> Iterator[NetworkAttachment]:
-        """Where it is, and (without addresses) where it will be when it runs."""
+        """Yield the current attachments, and then the configured ones that are not active, without addresses."""
         there = self._bridges.attachments(self._task.id)
         for place in there:
             shown = copy.deepcopy(place)
@@ -69,24 +69,24 @@ class Wiring:
                 yield shown
 
     async def connect(self, wanted: NetworkAttachmentConfig, priority: int) -> None:
-        """Be on one more network, at once if it runs.
+        """Add a network to the container, immediately if it is running.
 
-        Raises AlreadyExists, InvalidArgument, NotFound, FailedPrecondition, Unavailable; then it is as it was.
+        Raises AlreadyExists, InvalidArgument, NotFound, FailedPrecondition or Unavailable without changing anything.
         """
         await self._finish(self._connect(wanted, priority))
 
     async def disconnect(self, network: str) -> None:
-        """Be on a network (its id or name) no longer. Raises InvalidArgument, FailedPrecondition, Unavailable."""
+        """Remove a network, given by ID or name. Raises InvalidArgument, FailedPrecondition, Unavailable."""
         await self._finish(self._disconnect(network))
 
     async def settle(self) -> None:
-        """Have a run's namespace on just the networks of the record. Runs until that is so, or it is cancelled."""
+        """Reconcile the running container's networks with the record. Retries until it succeeds or is cancelled."""
         backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE)
         while not await self._settled():  # noqa: ASYNC110 - a retry, not a wait for an event
             await asyncio.sleep(backoff.next_delay())
 
     async def leave(self) -> None:
-        """The worker stops: what is under way is the next one's to settle."""
+        """Cancel changes in progress, because the worker stops. The next worker reconciles them."""
         await cancel(*self._calls)
 
     async def _finish(self, change: Coroutine[Any, Any, None]) -> None:
@@ -105,7 +105,7 @@ class Wiring:
                 return
             add_own_alias(self._task, wanted)
             if self._bridges.is_attached(self._task.id) and wanted.target not in _NAMES_ONLY:
-                # If it ends meanwhile, then from its next start on.
+                # If the container exits meanwhile, the network takes effect at its next start.
                 with suppress(NotAttached):
                     await self._attach(attachment(wanted, priority))
             self._task.spec.networks.append(wanted)
@@ -114,7 +114,7 @@ class Wiring:
             self._save()
 
     def _check(self, wanted: NetworkAttachmentConfig) -> bool:
-        """Whether there is anything to do. Raises AlreadyExists, InvalidArgument."""
+        """Validate a connect request, and return whether it changes anything. Raises AlreadyExists, InvalidArgument."""
         check_endpoint(wanted)
         targets = [one.target for one in self._task.spec.networks]
         if any(target == HOST or target.startswith(SHARED) for target in targets):
@@ -156,7 +156,7 @@ class Wiring:
             if place is None:
                 return
             try:
-                # If it ends meanwhile, it is off as well.
+                # If the container exits meanwhile, it is disconnected anyway.
                 with suppress(NotAttached):
                     await self._detach(place)
             except BaseException:
@@ -186,7 +186,7 @@ class Wiring:
                 return False
 
     async def _reconcile(self) -> bool:
-        """One network after the other; false if it cannot be said yet whether one is meant."""
+        """Detach and attach networks to match the record. Returns False while a network's name is still unknown."""
         wanted = [one for one in self._task.spec.networks if one.target not in _NAMES_ONLY]
         if any(not self._bridges.name_of(place.network_id) and not place.target for place in self._places()):
             return False
@@ -207,7 +207,7 @@ class Wiring:
         await self._update_hosts(place.addresses)
 
     async def _update_hosts(self, gone: Iterable[str]) -> None:
-        """The container's own name leads to an address that it has."""
+        """Update /etc/hosts, so that the container's hostname resolves to one of its current addresses."""
         hostname, there = self._task.spec.container.hostname, self._places()
         if not hostname:
             return
@@ -226,7 +226,7 @@ class Wiring:
         return target in (place.network_id, place.target, self._bridges.name_of(place.network_id))
 
     def _is_same(self, target: str, other: str) -> bool:
-        """Whether two words, ids or names, mean one network."""
+        """Whether two network IDs or names refer to the same network."""
         places = self._places()
         is_one_place = any(self._is_on(target, place) and self._is_on(other, place) for place in places)
         return is_one_place or other in (target, self._bridges.name_of(target))
@@ -236,8 +236,9 @@ class Wiring:
 
 
 def updated_hosts(text: str, hostname: str, gone: Set[str], here: Iterable[str]) -> str:
-    """/etc/hosts without what leads from a container's own name to addresses that are `gone`; it leads to those
-    that it has `here` then, if to nothing else. Other entries stay.
+    """Return /etc/hosts without the lines that map `hostname` to the addresses in `gone`.
+
+    If no line for `hostname` remains, lines for the addresses in `here` are added. Other entries are kept.
     """
     lines = [line.split() for line in text.splitlines()]
     own = [hostname in words[1:] for words in lines]
@@ -252,12 +253,12 @@ def updated_hosts(text: str, hostname: str, gone: Set[str], here: Iterable[str])
 
 
 def _bare(address: str) -> str:
-    """Without its prefix length."""
+    """Return the address without its prefix length."""
     return address.partition("/")[0]
 
 
 def check_endpoint(wanted: NetworkAttachmentConfig) -> None:
-    """What cannot be asked of a network by what it is. Raises InvalidArgument."""
+    """Reject fixed addresses and aliases on predefined networks. Raises InvalidArgument."""
     if wanted.target in PREDEFINED:
         if wanted.addresses:
             raise InvalidArgument("user specified IP address is supported on user defined networks only")
@@ -266,7 +267,7 @@ def check_endpoint(wanted: NetworkAttachmentConfig) -> None:
 
 
 def check_together(targets: list[str]) -> None:
-    """Whether a container can be on all of these networks. Raises InvalidArgument."""
+    """Check that a container can be on all of these networks at once. Raises InvalidArgument."""
     if len(targets) > 1 and NONE in targets:
         raise InvalidArgument(
             "container cannot be connected to multiple networks with one of the networks in private (none) mode"
@@ -279,13 +280,13 @@ def check_together(targets: list[str]) -> None:
 
 
 def add_own_alias(task: Task, wanted: NetworkAttachmentConfig) -> None:
-    """As in Docker: on networks that users created the container's id is a name, too."""
+    """Add the container's short ID as an alias on a user-defined network, as Docker does."""
     if wanted.target not in PREDEFINED and not wanted.target.startswith(SHARED) and task.id[:12] not in wanted.aliases:
         wanted.aliases.append(task.id[:12])
 
 
 def attachment(wanted: NetworkAttachmentConfig, priority: int) -> NetworkAttachment:
-    """What is asked of a network for a container."""
+    """Convert a container's network configuration into an attachment request."""
     return NetworkAttachment(
         network_id=wanted.target,
         addresses=wanted.addresses,

@@ -14,13 +14,13 @@ M = TypeVar("M", bound=Message)
 
 
 class Records(Generic[M]):
-    """The files of `directory`, each called what the message in it is called."""
+    """The records in `directory`, one file per ID."""
 
     def __init__(self, directory: Path, kind: type[M]) -> None:
         """Raises OSError."""
         self._directory = directory
         self._kind = kind
-        # Files that `all` could not read: they are never changed.
+        # Files that `all` could not read. They are never modified.
         self.unreadable: set[str] = set()
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
 
@@ -36,11 +36,11 @@ class Records(Generic[M]):
                 self.unreadable.add(file.name)
 
     def save(self, id: str, message: M) -> None:
-        """Keep the message in the place of what was there. Raises OSError."""
+        """Store a record, replacing any earlier one. Raises OSError."""
         scratch = self._directory / f"{id}.new"
         scratch.write_bytes(message_bytes(message))
         scratch.replace(self._directory / id)
 
     def delete(self, id: str) -> None:
-        """Forget it. Raises OSError."""
+        """Delete a record. Raises OSError."""
         (self._directory / id).unlink(missing_ok=True)

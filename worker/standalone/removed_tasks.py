@@ -1,6 +1,7 @@
-"""Ended tasks whose containers a user has removed (`docker rm`). Their logs stay for their services.
+"""Terminated tasks whose containers a user has removed (`docker rm`). Their logs are kept for their services.
 
-Each has an empty file beside its log, which outlasts the daemon and is deleted with the task's other files.
+Each has an empty marker file next to its log, which survives a daemon restart and is deleted with the task's other
+files.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ class RemovedTasks:
         try:
             await asyncio.to_thread((self._states / task_id / _MARK).touch)
         except OSError as error:
-            # People remove containers because the disk is full.
+            # Do not fail: users often remove containers precisely because the disk is full.
             _log.warning("cannot record a container's removal", container=task_id, reason=str(error))
 
     def _without_files(self, ids: list[str]) -> set[str]:

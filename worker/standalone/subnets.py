@@ -1,4 +1,4 @@
-"""Chooses the subnets of a network of this node alone. Pure, but for the random prefix of IPv6."""
+"""Chooses the subnets of a local network. Pure, except for the random IPv6 prefix."""
 
 import secrets
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,11 +21,11 @@ PREDEFINED = IpamConfig(subnet=str(DOCKER[0]), gateway=str(DOCKER[0][1]))
 def choose(
     spec: NetworkSpec, used: Iterable[str], avoided: Iterable[str] = (), offered: Sequence[str] = ()
 ) -> list[IpamConfig]:
-    """Those of the spec, and a free one for each IP version that it has none of; IPv4 first.
+    """Return the spec's subnets, plus a free one for each IP version that the spec omits, with IPv4 first.
 
-    `used` are the subnets of the node's other networks, `avoided` the addresses and routes of nodes, which only a
-    subnet of the spec may overlap, `offered` what the managers let it choose from.
-    Raises InvalidArgument, ResourceExhausted.
+    `used` are the subnets of the node's other networks. `avoided` are the addresses and routes of nodes, which only a
+    subnet in the spec may overlap. `offered` are the subnets that the managers allow. Raises InvalidArgument,
+    ResourceExhausted.
     """
     given = [(_parsed(config), config) for config in spec.ipam if config.subnet]
     if is_in_lan(spec):
@@ -57,9 +57,9 @@ def choose(
 def for_predefined(
     present: IpamConfig, used: Iterable[str], avoided: Iterable[str], offered: Sequence[str] = ()
 ) -> IpamConfig:
-    """The subnet of the network `bridge`: the present one, unless it collides or is not offered.
+    """Return the subnet for the network `bridge`: the current one, unless it collides or is not offered.
 
-    It rather is outside the pool than hide machines that this node has a route to.
+    A subnet outside the offered pool is preferred to one that would shadow machines to which this node has a route.
     """
     ranges, taken = parsed(avoided), parsed(one for one in used if one != present.subnet)
     own = ip_network(present.subnet)
@@ -73,7 +73,7 @@ def for_predefined(
 
 
 def _choices(avoided: Sequence[Subnet], offered: Sequence[str]) -> list[Subnet]:
-    """The IPv4 subnets that overlap none of `avoided`. A node that was never offered any has Docker's."""
+    """Return the candidate IPv4 subnets that overlap none of `avoided`. Without an offer, Docker's pools are used."""
     if offered:
         return [one for one in parsed(offered) if not any(map(one.overlaps, avoided))]
     source = Source()
@@ -81,7 +81,7 @@ def _choices(avoided: Sequence[Subnet], offered: Sequence[str]) -> list[Subnet]:
 
 
 def _parsed(config: IpamConfig) -> Subnet:
-    """Raises InvalidArgument, also for addresses outside of the subnet."""
+    """Parse the subnet. Raises InvalidArgument, also if the configuration has addresses outside it."""
     field, text = "subnet", config.subnet
     try:
         subnet = ip_network(text)

@@ -1,10 +1,10 @@
-"""The runs of a container without a service: its state, its restart policy, and waiting for its changes.
+"""Supervises the runs of a standalone container: its state, its restart policy, and waiting for state changes.
 
-    created ──► start: a run ──► ended ──► by its restart policy, or by a person: another run ──► … ──► removed
+    created ──► start: a run ──► exited ──► restarted by its policy or by a user: another run ──► … ──► removed
 
-A run is a task's life under a task's controller (worker/tasks), so images, networks, health checks, signals and exits
-work as for tasks. Between runs there is the record and what the container wrote. The record follows the observed state;
-a restarted worker continues from it.
+Each run uses a task controller (worker/tasks), so images, networks, health checks, signals and exits work as for tasks.
+Between runs, only the record and the container's files exist. The record tracks the observed state, and a restarted
+worker continues from it.
 """
 
 import asyncio
@@ -39,15 +39,15 @@ from flota.worker.tasks.state_machine import ASSIGNED, READY, RUNNING, SHUTDOWN,
 
 _log = structlog.get_logger("containers")
 
-# Restart backoff: doubled each time, reset after a run that lasted.
+# The exponential restart backoff in seconds. It is reset after a run of more than `_LASTING` seconds.
 _FIRST_PAUSE, _MAX_PAUSE, _LASTING = 0.1, 60.0, 10.0
-# Seconds to wait for an announced attach that does not come.
+# The maximum seconds for which a start waits for a pending attach.
 _ATTACHING = 10.0
-# The exit code of a container that ended while no worker ran.
+# The exit code of a container that exited while no worker was running.
 _EXIT_UNKNOWN = 255
 
 OnEvent = Callable[[str, PlainContainer], None]
-# The container, and whether volumes that came with it go too.
+# Removes a container, given its ID and whether to remove its anonymous volumes too.
 Remove = Callable[[str, bool], Awaitable[None]]
 
 
@@ -87,49 +87,49 @@ class SupervisedContainer:
 
     @property
     def id(self) -> str:
-        """The container's."""
+        """The container's ID."""
         return self.record.task.id
 
     @property
     def name(self) -> str:
-        """The container's."""
+        """The container's name."""
         return task_name(self.record.task)
 
     @property
     def networks(self) -> list[str]:
-        """The ids of the networks that it should be attached to."""
+        """The IDs of the networks that the container should be attached to."""
         return [wanted.target for wanted in self.record.task.spec.networks]
 
     @property
     def is_running(self) -> bool:
-        """Whether its program runs."""
+        """Whether the container's process is running."""
         return STARTING <= self.record.task.status.state <= RUNNING
 
     @property
     def exits(self) -> int:
-        """How often it has ended under this worker."""
+        """How often the container has exited since this worker started."""
         return self._exits
 
     @property
     def health(self) -> ContainerHealth | None:
-        """What health checks found in its last run under this worker; None without any."""
+        """The health check results of the last run under this worker; None if there are none."""
         return self._controller.health if self._controller is not None else None
 
     @property
     def is_active(self) -> bool:
-        """Whether it runs, or will again by its restart policy."""
+        """Whether the container is running, or will be restarted by its policy."""
         return self._runs is not None and not self._runs.done()
 
     @property
     def is_restarting(self) -> bool:
-        """Whether it has ended, and will run again by its restart policy."""
+        """Whether the container has exited and will be restarted by its policy."""
         return self.is_active and self._may_restart()
 
-    # Waiting for it.
+    # Waiting for state changes.
 
     @contextmanager
     def attaching(self) -> Iterator[Callable[[], None]]:
-        """A client will attach before it runs: call the returned function, or leave the block, once it has."""
+        """Delay the container's start until a client has attached: call the yielded function, or leave the block."""
         attached = asyncio.get_running_loop().create_future()
         self._attaching.add(attached)
 
@@ -144,27 +144,27 @@ class SupervisedContainer:
             done()
 
     async def until_created(self) -> None:
-        """Until its container is there, started or just about to be."""
+        """Wait until the runtime has created the container, which may or may not have started yet."""
         await self._changes.wait_for(lambda: READY <= self.record.task.status.state <= RUNNING or self.removed)
 
     def until_stopped(self) -> Awaitable[None]:
-        """Until it does not run; of one that starts again by itself until it has ended once more."""
+        """Wait until the container has stopped. For one that restarts automatically, wait for its next exit."""
         before = self._exits
         return self._changes.wait_for(lambda: not self.is_active or (self._exits > before and not self._is_finished()))
 
     def until_next_exit(self) -> Awaitable[None]:
-        """Until it has ended once more than now: when this is called, not when it is awaited."""
+        """Wait for the container's next exit, counted from this call and not from the `await`."""
         before = self._exits
         return self._changes.wait_for(lambda: self._exits > before or self.removed)
 
     async def until_removed(self) -> None:
-        """Until it is removed."""
+        """Wait until the container is removed."""
         await self._changes.wait_for(lambda: self.removed)
 
-    # Its runs.
+    # Runs.
 
     def resume(self, found: ContainerState | None) -> None:
-        """Go on after an earlier worker, which left `found`."""
+        """Resume supervision after a worker restart. `found` is the container's state in the runtime."""
         status = self.record.task.status
         if ASSIGNED < status.state <= RUNNING:
             controller = self._make_controller(status=status, found=found)
@@ -178,7 +178,7 @@ class SupervisedContainer:
         self._runs.add_done_callback(lambda _: self._changes.notify())
 
     async def _supervise(self, controller: Controller | None, started: "asyncio.Future[None] | None") -> None:
-        """Run it again and again, as the restart policy says."""
+        """Run the container, and restart it according to its restart policy."""
         backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0)
         try:
             while True:
@@ -232,7 +232,7 @@ class SupervisedContainer:
             await cancel(running, settling)
 
     async def _settle(self, controller: Controller) -> None:
-        """What was asked of its networks while it was made, or before a crash."""
+        """Apply network changes that were requested during the container's creation or before a crash."""
         await self._changes.wait_for(lambda: controller.status.state >= READY)
         await self.wiring.settle()
 
@@ -242,7 +242,7 @@ class SupervisedContainer:
         task.status.state = ASSIGNED
         task.desired_state = READY
         task.spec.container.image = self.record.image_id
-        # One that is unhealthy says so and runs on, as Docker has it.
+        # As in Docker, an unhealthy container is reported but keeps running.
         task.spec.container.healthcheck.action = HealthConfig.ACTION_UNREADY
         if found is None:
             del task.networks[:]
@@ -256,7 +256,7 @@ class SupervisedContainer:
         return Controller(task, parts, self._observed, status=status, prepared=prepared, found=found)
 
     def _has_one_client(self) -> bool:
-        """Whether its input ends with that of the first attached client, as `docker run -i` asks for."""
+        """Whether stdin closes when the first attached client closes it (StdinOnce, as with `docker run -i`)."""
         asked = json.loads(self.record.asked) if self.record.asked else {}
         return bool(asked.get("Config", {}).get("StdinOnce"))
 
@@ -285,7 +285,7 @@ class SupervisedContainer:
         self._changes.notify()
 
     def _may_restart(self, *, is_start: bool = False) -> bool:
-        """By its restart policy; `is_start`: the worker starts, and it does not run."""
+        """Whether the restart policy allows a restart. `is_start`: the worker is starting and found it stopped."""
         policy, status = self.record.task.spec.restart, self.record.task.status
         if self._stop_requested.is_set() or not is_terminal(self.record.task):
             return False
@@ -300,7 +300,7 @@ class SupervisedContainer:
         return False
 
     def _is_finished(self) -> bool:
-        """Its last run is over, and it will have no other by itself."""
+        """Whether the last run is over and the container will not restart automatically."""
         return is_terminal(self.record.task) and not self._may_restart()
 
     def _end_run(self, signal_name: str, grace: Duration | None) -> None:
@@ -315,7 +315,7 @@ class SupervisedContainer:
         controller.assign(task)
 
     async def _until_cleaned_up(self) -> None:
-        """If it has ended for good: until nothing of that run is left, so that it can be started or removed."""
+        """If the container has exited for good, wait for that run's cleanup, so that it can be started or removed."""
         if self._has_ended_for_good():
             await self._until_idle()
 
@@ -323,7 +323,7 @@ class SupervisedContainer:
         return self._controller is not None and is_over(self._controller.status.state) and self._is_finished()
 
     async def _until_idle(self) -> None:
-        """Until its runs are over."""
+        """Wait until the supervision task has finished."""
         if self._runs is not None:
             await asyncio.wait([self._runs])
 
@@ -344,7 +344,7 @@ class SupervisedContainer:
         try:
             self._records.save(self.id, self.record)
         except OSError as error:
-            # A full disk is no reason to stop: what is not written down is what an earlier record says.
+            # A full disk must not stop the container. The previous record stays in place.
             _log.warning("cannot write a container's record", container=self.id, reason=str(error))
 
 
@@ -355,7 +355,7 @@ def _wanted(task: Task, state: State) -> Task:
 
 
 def _resolve(started: "asyncio.Future[None]", controller: Controller) -> None:
-    """Whether the program was let run."""
+    """Resolve `started`, with an error if the container's process could not be started."""
     if started.done():
         return
     status = controller.status

@@ -49,7 +49,7 @@ class VolumeCalls(EventSource):
         return CreateVolumeResponse(volume=self._shown(volume))
 
     async def ListVolumes(self, request: ListVolumesRequest, context: Any) -> ListVolumesResponse:
-        """Those of this node."""
+        """List this node's volumes."""
         volumes = await asyncio.to_thread(self._wanted, request)
         named = await self.volumes.service_users([volume.name for volume in volumes])
         for volume in volumes:
@@ -70,7 +70,7 @@ class VolumeCalls(EventSource):
         return RemoveVolumeResponse()
 
     async def PruneVolumes(self, request: PruneVolumesRequest, context: Any) -> PruneVolumesResponse:
-        """Those that nothing uses, as Docker has it only those without a name if not `all`.
+        """Remove unused volumes. As in Docker, named volumes are removed only with `all`.
 
         Raises Unavailable, Internal.
         """
@@ -82,7 +82,7 @@ class VolumeCalls(EventSource):
             if request.HasField("only") and volume.name not in request.only.names:
                 return False
             if not request.all and ANONYMOUS not in volume.labels:
-                # A person named it, and may still need it.
+                # A user named this volume, and may still need it.
                 return False
             sizes[volume.name] = self._size(volume)
             return True
@@ -114,7 +114,7 @@ class VolumeCalls(EventSource):
         return shown
 
     def _size(self, volume: Volume) -> int:
-        # What a driver mounts is somewhere else.
+        # The size is unknown for a volume with driver options, whose data is on other storage.
         return (
             _UNKNOWN
             if volume.options or isinstance(volume, BrokenVolume)
@@ -141,7 +141,7 @@ def all_described(volumes: Volumes) -> list[types.Volume]:
 
 
 def without_credentials(volume: types.Volume) -> types.Volume:
-    """As stored in the cluster's state, which every user may read: without the names and passwords for servers."""
+    """Remove server credentials from the mount options, because every user may read the cluster's state."""
     if "o" in volume.options:
         volume.options["o"] = driver_mounts.without_credentials(volume.options["o"])[0]
     return volume

@@ -1,7 +1,7 @@
-"""Copies of volumes on this node, and how a directory changes its role (docs/internals/volumes.md).
+"""Copies of volumes on this node, and the changes between a copy and a volume (docs/internals/volumes.md).
 
-The copy of NAME is the volume NAME.copy, which no container may mount. Only a copy is ever overwritten: any other
-volume that is in the way gets a new name. Each step is durable, and can be repeated after a crash.
+The copy of NAME is the volume NAME.copy, which no container may mount. Only a copy is ever overwritten. Any other
+volume with a conflicting name is renamed. Each step is durable, and can be repeated after a crash.
 """
 
 import asyncio
@@ -28,10 +28,10 @@ from flota.worker.volumes.store import BrokenVolume, Volume, VolumeInUse, Volume
 from flota.worker.volumes.transfer import fallback, journal, sessions
 
 _log = structlog.get_logger("volumes")
-# Seconds for which containers that have ended may still have a volume.
+# Seconds to wait for exited containers to release a volume.
 _RELEASE_LIMIT = 10.0
 _RELEASE_POLL = 0.01
-# In a volume's directory: the epoch in which a move has sent it.
+# A file in a volume's directory with the epoch in which a move sent the volume.
 _SENT = "sent"
 
 
@@ -41,9 +41,9 @@ def copy_name(name: str) -> str:
 
 
 class Copies:
-    """Methods raise FlotaError, BadContainer (an invalid name), OSError.
+    """Manages the copies of volumes. Methods raise FlotaError, BadContainer (an invalid name), OSError.
 
-    `only_reads(container, volume)`: it is a task that cannot write to the volume, which may be renamed beside it.
+    `only_reads(container, volume)` is true for a task that cannot write to the volume, and so does not block a rename.
     """
 
     def __init__(self, volumes: Volumes, only_reads: Callable[[str, str], bool] = lambda *_: False) -> None:
@@ -52,7 +52,7 @@ class Copies:
         self._receivers: dict[str, sessions.Receiver] = {}
 
     def obstacle(self, volume: Volume, as_copy: bool = False) -> str:
-        """Why a volume can neither be moved nor be replaced; empty if it can."""
+        """Return why a volume can be neither moved nor replaced; empty if it can."""
         if isinstance(volume, BrokenVolume):
             return volume.trouble
         if as_copy and not volume.copy_of:
@@ -64,7 +64,7 @@ class Copies:
         return ""
 
     def source(self, name: str, epoch: int) -> Path:
-        """The data of a volume of which this node is the home in `epoch`."""
+        """Return the data directory of a volume whose home is this node in `epoch`."""
         volume = self._plain(name)
         if volume is None or volume.copy_of:
             raise VolumeNotFound(f"no such volume: {name}")
@@ -74,7 +74,7 @@ class Copies:
         return self.volumes.mountpoint(name)
 
     async def mark_as_sent(self, name: str, epoch: int) -> None:
-        """Before a move. Only this directory may become a copy afterwards, and no later one of the same name."""
+        """Mark a volume before a move. Only the marked directory may then become a copy, not a later namesake."""
         async with self.volumes.lock(name):
             await asyncio.to_thread(write_durably, self.volumes.directory / name / _SENT, str(epoch).encode())
 
@@ -88,7 +88,7 @@ class Copies:
 
     @asynccontextmanager
     async def unused(self, name: str) -> AsyncIterator[None]:
-        """Wait until only readers have the volume; those that want it then wait until the block ends."""
+        """Wait until the volume has no writers, and keep new users out for the duration of the block."""
         deadline = asyncio.get_running_loop().time() + _RELEASE_LIMIT
         while True:
             async with self.volumes.lock(name):
@@ -103,7 +103,7 @@ class Copies:
     async def receiving(
         self, identity: Identity, host: str, request: ReceiveVolumeRequest
     ) -> AsyncIterator[sessions.Receiver]:
-        """A receiver for the volume's copy, which is created if needed. Ends an earlier receiver."""
+        """Provide a receiver for the volume's copy, creating the copy if needed. Stops any earlier receiver."""
         name = copy_name(request.name)
         check_name(request.name)
         await self.retire(
@@ -138,21 +138,21 @@ class Copies:
             self.volumes.changed()
 
     def _is_irreplaceable(self, copy: Volume, request: ReceiveVolumeRequest) -> bool:
-        """Whether it is of an earlier volume of this name, or has writes that the sender lacks."""
+        """Whether the copy belongs to an earlier volume of this name, or has writes that the sender lacks."""
         is_whole = bool(copy.serial) or fallback.exists(self.volumes.directory / copy.name)
         is_other = bool(request.created) and copy.created != request.created
         was_passed_over = copy.epoch == request.promoted_epoch and copy.serial > request.promoted_serial > 0
         return copy.epoch > request.epoch or (is_other and is_whole) or was_passed_over
 
     async def adopt(self, request: AdoptCopyRequest) -> str:
-        """Make the copy the volume. Returns the new name of a volume that was in the way."""
+        """Turn the copy into the volume. Returns the new name of any conflicting volume that had to be renamed."""
         name, state = request.name, (request.epoch, request.serial)
         check_name(name)
         new_state = (request.new_epoch or request.epoch + 1, request.serial)
         is_promotion = bool(request.new_epoch)
         there = self.volumes.get(name)
         if is_promotion and there is not None and (there.copy_of or there.serial > MOVE_SERIALS):
-            # An adoption was interrupted, or was that of a move that has failed.
+            # Undo an adoption that was interrupted, or that belonged to a failed move.
             undo = RetireVolumeRequest(name=name, home_id=request.home_id, epoch=request.new_epoch - 1, undo=True)
             await self.retire(undo)
         async with self._copy_alone(name), self.volumes.lock(name):
@@ -170,20 +170,20 @@ class Copies:
                 raise FailedPrecondition(f"this node has no whole copy of volume {name}")
             if fault := storage_markers.fault(self.volumes.directory / copy.name):
                 raise FailedPrecondition(f"the storage of the copy of volume {name} {fault}")
-            # A round of copies may have come after the one that the managers know.
+            # The copy may have received a later sync cycle than the one that the managers know.
             is_later = state < (copy.epoch, copy.serial) < (new_state[0], 0) and is_promotion
             if copy.name != name and (copy.epoch, copy.serial) != state and not is_later:
                 raise FailedPrecondition(f"the copy of volume {name} has another state, {copy.epoch}.{copy.serial}")
             aside = await self._set_aside(there) if there is not None else ""
             if copy.name != name:
-                # Its absence tells that no container has had the volume since.
+                # The absence of `users` shows later that no container has used the volume since its adoption.
                 with suppress(FileNotFoundError):
                     (self.volumes.directory / copy.name / "users").rmdir()
             await self._rename(copy, name, copy_of="", epoch=new_state[0], serial=request.serial)
             return aside
 
     async def retire(self, request: RetireVolumeRequest) -> None:
-        """Make the volume a copy, in place of an older one."""
+        """Turn the volume into a copy, replacing any older copy."""
         name = request.name
         check_name(name)
         if not self._may_retire(request):
@@ -195,24 +195,24 @@ class Copies:
             if (older := self._plain(copy_name(name), as_copy=True)) is not None:
                 await asyncio.to_thread(mounts.delete, self.volumes.directory / older.name)
             if request.undo:
-                # After a promotion that was not committed, the managers still count on this state.
+                # After a promotion that was not committed, the managers still rely on this serial.
                 serial = volume.serial if volume.serial <= MOVE_SERIALS else 0
             else:
                 serial = request.serial
                 await self.discard_fallback(name)
             for reader in self.volumes.users(name):
-                # Its release would wait for the copy's lock, which a receiver holds.
+                # Release readers now. Their own release would wait for the copy's lock, which a receiver holds.
                 (self.volumes.directory / name / "users" / reader).unlink()
-            # The record first: from then on no container can mount it.
+            # Write the record first, so that no container can mount the volume from now on.
             volume = replace(volume, copy_of=request.home_id, epoch=request.epoch, serial=serial)
             await asyncio.to_thread(self.volumes.write, volume)
             await self._rename(volume, copy_name(name))
-            # A volume often leaves its node because the disk is full. That must not fail the move.
+            # A volume is often moved because the disk is full, so a failed allocation must not fail the move.
             with suppress(OSError):
                 await asyncio.to_thread(space.hold_for_promotion, self.volumes.directory / copy_name(name))
 
     async def discard_fallback(self, name: str) -> None:
-        """For a volume whose home this node is: free the room of the copy that it has taken the place of."""
+        """Delete the fallback (the former copy's data) of a volume whose home is now this node."""
         await to_the_end(asyncio.to_thread(fallback.discard, self.volumes.directory / name))
 
     def _may_retire(self, request: RetireVolumeRequest) -> bool:
@@ -224,7 +224,7 @@ class Copies:
         return bool(volume.copy_of) or (is_untouched and is_meant)
 
     async def set_aside(self, name: str, epoch: int) -> str:
-        """Rename the volume of a former home, up to `epoch`, to NAME.diverged-EPOCH; returns that name, or ""."""
+        """Rename a former home's volume, if not newer than `epoch`, to NAME.diverged-EPOCH. Returns the name or ""."""
         check_name(name)
         async with self.volumes.lock(name):
             volume = self._plain(name)
@@ -250,7 +250,7 @@ class Copies:
     async def _rename(
         self, volume: Volume, name: str, copy_of: str | None = None, epoch: int = 0, serial: int = 0
     ) -> None:
-        """The directory first, then its record."""
+        """Rename the directory, and then write its new record."""
         renamed = replace(
             volume, name=name, copy_of=volume.copy_of if copy_of is None else copy_of,
             epoch=epoch or volume.epoch, serial=serial or volume.serial,
@@ -277,7 +277,7 @@ class Copies:
 
     @asynccontextmanager
     async def _copy_alone(self, name: str) -> AsyncIterator[None]:
-        """The lock of a volume's copy, which a receiver holds: that one is ended."""
+        """Acquire the lock of a volume's copy, and kill any receiver that holds it."""
         lock = self.volumes.lock(copy_name(name))
         while lock.locked():
             if (receiver := self._receivers.get(name)) is not None:

@@ -1,12 +1,12 @@
-"""Copies an image's directory into a new volume: a separate program, run in the volume.
+"""Copies an image's directory into a new volume. It is a separate program that chroots into the volume.
 
     python -m flota.worker.volumes.copy_up CONTENT TOKEN VOLUME [USER-NAMESPACE]
 
-Owners, modes, extended attributes, times, hard links and holes are kept. Other containers may already use the volume:
-it is this program's root directory, so their symbolic links cannot lead out of it, and their files are not overwritten.
+Owners, modes, extended attributes, times, hard links and holes are kept. Other containers may already use the volume.
+Their symlinks cannot escape the chroot, and their files are not overwritten.
 
-The copy is made in a directory of its own inside the volume, which is renamed when it is whole; then its entries are
-moved up. Nothing is ever deleted but what is below these two names, which TOKEN makes unique.
+The copy is made in a temporary directory inside the volume, which is renamed when it is complete. Its entries are then
+moved up. Only files below these two names, which TOKEN makes unique, are ever deleted.
 """
 
 import errno
@@ -27,7 +27,10 @@ _PREFIX = ".flota-fill-"
 
 
 def has_data(directory: str | os.PathLike[str]) -> bool:
-    """Whether a volume has anything but unfinished copies, which may be another node's on a share. Raises OSError."""
+    """Whether a volume has files other than unfinished copies, which on a share may be another node's.
+
+    Raises OSError.
+    """
     with os.scandir(directory) as entries:
         return any(not entry.name.startswith(_PREFIX) for entry in entries)
 
@@ -58,7 +61,10 @@ def fill(content: int, token: str) -> None:
 
 
 def _move(source: str, target: str) -> None:
-    """Never replaces `target`. NFS has no RENAME_NOREPLACE, and directories and some shares have no hard links."""
+    """Move a file without replacing `target`. Tries link(2) first, because NFS has no RENAME_NOREPLACE.
+
+    Falls back to a rename for directories, and for shares without hard links.
+    """
     try:
         os.link(source, target, follow_symlinks=False)
     except OSError:
@@ -67,7 +73,7 @@ def _move(source: str, target: str) -> None:
 
 
 def _copy_tree(content: int) -> None:
-    """Copy the directory `content`, a descriptor, into the current one. Raises OSError."""
+    """Copy the directory with the descriptor `content` into the working directory. Raises OSError."""
     directories = []
     known: dict[tuple[int, int], str] = {}
     for folder, inner, files, here in os.fwalk(".", dir_fd=content):
@@ -83,7 +89,7 @@ def _copy_tree(content: int) -> None:
                     _copy(name, here, status, path)
                     if status.st_nlink > 1:
                         known[status.st_dev, status.st_ino] = path
-    # The times of directories, when nothing is made in them any more.
+    # Set the directories' attributes last, because creating entries changes their times.
     for path in reversed(directories):
         source, target = os.open(path, _DIRECTORY, dir_fd=content), -1
         try:
@@ -119,7 +125,7 @@ def _copy(name: str, here: int, status: os.stat_result, path: str) -> None:
 
 
 def _parts(source: int, size: int) -> Iterator[tuple[int, int]]:
-    """Where a file has content: offset and size."""
+    """Yield the offset and size of each data range of a file, skipping holes."""
     end = 0
     while end < size:
         try:

@@ -1,7 +1,7 @@
 """Mounts volumes by their driver options, through mount(8).
 
-Options may contain passwords, and every user of a machine can read command lines: so mount gets an fstab that exists
-only in memory, and mount.cifs, which gets its options from mount, a credentials file of the same kind.
+Options may contain passwords, and every user of a machine can read command lines. mount therefore gets its options from
+an in-memory fstab, and mount.cifs gets an in-memory credentials file.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ _CREDENTIALS = {
 
 
 async def mount(name: str, wanted: Mapping[str, str], data: Path) -> None:
-    """Mount for volume `name` at `data`. Raises ContainerError."""
+    """Mount the storage of volume `name` at `data`. Raises ContainerError."""
     kind, device, options = (wanted.get(key, "") for key in DRIVER_OPTIONS)
     if kind.startswith("nfs"):
         options = await _with_address(name, options)
@@ -56,7 +56,7 @@ async def mount(name: str, wanted: Mapping[str, str], data: Path) -> None:
 
 
 def table(device: str, data: Path, kind: str, options: str) -> str:
-    """One line, as fstab(5) has it."""
+    """Return one line in fstab(5) format."""
     if kind == "bind" and "bind" not in options:
         options = f"bind,{options}" if options else "bind"
     kind = "none" if kind == "bind" else kind or "auto"
@@ -64,7 +64,7 @@ def table(device: str, data: Path, kind: str, options: str) -> str:
 
 
 def without_credentials(options: str) -> tuple[str, str]:
-    """Options of cifs, and what of them belongs into a file of credentials (mount.cifs(8))."""
+    """Split cifs options into the other options and the text of a credentials file (mount.cifs(8))."""
     rest, credentials = [], []
     for option in options.split(","):
         key, equals, value = option.partition("=")
@@ -90,7 +90,7 @@ def _in_memory(text: str) -> Iterator[int]:
 
 
 async def _with_address(name: str, options: str) -> str:
-    """The kernel's NFS wants addr= as a number."""
+    """Resolve the host in addr=, because the kernel's NFS client needs an IP address."""
     words = options.split(",")
     for index, word in enumerate(words):
         key, _, host = word.partition("=")

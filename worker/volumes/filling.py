@@ -17,9 +17,9 @@ _COPY_LIMIT = 3600.0
 
 
 async def copy_up(content: Path, data: Path, users: UserNamespace | None = None) -> None:
-    """Copy an image's directory into an empty one, with owners, modes and all. Raises ContainerError, OSError.
+    """Copy an image's directory, with all attributes, into an empty one. Raises ContainerError, OSError.
 
-    `users` is the container's user namespace. An interrupted copy is finished, unless others have put files there.
+    `users` is the container's user namespace. An interrupted copy is completed, unless other files have appeared.
     """
     marker = data.parent / "filling"
     token = await network_shares.call(data, partial(_begin_filling, content, data, marker))
@@ -38,16 +38,16 @@ async def copy_up(content: Path, data: Path, users: UserNamespace | None = None)
 
 
 def note_seed(content: Path, data: Path) -> None:
-    """The image's files must not be taken for the data of a writer that is deployed later."""
+    """Record that the image is about to fill the volume, so that its files are not mistaken for a writer's data."""
     if content.is_dir() and has_data(content) and not has_data(data):
         storage_markers.note_seeded(data.parent)
 
 
 def _begin_filling(content: Path, data: Path, marker: Path) -> str:
-    """The token of the copy that is to be made or finished; empty if there is nothing to do."""
+    """Return the token of the copy to start or resume; empty if there is nothing to do."""
     if not content.is_dir():
         return ""
-    # The marker of earlier releases is empty: what their copy left cannot be told from a user's files, and stays.
+    # Earlier releases wrote an empty marker. Their partial copy looks like a user's files, so it is kept.
     if marker.exists() and (token := marker.read_text()):
         return token
     if has_data(data):

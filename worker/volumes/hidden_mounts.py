@@ -8,7 +8,7 @@ from flota.v1.types_pb2 import HiddenVolume, Mount
 
 
 def hidden_volumes(mounts: Sequence[Mount], image_volumes: Iterable[str]) -> Iterator[HiddenVolume]:
-    """The writable named volumes and bind mounts below which a path of `image_volumes` gets an anonymous volume."""
+    """Yield the writable named volumes and bind mounts that contain an image VOLUME, which hides a part of them."""
     by_target = {_path(mount.target): mount for mount in mounts}
     for path in map(_path, image_volumes):
         mount = next((by_target[parent] for parent in path.parents if parent in by_target), None)

@@ -1,8 +1,7 @@
-"""Checks that this node's volumes are the data that flota expects, and reports what it finds to the managers.
+"""Checks that this node's volumes hold the data that flota expects, and reports the results to the managers.
 
-storage_markers.py compares a volume's storage with its record. This module compares the record with what the managers
-know,
-and keeps what only a user's command explains: which volumes were created on request, and which were removed.
+storage_markers.py compares a volume's storage with its record. This module compares the record with the managers'
+state. It also tracks the changes that users made on purpose: the volumes that they created and removed.
 """
 
 import os
@@ -31,13 +30,13 @@ _OLDER_THAN_COPY = "is older than its copy"
 
 
 def is_marked(volume: Volume) -> bool:
-    """Whether its storage gets a mark. A share that flota mounts needs none: mount(8) fails if it is not there."""
+    """Whether the volume's storage gets a mark. A network share needs none: mount(8) fails if it is missing."""
     is_named = ANONYMOUS not in volume.labels and not isinstance(volume, BrokenVolume)
     return is_named and (not volume.options or may_be_local(volume.options))
 
 
 def refusal(name: str, fault: str) -> str:
-    """The error for a use of a volume with this fault."""
+    """Return the error message for using a volume with this fault."""
     return (
         f"the storage of volume {name} {fault}: mount the right one, "
         f"or use it as it is with `flota volume create --accept {name}` (in a swarm, add --node NODE)"
@@ -45,31 +44,31 @@ def refusal(name: str, fault: str) -> str:
 
 
 class Identities:
-    """For the volumes in `directory`."""
+    """Tracks the identities of the volumes in `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        # Beside the directory, which may be a mount point.
+        # Stored next to the directory, because the directory may be a mount point.
         self._removed_file = directory.with_name(f"{directory.name}.removed")
         self._removed = NodeDescription()
         with suppress(OSError, Unreadable):
             self._removed = parse_message(self._removed_file.read_bytes(), NodeDescription, self._removed_file)
-        # The identity that a user last gave each name. Not stored: a disk from elsewhere must not carry this consent.
+        # Name → the identity that a user last requested. Kept in memory, so that a foreign disk cannot carry it.
         self._requested: dict[str, str] = {}
         # By name: why the last use failed, and the records that were found to be older than their copies.
         self._refusals: dict[str, str] = {}
         self._outdated: dict[str, Volume] = {}
-        # What the last report depends on. The mounts are None if it had no volume with a mark.
+        # The inputs of the last report, for `have_changed`. `_mounted` is None if no volume has a mark.
         self._mounted: list[Path] | None = None
         self._watched: list[tuple[Callable[[], tuple[str, bool]], tuple[str, bool]]] = []
 
     @property
     def removed(self) -> Iterable[types.RemovedVolume]:
-        """The volumes that users have removed last."""
+        """The volumes that users have removed most recently."""
         return self._removed.removed_volumes
 
     def lineage(self, volume: Volume) -> VolumeLineage:
-        """Does not access the volume's storage."""
+        """Return the volume's lineage, without accessing its storage."""
         lineage = VolumeLineage(
             epoch=volume.epoch, generation=storage_markers.recorded(self._directory / volume.name).generation
         )
@@ -78,7 +77,7 @@ class Identities:
         return lineage
 
     def note_requested(self, volume: Volume) -> None:
-        """Record that a user wants this volume under its name, whatever the name stood for before."""
+        """Record that a user has requested this volume, even if its name referred to other data before."""
         self._requested[volume.name] = volume.created
         self._refusals.pop(volume.name, None)
 
@@ -86,7 +85,7 @@ class Identities:
         """Record that a user has removed the volume. Blocks."""
         for known in (self._refusals, self._requested, self._outdated):
             known.pop(name, None)
-        # A new message, because the event loop may be reading the present one.
+        # Build a new message, because the event loop may be reading the current one.
         removed = NodeDescription(removed_volumes=self._removed.removed_volumes[1 - _MAX_REMOVED :])
         removed.removed_volumes.add(name=name, lineage=lineage).removed_at.FromDatetime(datetime.now(UTC))
         self._removed = removed
@@ -110,7 +109,7 @@ class Identities:
         return is_removed(name, expected, self.removed)
 
     def check(self, volume: Volume, expected: VolumeLineage) -> str:
-        """How the volume differs from the one that the managers expect; empty if it does not."""
+        """Return how the volume differs from the one that the managers expect; empty if it does not."""
         if fault := difference(self.lineage(volume), expected):
             return fault
         if (volume.epoch, volume.serial) < (expected.copied_epoch, expected.copied_serial):
@@ -150,7 +149,7 @@ class Identities:
 
 
 def _inspect(directory: Path) -> tuple[str, bool]:
-    """The fault of a volume's storage, and whether the storage is sound and has no writer's files."""
+    """Return the fault of a volume's storage, and whether the storage is healthy but has no writer's files."""
     try:
         fault = storage_markers.fault(directory)
         return fault, not fault and (storage_markers.has_only_seed(directory) or not has_data(directory / "_data"))

@@ -1,7 +1,7 @@
-"""The leases of this node's tasks: such a task starts only with one, and is killed when it runs out.
+"""The writer leases of this node's tasks. A task that needs a lease starts only with one, and is killed at expiry.
 
-A lease lasts from the moment its request was sent, however late the answer comes. This module renews leases; the
-container's watchdog does the killing (runtime/watchdog_program.py). The managers' side is manager/volumes/leases/.
+A lease is counted from when its request was sent, however late the response arrives. This module renews leases, and the
+container's watchdog kills the task (runtime/watchdog_program.py). The managers' side is manager/volumes/leases/.
 """
 
 import asyncio
@@ -22,15 +22,15 @@ from flota.v1.volume_copies_pb2_grpc import WriterLeasesStub
 from flota.worker.runtime.container import ContainerError
 
 _log = structlog.get_logger("leases")
-# Renewals in the time of one lease; and seconds between them at most, and after a failure or refusal.
+# Renewals per lease duration, the maximum seconds between renewals, and the retry delay after a failure or refusal.
 _RENEWALS, _MAX_PERIOD, _RETRY = 10, 5.0, 0.25
 
-# Asks the leader about these tasks, waiting so many seconds at most; gives those that were granted.
+# Requests leases for these tasks from the leader, with a timeout in seconds. Returns the tasks that got one.
 Ask = Callable[[list[str], float], Awaitable[Iterable[str]]]
 
 
 class Watchdogs(Protocol):
-    """worker/runtime/watchdogs.py."""
+    """The part of worker/runtime/watchdogs.py that leases need."""
 
     def now(self) -> float: ...
     async def lease(self, container_id: str, until: float) -> None: ...
@@ -41,12 +41,12 @@ class Watchdogs(Protocol):
 class _Lease:
     seconds: float
     granted: asyncio.Event = field(default_factory=asyncio.Event)
-    # Why the container has no watchdog.
+    # The error if the container's watchdog could not be started.
     fault: str = ""
 
 
 class Leases:
-    """`run` it while the node is in a cluster."""
+    """Renews the tasks' leases. Keep `run` running while the node is in a cluster."""
 
     def __init__(self, watchdogs: Callable[[], Watchdogs]) -> None:
         self._watchdogs = watchdogs
@@ -59,7 +59,7 @@ class Leases:
         self._news.set()
 
     async def acquire(self, task_id: str, seconds: float) -> None:
-        """`hold` it, and wait until it is granted and its created container has a watchdog. Raises ContainerError."""
+        """Call `hold`, and wait until the lease is granted and the container has a watchdog. Raises ContainerError."""
         self.hold(task_id, seconds)
         lease = self._leases[task_id]
         await lease.granted.wait()
@@ -67,15 +67,15 @@ class Leases:
             raise ContainerError(lease.fault)
 
     def release(self, task_id: str) -> None:
-        """The task has ended."""
+        """Stop renewing the lease of a task that has terminated."""
         self._leases.pop(task_id, None)
 
     def has_run_out(self, task_id: str) -> bool:
-        """Whether its container was killed for that reason, if it has ended."""
+        """Whether the task's lease has expired. For an exited container, this means that its watchdog killed it."""
         return self._watchdogs().leased_until(task_id) <= self._watchdogs().now()
 
     async def run(self, ask: Ask) -> None:
-        """Runs until cancelled."""
+        """Renew the leases until cancelled."""
         while True:
             self._news.clear()
             pause = await self._renew(ask) if self._leases else None
@@ -84,12 +84,12 @@ class Leases:
                     await self._news.wait()
 
     async def _renew(self, ask: Ask) -> float:
-        """Returns the seconds until the next request."""
+        """Renew all leases once, and return the seconds until the next renewal."""
         asked, watchdogs = dict(self._leases), self._watchdogs()
         shortest = min(lease.seconds for lease in asked.values())
         asked_at = watchdogs.now()
         try:
-            # A manager that is gone refuses nothing: there has to be time to try the others.
+            # Use a short timeout: a dead manager never refuses, and there must be time to try the others.
             granted = set(await ask(list(asked), min(shortest / 5, _MAX_PERIOD)))
         except FlotaError as error:
             _log.debug("renewing leases failed", reason=str(error))
@@ -113,7 +113,7 @@ class Leases:
 
 
 class LeaseLink:
-    """Asks the managers over a connection of its own: leases must not wait for a session."""
+    """Sends lease requests over a dedicated connection, so that they never wait for a session."""
 
     def __init__(self, identity: Identity, managers: Callable[[], list[str]]) -> None:
         self._identity = identity
@@ -122,7 +122,7 @@ class LeaseLink:
         self._channel: grpc.aio.Channel | None = None
 
     async def run(self, leases: Leases) -> None:
-        """Renew them until cancelled."""
+        """Renew the leases until cancelled."""
         try:
             await leases.run(self._ask)
         finally:

@@ -1,7 +1,7 @@
 """Records which earlier volumes a restored volume continues, so that their backups form one series with its own.
 
-The record is an extended attribute, which moves and copies keep. It begins with the volume's identity, so it is void
-for any other volume that gets the same storage. Without a record, retention keeps the earlier backups.
+The record is an extended attribute, which moves and copies preserve. It starts with the volume's identity, so it does
+not apply to another volume that gets the same storage. Without a record, retention keeps the earlier backups.
 """
 
 import os
@@ -18,7 +18,7 @@ _MAX_ORIGINS = 20
 
 
 def record(directory: Path, volume: Volume, origins: Sequence[str]) -> None:
-    """`directory` is the volume's, and `origins` begin with the newest. Blocks."""
+    """Store `origins`, newest first, for the volume in `directory`. Blocks."""
     with suppress(OSError):
         os.setxattr(_place(directory, volume), ATTRIBUTE, " ".join([volume.created, *origins[:_MAX_ORIGINS]]).encode())
 

@@ -8,19 +8,19 @@ class Volume:
     """A volume's metadata. `options` are the driver's: type, device and o, as in mount(8)."""
 
     name: str
-    # Also the volume's identity: copies and moves keep it, and backups have it as their origin.
+    # The creation time, which is also the volume's identity. Copies and moves keep it, and backups store it as origin.
     created: str
     labels: dict[str, str] = field(default_factory=dict)
     options: dict[str, str] = field(default_factory=dict)
-    # Of a copy (copy_store.py): the id of the home whose data it has.
+    # For a copy (copy_store.py): the ID of the home whose data it holds.
     copy_of: str = ""
-    # The state that it last sent or received. Serial 0 means that it has no complete one.
+    # The sync state that the volume last sent or received. Serial 0 means that it has no consistent state.
     epoch: int = 0
     serial: int = 0
 
 
 @dataclass(frozen=True)
 class BrokenVolume(Volume):
-    """A volume whose volume.json cannot be read: it may not be used, as the place of its data is unknown."""
+    """A volume whose volume.json cannot be read. It must not be used, because the location of its data is unknown."""
 
     trouble: str = ""

@@ -1,4 +1,4 @@
-"""Decides whether the volumes' disk has room for flota's own work: snapshots, copies, moves and restores.
+"""Decides whether the volumes' disk has free space for flota's own work: snapshots, copies, moves and restores.
 
 That work never uses the disk's reserve, which is left for the tasks. Call `require` before the work begins. Other
 writers use the same disk meanwhile, so also charge each write to a `Meter`, or run the work inside `watching`.
@@ -15,7 +15,7 @@ from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.tree import TransferError
 
 _BLOCK = 4096
-# The most that a Meter lets pass before it reads the free space again.
+# The amount that a Meter allows to be written before it checks the free space again.
 _MAX_UNCHECKED = Size(8 << 20, 2000)
 _POLL_INTERVAL = 0.5
 # A file in a copy's directory that keeps the space for the copy's promotion allocated.
@@ -28,7 +28,7 @@ class NoRoom(TransferError):
 
 
 def room(place: Path) -> Size:
-    """What flota may still use on the file system that has, or will have, `place`. Raises OSError."""
+    """Return the space beyond the reserve on the file system of `place`, which need not exist. Raises OSError."""
     return Size(*beyond_reserve(place))
 
 
@@ -39,7 +39,7 @@ def require(place: Path, what: str, size: int, files: int = 0) -> None:
 
 
 def watching(place: Path, what: str, interval: float = _POLL_INTERVAL) -> AbstractAsyncContextManager[None]:
-    """Cancel the block and raise NoRoom when only the reserve is left, whoever has used the space."""
+    """Cancel the block and raise NoRoom when only the reserve is left, regardless of which process used the space."""
 
     async def has_room() -> bool:
         return all(room(place))
@@ -61,7 +61,7 @@ class Meter:
         self._bytes = self._files = 0
 
     def charge(self, change: Change) -> None:
-        """Call it before the change is written. Raises NoRoom, OSError."""
+        """Account for a change. Call it before the change is written. Raises NoRoom, OSError."""
         size, files = cost(change)
         if size > self._bytes or files > self._files:
             free = room(self._place)

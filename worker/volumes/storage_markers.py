@@ -1,11 +1,12 @@
-"""Marks the storage of a volume, so that a disk that is not mounted, or was swapped, is not taken for it.
+"""Marks the storage of a volume, so that an unmounted or swapped disk is not mistaken for it.
 
     NAME/_data          has the mark as an extended attribute, which containers cannot see and transfers copy
     NAME/storage.json   the mark that `_data` must have
-    NAME/seeded         exists if the image of a container that only reads has filled the volume
+    NAME/seeded         exists if a read-only container's image has filled the volume
 
-A mark is a random token and a generation. The generation rises with each writer, backup and sync cycle, which tells
-the data from an earlier duplicate of it. Storage without extended attributes is known by its file system's type.
+A mark is a random token and a generation. The generation increases with each writer, backup and sync cycle, which
+distinguishes the data from an earlier duplicate. Storage without extended attributes is identified by its file system
+type.
 
 All functions take the volume's directory, block, and raise OSError.
 """
@@ -30,7 +31,7 @@ _VOLATILE = ("/run", "/dev/shm", "/tmp")
 
 @dataclass(frozen=True)
 class Mark:
-    """Empty for storage that has never been marked."""
+    """The identity of a volume's storage. All fields are empty for storage that has never been marked."""
 
     token: str = ""
     generation: int = 0
@@ -46,7 +47,7 @@ def recorded(directory: Path) -> Mark:
 
 
 def fault(directory: Path) -> str:
-    """How the storage differs from the recorded one, as a predicate for users; empty if it does not."""
+    """Describe how the storage differs from its record, such as "is missing"; empty if it matches."""
     known, data = recorded(directory), directory / "_data"
     if not (known.token or known.file_system):
         return ""
@@ -64,7 +65,7 @@ def fault(directory: Path) -> str:
 
 
 def advance(directory: Path, is_shared: bool) -> None:
-    """Mark the present storage as the volume's. The generation of storage that other nodes may use stays as it is."""
+    """Mark the current storage as the volume's, and increase its generation unless other nodes may share it."""
     data, known = directory / "_data", recorded(directory)
     if is_shared and _is_volatile(data):
         return
@@ -77,7 +78,7 @@ def advance(directory: Path, is_shared: bool) -> None:
         if mark != found:
             _write(data, mark, os.XATTR_CREATE if found is None and is_shared else 0)
     except FileExistsError:
-        # Another node has marked it meanwhile.
+        # Another node has marked the shared storage meanwhile.
         mark = _read(data) or Mark()
     except OSError as error:
         # Read-only or full storage must not keep a task from starting.
@@ -89,7 +90,7 @@ def advance(directory: Path, is_shared: bool) -> None:
 
 
 def note_seeded(directory: Path) -> None:
-    """Call it before an image's files are copied into an empty volume for a container that only reads."""
+    """Record that a read-only container's image fills the empty volume. Call it before the copy."""
     (directory / _SEEDED).touch()
 
 
@@ -99,7 +100,7 @@ def has_only_seed(directory: Path) -> bool:
 
 
 def remember(directory: Path) -> None:
-    """Record the mark that a transfer has brought to a copy."""
+    """Record the mark that a transfer has written to a copy."""
     _record(directory, _read(directory / "_data") or Mark())
 
 
@@ -111,7 +112,7 @@ def forget(directory: Path) -> None:
 
 def _record(directory: Path, mark: Mark) -> None:
     if mark.token and _read(directory) is None:
-        # See `fault`.
+        # Mark the volume's directory too, so that `fault` can detect a copy that dropped extended attributes.
         with suppress(OSError):
             _write(directory, Mark(mark.token))
     if mark != recorded(directory):
@@ -129,7 +130,7 @@ def _read(path: Path) -> Mark | None:
 
 
 def _write(path: Path, mark: Mark, flags: int = 0) -> None:
-    """Durably, because a mark that is older than its record is a fault."""
+    """Write the mark and fsync it, because a mark that is older than its record counts as a fault."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.setxattr(descriptor, ATTRIBUTE, f"{mark.token} {mark.generation}".encode(), flags)

@@ -1,12 +1,12 @@
 """Named volumes of this node: directories that outlive the tasks that use them (Docker's "local" driver).
 
-    STATE/volumes/NAME/volume.json   labels, driver options, when it was made
-                      /_data         what containers see; with driver options, what those mount
+    STATE/volumes/NAME/volume.json   labels, driver options, creation time
+                      /_data         the data that containers see; with driver options, the mount point
                       /storage.json  identifies the storage at _data (storage_markers.py)
-                      /users/ID      an empty file for each container that uses it
-                      /filling       the token of a copy of an image's content that is not finished (copy_up.py)
-                      /sent          the epoch in which a move has sent it (volume_copies.py)
-                      /trial         where changed driver options are tried
+                      /users/ID      an empty file for each container that uses the volume
+                      /filling       the token of an unfinished copy of an image's content (copy_up.py)
+                      /sent          the epoch in which a move sent the volume (copy_store.py)
+                      /trial         the mount point for testing changed driver options
 
 A volume is created at its first use and stays until it is removed.
 """
@@ -58,7 +58,7 @@ class VolumeNotFound(NotFound):
 
 
 class Volumes:
-    """The volumes in `directory`. `changed` is called when one was created or removed."""
+    """The volumes in `directory`. `changed` is called when a volume is created, changed or removed."""
 
     def __init__(self, directory: Path) -> None:
         self.changed: Callable[[], None] = lambda: None
@@ -72,7 +72,7 @@ class Volumes:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def restrict_access(self) -> None:
-        """Let only root read the volumes: they have passwords and setuid programs. Blocks. Raises OSError."""
+        """Let only root read the volumes, which may contain passwords and setuid programs. Blocks. Raises OSError."""
         private_directories.directory(self.directory)
         for file in self.directory.glob("*/volume.json"):
             file.chmod(0o600)
@@ -80,11 +80,11 @@ class Volumes:
     async def use(
         self, user: str, mount: Mount, content: Path, users: UserNamespace | None = None, *, new_options: bool = False
     ) -> Path:
-        """The directory of the volume that `mount` names, created if needed; `user` uses it until `release`.
+        """Return the data directory of the volume in `mount`, creating it if needed. `user` uses it until `release`.
 
-        `content` is the image's directory at the mount's target, which is copied into an empty volume; `users` is the
-        container's user namespace. `new_options`: other driver options replace the volume's, instead of being refused.
-        Raises BadContainer, ContainerError.
+        `content` is the image's directory at the mount's target, which is copied into an empty volume. `users` is the
+        container's user namespace. With `new_options`, different driver options replace the volume's instead of being
+        refused. Raises BadContainer, ContainerError.
         """
         name = mount.source
         if new_options:
@@ -95,7 +95,7 @@ class Volumes:
             if volume.options and not await asyncio.to_thread(mounts.is_mounted, data):
                 await self._mount(volume, mount)
         if volume.options:
-            # Not under the lock: a server that is gone for good must not keep the volume from getting new options.
+            # Wait outside the lock, so that a dead server does not prevent the volume from getting new options.
             await network_shares.until_it_answers(data, tuple(sorted(volume.options.items())))
         await self.check_storage(mount)
         if not mount.volume_nocopy:
@@ -116,7 +116,7 @@ class Volumes:
             raise
 
     async def check_storage(self, mount: Mount) -> None:
-        """Check that a held volume has the storage that it had before, and mark that for a writer.
+        """Check that a held volume still has the same storage. For a writer, also advance the storage's mark.
 
         Raises BadContainer, OSError.
         """
@@ -137,7 +137,7 @@ class Volumes:
                 )
         self.changed()
         if fault:
-            # The task of a volume with a home waits in the scheduler instead, where a promotion can end the wait.
+            # For a volume with a home node, the task waits in the scheduler instead, where a promotion can unblock it.
             raise (WrongStorage if volume.options else BadContainer)(refusal(name, fault))
 
     async def mark_unmarked(self) -> None:
@@ -160,10 +160,10 @@ class Volumes:
     async def accept(
         self, name: str, driver: Driver, labels: Mapping[str, str], only_if_changed: bool = False
     ) -> Volume:
-        """Make the present storage the volume's, under a new identity. Creates the volume if there is none.
+        """Accept the volume's current storage under a new identity, creating the volume if it does not exist.
 
-        The new identity keeps the copies and backups of the former data from being replaced. With `only_if_changed`,
-        a volume whose storage has its mark keeps its identity. Raises as `create` does.
+        The new identity prevents the copies and backups of the former data from being replaced. With `only_if_changed`,
+        a volume whose storage has the expected mark keeps its identity. Raises the same errors as `create`.
         """
         check_name(name)
         self._check_not_received(name)
@@ -197,7 +197,7 @@ class Volumes:
             return volume
 
     async def hold_existing(self, user: str, name: str) -> Volume | None:
-        """As `hold`, but creates none: a volume may be moved away or removed while its lock is awaited."""
+        """Like `hold`, but never creates the volume, which may be moved or removed while this waits for its lock."""
         check_name(name)
         async with self.lock(name):
             if (volume := self.get(name)) is not None:
@@ -217,14 +217,14 @@ class Volumes:
                 raise BadContainer(refusal(name, fault))
 
     async def release(self, user: str) -> None:
-        """`user` uses its volumes no longer; those without users are unmounted. Raises OSError."""
+        """Release all volumes of `user`, and unmount the ones that have no users left. Raises OSError."""
         if self._is_empty():
             return
         for held in await asyncio.to_thread(self._used_by, user):
             async with self.lock(held.name):
                 (held / "users" / user).unlink(missing_ok=True)
                 volume = self.get(held.name)
-                # A disk that an operator has mounted at a plain volume stays.
+                # Do not unmount a disk that an operator has mounted at a volume without driver options.
                 if volume is not None and volume.options and not self.users(held.name):
                     await network_shares.call(("unmount", held.name), partial(mounts.unmount, held / "_data"))
 
@@ -249,7 +249,7 @@ class Volumes:
     async def adopt(self, data: Path) -> Volume:
         """Move the directory `data` into a new anonymous volume. Raises OSError."""
         volume = await self.create("", Driver(), {})
-        # Replaces the empty directory atomically, as it is on the same disk.
+        # The rename replaces the empty directory atomically, because both are on the same disk.
         await asyncio.to_thread(data.rename, self.mountpoint(volume.name))
         return volume
 
@@ -258,7 +258,7 @@ class Volumes:
         return self.directory / name / "_data"
 
     def all(self) -> list[Volume]:
-        """All volumes, by name; a BrokenVolume for each that cannot be read."""
+        """Return all volumes, sorted by name, with a BrokenVolume for each one that cannot be read."""
         names = sorted(os.listdir(self.directory)) if self.directory.is_dir() else []
         return [volume for name in names if (volume := self.get(name))]
 
@@ -277,7 +277,7 @@ class Volumes:
         return set()
 
     async def remove(self, name: str) -> None:
-        """Delete a volume with its data; of one with driver options only the record.
+        """Delete a volume and its data. For a volume with driver options, only the record is deleted.
 
         Raises VolumeNotFound, VolumeInUse, OSError.
         """
@@ -316,7 +316,7 @@ class Volumes:
             raise VolumeInUse(f"volume {name} is a copy that is being received")
 
     def _check_not_received(self, name: str) -> None:
-        """A transfer holds the volume's lock for as long as it lasts."""
+        """Fail fast on a copy that is being received, because the transfer holds its lock throughout."""
         if name in self.receiving:
             raise BadContainer(f"volume {name} is a copy that is being received")
 
@@ -333,9 +333,9 @@ class Volumes:
         self.changed()
 
     async def _take_over_options(self, mount: Mount) -> None:
-        """Give a volume whose data is elsewhere the mount's options, if they can be mounted. Raises ContainerError.
+        """Replace a volume's driver options with the mount's, if those can be mounted. Raises ContainerError.
 
-        Containers that use it keep the mount that they have.
+        Running containers keep their existing mount.
         """
         name = mount.source
         check_name(name)
@@ -348,7 +348,7 @@ class Volumes:
             trial.mkdir(exist_ok=True)
             try:
                 await driver_mounts.mount(name, wanted, trial)
-                # Not in a thread: a container that is being created must not find the directory between the two.
+                # Run on the event loop, so that no container is created between the unmount and the new mount.
                 _replace_mount(trial, self.mountpoint(name))
                 await asyncio.to_thread(storage_markers.forget, self.directory / name)
                 await asyncio.to_thread(self.write, replace(known, options=wanted))
@@ -372,7 +372,10 @@ class Volumes:
         return [file.parent.parent for file in self.directory.glob(f"*/users/{user}")]
 
     async def _get_or_create(self, name: str, driver: Driver | None, labels: Mapping[str, str]) -> Volume:
-        """`driver` None accepts an existing volume with any options. Raises BadContainer, OSError."""
+        """Return the volume, creating it if needed. A `driver` of None accepts any options.
+
+        Raises BadContainer, OSError.
+        """
         wanted = _options(name, driver or Driver())
         known = self.get(name)
         if isinstance(known, BrokenVolume):
@@ -391,7 +394,7 @@ class Volumes:
         return volume
 
     def create_files(self, volume: Volume) -> None:
-        """Make an empty volume. Blocks. Raises OSError."""
+        """Create an empty volume. Blocks. Raises OSError."""
         directory = self.directory / volume.name
         private_directories.directory(self.directory)
         (directory / "_data").mkdir(parents=True, exist_ok=True)
@@ -399,9 +402,9 @@ class Volumes:
         self._write_record(volume)
 
     def write(self, volume: Volume) -> None:
-        """Replace a volume's record. A new `created` is a new identity that a user has asked for, as by a restore.
+        """Replace a volume's record. Blocks. Raises OSError.
 
-        Blocks. Raises OSError.
+        A changed `created` counts as a new identity that a user has requested, for example by a restore.
         """
         if (known := self.get(volume.name)) is None or known.created != volume.created:
             storage_markers.forget(self.directory / volume.name)
@@ -410,22 +413,22 @@ class Volumes:
         self._write_record(volume)
 
     def _write_record(self, volume: Volume) -> None:
-        # The first release does not read a record with further fields; only volumes that were transferred need them.
+        # Omit empty newer fields, which only transferred volumes need: the first release rejects unknown fields.
         record = {key: value for key, value in asdict(volume).items() if value or key in _FIRST_FIELDS}
         write_durably(self.directory / volume.name / "volume.json", json_text(record))
 
     def get(self, name: str) -> Volume | None:
-        """None if there is no such volume."""
+        """Return the volume, or None if it does not exist."""
         path = self.directory / name / "volume.json"
         try:
             document = read_json(path)
-            # The directory's name counts: a volume that is renamed gets its new record afterwards.
+            # The directory's name wins, because a renamed volume gets its new record only afterwards.
             return to_dataclass(Volume, {**document, "name": name}, path) if document is not None else None
         except Unreadable as error:
             return BrokenVolume(name, "", trouble=str(error))
 
     def lock(self, name: str) -> asyncio.Lock:
-        """Held while a volume is created, changed, or given to a container."""
+        """Return the lock that is held while a volume is created, changed, or handed to a container."""
         return self._locks.setdefault(name, asyncio.Lock())
 
 
@@ -443,7 +446,7 @@ def _replace_mount(new: Path, data: Path) -> None:
 
 
 def _options(name: str, driver: Driver) -> dict[str, str]:
-    """The driver's options, checked. Raises BadContainer."""
+    """Validate and return the driver's options. Raises BadContainer."""
     if driver.name not in _DRIVERS:
         raise BadContainer(f"invalid driver {driver.name!r} of volume {name}: this node has only local")
     if fault := fault_of_options(name, driver.options):

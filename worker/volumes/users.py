@@ -1,4 +1,4 @@
-"""Which services name this node's volumes. Managers know; without them the tasks that the node remembers tell."""
+"""Finds the services that mount this node's volumes: from the managers, or else from the node's own tasks."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -8,20 +8,20 @@ from flota.rpc.errors import FlotaError, Unsupported
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
 
-# Seconds for the managers' answer: volumes can be listed and removed without them.
+# Timeout in seconds for the managers' response. Volumes can be listed and removed without it.
 _LIMIT = 3.0
 
 
 @dataclass(frozen=True)
 class ServiceUsers:
-    """`services` by the volume's name. `doubt` says why there may be more; empty if there are none."""
+    """The services by volume name. `doubt` is the reason why the list may be incomplete; empty if it is complete."""
 
     services: Mapping[str, list[str]] = field(default_factory=dict)
     doubt: str = ""
 
 
 async def no_services(names: list[str]) -> ServiceUsers:
-    """For a machine in no swarm."""
+    """Return no services, for a machine that is not in a swarm."""
     return ServiceUsers()
 
 
@@ -30,12 +30,12 @@ async def service_users(
     ask: Callable[[list[str]], Awaitable[Mapping[str, list[str]]]],
     tasks: Callable[[], Iterable[Task]],
 ) -> ServiceUsers:
-    """`ask` asks the managers; `tasks` gives this node's, ended ones too, with templates expanded."""
+    """Query the managers with `ask`, or else scan `tasks`: this node's expanded tasks, including terminated ones."""
     try:
         async with asyncio.timeout(_LIMIT):
             return ServiceUsers(await ask(names))
     except Unsupported:
-        # A leader of an older release will never answer.
+        # A leader of an older release does not support this call, so a retry would not help.
         doubt = ""
     except (FlotaError, TimeoutError) as error:
         doubt = str(error) or "no manager answers"

@@ -1,10 +1,10 @@
 """The NodeBackups service: runs restic on this node's volumes.
 
-    STATE/backups/cache           restic's
+    STATE/backups/cache           restic's cache
     STATE/backups/mounts          where a restore mounts the storage of a volume with driver options
-    STATE/volumes/.backup-TOKEN   a job's directory: the volume's consistent state and the owed `after`, or a restore
+    STATE/volumes/.backup-TOKEN   a job's directory: a local snapshot and the pending `after` command, or a restore
 
-A job holds its volume under that directory's name, so the next worker can release what a killed one has left.
+A job references its volume under that directory's name, so the next worker can release it if this one is killed.
 """
 
 import asyncio
@@ -82,7 +82,7 @@ class _Job:
 
 
 class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
-    """One per worker. All calls raise FailedPrecondition with the reason."""
+    """The NodeBackups servicer, one per worker. All calls raise FailedPrecondition with the reason."""
 
     def __init__(
         self, state: Path, hostname: str, runtime: Runtime, take_state: TakeState, copies: Copies | None = None
@@ -95,7 +95,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         self._owes_no_command = asyncio.Event()
 
     async def clean_up(self) -> None:
-        """Run the `after` commands that the jobs of an earlier worker still owed, and remove what they have left."""
+        """Run the pending `after` commands of an earlier worker's jobs, and remove the jobs' directories."""
         failures = await asyncio.gather(*(run_owed_command(self._runtime, work) for work in self._left))
         for failure in filter(None, failures):
             _log.warning("the command after an interrupted backup failed", reason=failure)
@@ -108,7 +108,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
 
     async def SaveVolume(self, request: SaveVolumeRequest, context: Any) -> BackUpResponse:
         """Back up the volume and the request's others under one freeze, then apply the retention."""
-        # An owed `after` could remove the dump that this job's `before` writes.
+        # A pending `after` command could remove the dump that this job's `before` command writes.
         await self._owes_no_command.wait()
         with self._explained():
             async with AsyncExitStack() as stack:
@@ -131,7 +131,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         name, work = request.repository.volume, await stack.enter_async_context(self._workspace())
         if (volume := await self._volumes.hold_existing(work.name, name)) is None:
             raise VolumeNotFound(f"no such volume on {self._hostname}: {name}")
-        # Mounts a volume with driver options.
+        # `use` also mounts the storage of a volume with driver options.
         data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
         repository = self._open(request.repository)
         snapshot = BackupSnapshot(cluster_id=request.cluster_id, node=self._hostname, origin=_origin(volume))
@@ -144,7 +144,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
 
     @asynccontextmanager
     async def _commands_around(self, jobs: list[_Job]) -> AsyncIterator[None]:
-        """Commands that several plans share run once."""
+        """Run the plans' `before` and `after` commands around the block. Commands that plans share run only once."""
         distinct = {(job.request.task_id, job.request.plan.before, job.request.plan.after): job for job in jobs}
         async with AsyncExitStack() as stack:
             for job in distinct.values():
@@ -161,7 +161,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             await self._take_state({job.volume: job.source for job in frozen}, max(job.pause for job in frozen))
         now = datetime.now(UTC)
         for job in jobs:
-            # The new generation tells the data from any duplicate that is older than this backup.
+            # The new generation distinguishes the data from any duplicate that is older than this backup.
             await self._volumes.check_storage(Mount(source=job.volume))
             made = job.made
             if (volume := self._volumes.get(job.volume)) is not None:
@@ -172,7 +172,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                 made.warning = await self._save(job)
 
     async def _save(self, job: _Job) -> str:
-        """Write the backup to its repository, and return a warning."""
+        """Write the backup to its repository, and return a warning or ""."""
         request = job.request
         async with disk_reserve.kept_free(job.repository, request.repository.url, self._directory):
             return await job.repository.save(job.source, job.made.snapshot, request.scheduled_by, request.plan.live)
@@ -181,18 +181,18 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         return Repository(access, disk_reserve.usable_cache(self._cache))
 
     async def ListSnapshots(self, request: BackupRepository, context: Any) -> ListBackupsResponse:
-        """Empty if the target has no such repository."""
+        """List a repository's snapshots; empty if the target has no such repository."""
         with self._explained():
             return ListBackupsResponse(snapshots=await self._open(request).snapshots())
 
     async def ForgetSnapshots(self, request: ForgetSnapshotsRequest, context: Any) -> Empty:
-        """With the data that only they need."""
+        """Delete snapshots, together with the data that only they use."""
         with self._explained():
             await self._open(request.repository).forget(request.ids)
         return Empty()
 
     async def RestoreSnapshot(self, request: RestoreSnapshotRequest, context: Any) -> Empty:
-        """The volume appears only when all its data is on the disk. Also raises AlreadyExists."""
+        """Restore into a new volume, which appears only when all its data is on disk. Also raises AlreadyExists."""
         name, snapshot = request.name, request.snapshot
         download = partial(restored.download, self._open(request.repository), snapshot)
         with self._explained():
@@ -225,7 +225,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
 
     async def _install(self, name: str, data: Path, snapshot: BackupSnapshot, has_own_name: bool) -> None:
         volumes, place = self._volumes, self._volumes.mountpoint(name)
-        # `volume prune` removes anonymous volumes without being asked for --all.
+        # Drop the anonymous label, or `volume prune` would remove the restored volume even without --all.
         labels = {key: value for key, value in snapshot.labels.items() if key != ANONYMOUS}
         volume = Volume(name, datetime.now(UTC).isoformat(), labels, dict(snapshot.options))
         async with volumes.lock(name):
@@ -269,7 +269,7 @@ def _mark_as_set(jobs: list[_Job]) -> None:
 
 
 def _options(volume: Volume) -> dict[str, str]:
-    """The driver options for a restore. They are passed on restic's command line, so they have no credentials."""
+    """Return the driver options for a restore, without credentials, because they appear on restic's command line."""
     options = dict(volume.options)
     if "o" in options:
         options["o"] = driver_mounts.without_credentials(options["o"])[0]
@@ -278,5 +278,5 @@ def _options(volume: Volume) -> dict[str, str]:
 
 
 def _origin(volume: Volume) -> str:
-    """Each node has its own record of a share, but the data is the same."""
+    """Return the identity of the volume's data. A network share has the same data on every node."""
     return "share" if volume.options.get("type") in _SHARES else volume.created

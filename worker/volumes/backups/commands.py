@@ -12,10 +12,10 @@ from flota.v1.specs_pb2 import BackupPlan
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
 
-# Seconds: a dump of a large database takes hours.
+# Timeouts in seconds. A dump of a large database takes hours.
 _BEFORE_TIMEOUT, _AFTER_TIMEOUT = 6 * 3600.0, 600.0
 _MAX_OUTPUT = 300
-# In a job's directory until `after` has run: the task's id, a newline, and the command.
+# A file in the job's directory until `after` has run. It contains the task's ID, a newline, and the command.
 _OWED = "after"
 
 
@@ -23,9 +23,10 @@ _OWED = "after"
 async def commands_around(
     runtime: Runtime, task_id: str, plan: BackupPlan, made: BackUpResponse, work: Path
 ) -> AsyncIterator[None]:
-    """Raises ContainerError if `before` fails. `after` runs however the block ends; its failure is noted in `made`.
+    """Run the plan's `before` command, and always run `after` when the block exits.
 
-    If this process is killed, `run_owed_command` finds `after` in the job's directory `work`.
+    Raises ContainerError if `before` fails. A failure of `after` is recorded in `made`. If this process is killed,
+    `run_owed_command` finds `after` in the job's directory `work`.
     """
     if not task_id:
         yield
@@ -45,7 +46,7 @@ async def commands_around(
 
 
 async def run_owed_command(runtime: Runtime, work: Path) -> str:
-    """Run the `after` of a job that was killed, if it had not ended. Returns how it failed; empty if it did not."""
+    """Run the pending `after` command of a killed job, if any. Returns a failure text, or "" on success."""
     try:
         task_id, _, command = (work / _OWED).read_bytes().decode(errors="replace").partition("\n")
     except OSError:
@@ -58,7 +59,7 @@ async def _run(runtime: Runtime, task_id: str, command: str, limit: float) -> st
 
 
 async def failure_of(runtime: Runtime, container_id: str, argv: Sequence[str], limit: float) -> str:
-    """Run a command for at most `limit` seconds. Returns how it failed; empty if it did not."""
+    """Run a command for at most `limit` seconds. Returns a failure text, or "" on success."""
     try:
         done = await runtime.execute(container_id, argv, limit=limit)
     except TimeoutError:

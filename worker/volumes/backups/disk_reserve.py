@@ -16,13 +16,13 @@ _MIN_ROOM_FOR_CACHE = 1 << 30
 
 
 def usable_cache(cache: Path) -> Path | None:
-    """The cache directory, or None if its disk has little room. Raises OSError."""
+    """Return the cache directory, or None if its disk has little free space. Raises OSError."""
     return cache if space.room(cache).bytes >= _MIN_ROOM_FOR_CACHE else None
 
 
 @asynccontextmanager
 async def kept_free(repository: Repository, url: str, volumes: Path) -> AsyncIterator[None]:
-    """Stop a backup to the disk of `volumes` at the reserve, and remove its data. Raises NoRoom."""
+    """Abort a backup to the same disk as `volumes` when it reaches the reserve, and remove its data. Raises NoRoom."""
     address = parse_url(url)
     target = Path(address.path or "/")
     if address.kind != "directory" or not await network_shares.call(target, partial(_is_same_disk, target, volumes)):
@@ -38,7 +38,7 @@ async def kept_free(repository: Repository, url: str, volumes: Path) -> AsyncIte
 
 
 def _is_same_disk(one: Path, other: Path) -> bool:
-    # restic reports a target that has vanished.
+    # If the target has vanished, restic reports that.
     with suppress(OSError):
         return os.stat(one).st_dev == os.stat(other).st_dev
     return False

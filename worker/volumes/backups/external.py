@@ -1,7 +1,8 @@
 """Restores a volume with driver options into the storage that they name: a share, a disk or a directory.
 
-The storage must be empty. The files are restored into a directory on it, which is renamed when it is complete, and
-then emptied into the storage's root. A restore that is repeated after an interruption continues from there.
+The storage must be empty. The files are restored into a temporary directory on it, which is renamed when it is
+complete. Its content is then moved to the storage's root. A restore that is repeated after an interruption resumes at
+that step.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ _LOST_AND_FOUND = "lost+found"
 async def fill(name: str, options: Mapping[str, str], root: Path, download: Callable[[Path], Awaitable[Path]]) -> None:
     """Mount the storage at `root`, and restore into it. The caller must `unmount` it.
 
-    Raises AlreadyExists, FailedPrecondition, ContainerError, OSError, and what `download` raises.
+    Raises AlreadyExists, FailedPrecondition, ContainerError, OSError, and the errors of `download`.
     """
     entries = await _mount(name, options, root)
     unfinished, complete = root / _PARTIAL, root / _COMPLETE
@@ -57,7 +58,7 @@ async def require_files(name: str, options: Mapping[str, str], root: Path) -> No
 
 
 async def _mount(name: str, options: Mapping[str, str], root: Path) -> set[str]:
-    """Returns the names in the storage's root."""
+    """Mount the storage at `root`, and return the names in it."""
     private_directories.directory(root.parent)
     await asyncio.to_thread(root.mkdir)
     await driver_mounts.mount(name, options, root)

@@ -19,12 +19,12 @@ _DIG = 'for file; do fallocate --dig-holes -- "$file"; done'
 
 
 def measure(data: Path) -> tuple[int, int]:
-    """The sum of the files' sizes, and how much of it is holes. Blocks. Raises OSError."""
+    """Return the total size of the files, and how many of those bytes are holes. Blocks. Raises OSError."""
     size = holes = 0
     linked: set[int] = set()
     for folder, _, names in os.walk(data):
         for path in (os.path.join(folder, name) for name in names):
-            # The volume is in use.
+            # Files may disappear, because the volume is in use.
             with suppress(FileNotFoundError):
                 status = os.lstat(path)
                 if stat.S_ISREG(status.st_mode) and status.st_ino not in linked:
@@ -35,7 +35,7 @@ def measure(data: Path) -> tuple[int, int]:
 
 
 async def needed_bytes(repository: Repository, snapshot: BackupSnapshot) -> int:
-    """The disk space that restoring takes at least. Raises ResticError."""
+    """Return the minimum disk space in bytes that the restore needs. Raises ResticError."""
     keeps_holes = bool(snapshot.hole_bytes) and await repository.restores_holes()
     return max(0, snapshot.size_bytes - snapshot.hole_bytes * keeps_holes)
 
@@ -50,7 +50,7 @@ async def download(repository: Repository, snapshot: BackupSnapshot, work: Path)
 
 
 async def finish(work: Path, dig_holes: bool) -> Path:
-    """The only directory in `work`, written to the disk. Raises ResticError, OSError."""
+    """Sync the restored data to disk, and return the only directory in `work`. Raises ResticError, OSError."""
     entries = await asyncio.to_thread(lambda: [(one, one.lstat()) for one in work.iterdir()])
     if len(entries) != 1 or not stat.S_ISDIR(entries[0][1].st_mode):
         raise ResticError("this snapshot is no backup of a volume: it does not hold exactly one directory")
@@ -64,7 +64,7 @@ async def finish(work: Path, dig_holes: bool) -> Path:
 
 
 async def _dig_holes(data: Path) -> None:
-    """restic 0.14 writes holes as zeros. Where the file system cannot make holes, the zeros stay."""
+    """Turn zeros back into holes where the file system allows it. restic 0.14 restores holes as zeros."""
     files = await asyncio.to_thread(_large_files, data)
     for start in range(0, len(files), _BATCH_SIZE):
         batch = files[start : start + _BATCH_SIZE]
@@ -74,7 +74,7 @@ async def _dig_holes(data: Path) -> None:
 
 
 def _large_files(data: Path) -> list[tuple[str, os.stat_result]]:
-    """Not those with capabilities, which any change of a file removes."""
+    """List the large files, except those with capabilities, which any modification would clear."""
     found = []
     for folder, _, names in os.walk(data):
         for path in (os.path.join(folder, name) for name in names):

@@ -1,7 +1,8 @@
-"""The node's part of a restore in place: gives volumes the data of restored ones, and keeps their former data.
+"""The node's part of an in-place restore: swaps restored data into volumes, and keeps their former data.
 
-Only `_data` is renamed, so a volume keeps its record and never vanishes from the node's report. Every step can be
-repeated after a crash. The managers start no task with these volumes until the whole swap has succeeded.
+Only `_data` is renamed, so a volume keeps its record and never vanishes from the node's report. Every step is
+idempotent, so it can be repeated after a crash. The managers start no task with these volumes until the whole swap has
+succeeded.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from flota.worker.volumes.store import Volume, Volumes, check_name
 
 
 async def swap(copies: Copies, swaps: Sequence[VolumeSwap]) -> None:
-    """Raises FailedPrecondition if no volume has changed, and otherwise Unavailable: the call must be repeated."""
+    """Swap the volumes' data. Raises FailedPrecondition if nothing has changed, or Unavailable if a retry is needed."""
     volumes = copies.volumes
 
     def has_begun() -> bool:
@@ -56,7 +57,7 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
     if restored.exists():
         kept.parent.mkdir(exist_ok=True)
         sync_directory(volumes.directory)
-        # The token of an unfinished copy of the image's files belongs to the former data.
+        # The marker of an unfinished copy of the image's files belongs to the former data.
         (data.parent / "filling").unlink(missing_ok=True)
         storage_markers.forget(data.parent)
         if data.exists():

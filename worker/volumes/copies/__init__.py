@@ -1,5 +1,5 @@
-"""Crash-consistent states of volumes that are in use, and the rounds that send them (docs/reference/volume-copies.md).
+"""Crash-consistent snapshots of volumes in use, and the sync cycles that send them (docs/reference/volume-copies.md).
 
-copies/snapshots.py is the worker's side of the helper process copies/snapshot_program.py, which makes its passes with
-volumes/transfer/mirror.py and freezes containers with freeze.py. calls.py answers the leader.
+snapshots.py is the worker's side of the helper process snapshot_program.py, which copies with
+volumes/transfer/mirror.py and freezes containers with freeze.py. calls.py serves the leader's calls.
 """

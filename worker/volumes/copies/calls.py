@@ -1,4 +1,4 @@
-"""The VolumeRounds service: the leader has this node send states of its volumes, or set a former home's aside."""
+"""The VolumeRounds service: the leader has this node send volume snapshots, or rename a volume that has moved away."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -20,7 +20,7 @@ from flota.worker.volumes.transfer.calls import as_api_errors
 
 
 def why_not_sent(epoch: int, serial: int, asked: RoundRequest.Volume) -> str:
-    """Empty if a directory that was last sent or received as this state may be sent in a round. Pure."""
+    """Return why a volume at this epoch and serial must not be sent in a sync cycle; empty if it may be. Pure."""
     if epoch > asked.epoch:
         return f"volume {asked.name} has a later epoch than the round"
     if (epoch, serial) < (asked.copied_epoch, asked.copied_serial):
@@ -32,7 +32,7 @@ def why_not_sent(epoch: int, serial: int, asked: RoundRequest.Volume) -> str:
 
 
 class RoundCalls:
-    """Calls raise FlotaError."""
+    """The VolumeRounds servicer. Calls raise FlotaError."""
 
     def __init__(
         self, copies: Copies, snapshots: Snapshots, identity: Callable[[], Identity], way_to: WayTo = as_advertised
@@ -43,7 +43,9 @@ class RoundCalls:
         self._identity = identity
 
     async def CopyVolumes(self, requests: AsyncIterator[RoundRequest], context: Any) -> AsyncIterator[RoundOutcome]:
-        """Senders connect first: a receiver does not wait for as long as a first state may take."""
+        """Run one sync cycle per request. Senders connect first, since a receiver would time out during the first
+        snapshot.
+        """
         if (request := await anext(requests, None)) is None:
             return
         if not request.volumes or any(len(target.peers) != len(request.volumes) for target in request.targets):
@@ -66,7 +68,8 @@ class RoundCalls:
                 }
                 while request is not None:
                     yield await self._round(request, snapshot, senders)
-                    # Ending the call deletes the snapshot, which gives its space back to the writer.
+                    # If the disk fills up, the call ends, which deletes the snapshot and frees its space for the
+                    # writer.
                     async with space.watching(snapshot.paths[0], "the local snapshot"):
                         request = await anext(requests, None)
 
@@ -83,7 +86,7 @@ class RoundCalls:
         return RoundOutcome(faults={node_id: fault for node_id, fault in zip(senders, faults, strict=True) if fault})
 
     async def _mark(self, asked: RoundRequest.Volume, serial: int) -> None:
-        """Record the round in volume.json before any copy has it: an empty or restored directory then shows."""
+        """Record the sync cycle in volume.json before sending it, to detect an empty or restored directory later."""
         volumes = self._copies.volumes
         async with volumes.lock(asked.name):
             self._copies.source(asked.name, asked.epoch)
@@ -91,21 +94,21 @@ class RoundCalls:
             assert volume is not None
             if why := why_not_sent(volume.epoch, volume.serial, asked):
                 raise FailedPrecondition(why)
-            # The new generation tells `_data` from any duplicate that is older than this round.
+            # The new generation distinguishes `_data` from any duplicate that is older than this sync cycle.
             await to_the_end(asyncio.to_thread(storage_markers.advance, volumes.directory / asked.name, False))
-            # A late round of an earlier leader must not take the mark back.
+            # A delayed request from an earlier leader must not lower the serial.
             if volume.epoch < asked.epoch or not serial < volume.serial < MOVE_SERIALS:
                 await to_the_end(asyncio.to_thread(volumes.write, replace(volume, epoch=asked.epoch, serial=serial)))
 
     async def SetAside(self, request: SetAsideRequest, context: Any) -> SetAsideResponse:
-        """May be repeated."""
+        """Rename a volume that now has another home node. Idempotent."""
         with as_api_errors():
             await self._copies.set_aside(request.name, request.epoch)
         return SetAsideResponse()
 
 
 async def _send(request: RoundRequest, senders: Sequence[sessions.Sender]) -> str:
-    """Why the node does not have the state; empty if it has."""
+    """Send the snapshot to one node. Returns a failure text, or "" on success."""
     try:
         for volume, sender in zip(request.volumes, senders, strict=True):
             async for _ in sender.send_pass(volume.epoch, request.serial, settle=True):

@@ -1,7 +1,7 @@
 """Freezes containers for a limited time. Blocks.
 
-Three parties end a freeze, so that any two may die: this process, each container's watchdog at the deadline
-(runtime/watchdog_program.py), and the worker when this process has ended.
+Three processes can end a freeze, so that any two may die: this process, each container's watchdog at the deadline
+(runtime/watchdog_program.py), and the worker when this process has exited.
 """
 
 import os
@@ -16,9 +16,10 @@ _POLL = 0.001
 
 
 class Freeze:
-    """`containers` are pairs of a control group and a deadline's file; that is empty for one that a user has paused.
+    """A freeze of several containers for at most `budget` seconds. Methods raise OSError.
 
-    `thawed` is called once, from any thread, as soon as they run again. Methods raise OSError.
+    `containers` are pairs of a cgroup and a deadline file. The file is empty for a container that a user has paused.
+    `thawed` is called once, from any thread, as soon as the containers run again.
     """
 
     def __init__(self, containers: Sequence[Sequence[str]], budget: float, thawed: Callable[[], None]) -> None:
@@ -33,7 +34,7 @@ class Freeze:
         self._timer = threading.Timer(budget, self.end)
 
     def begin(self) -> bool:
-        """Whether all their processes stand still within the budget."""
+        """Freeze the containers, and return whether all their processes were frozen within the budget."""
         with self._lock:
             if self._ours:
                 self._timer.start()
@@ -46,7 +47,7 @@ class Freeze:
             with self._lock:
                 if self._is_over or now() > self._began + self._budget:
                     return False
-                # On cgroup v1 a process that was busy in the kernel is frozen only by another request.
+                # On cgroup v1, a process that was busy in the kernel is frozen only by a repeated request.
                 for group, _ in self._ours:
                     with suppress(FileNotFoundError):
                         set_frozen(group, True)
@@ -54,12 +55,12 @@ class Freeze:
         return True
 
     def holds(self) -> bool:
-        """Whether all stand still, and nobody has had a reason to thaw them."""
+        """Whether all containers are still frozen and the deadline has not passed."""
         is_late = bool(self._ours) and now() >= self._began + self._budget
         return not is_late and not self._is_over and all(map(_stands_still, self._groups))
 
     def end(self) -> None:
-        """Thaw them. May be repeated."""
+        """Thaw the containers. Idempotent."""
         self._timer.cancel()
         with self._lock:
             if self._is_over:
@@ -77,7 +78,7 @@ def _stands_still(group: str) -> bool:
     try:
         return is_all_frozen(group)
     except FileNotFoundError:
-        # A group is removed when its last process has ended; but its parent must be there.
+        # A group is removed when its last process has exited, but its parent must still exist.
         if not os.path.isdir(os.path.dirname(group)):
             raise
         return True

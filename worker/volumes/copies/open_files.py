@@ -1,7 +1,7 @@
-"""Finds the files that frozen containers can write to without an event from the kernel. Blocks.
+"""Finds the files that frozen containers may have modified without a kernel event. Blocks.
 
-Those are the files that their processes have open for writing or have mapped as shared. Only /proc is read, never the
-files themselves: they may be on a network share that does not answer.
+These are the files that their processes have open for writing or have mapped as shared. Only /proc is read, never the
+files themselves, which may be on an unresponsive network share.
 """
 
 import os
@@ -18,7 +18,7 @@ _INNER_OVERLAY = re.compile(rb"^\S+ \S+ \S+ / /\S+ .* - overlay ", re.MULTILINE)
 
 
 def writable_inodes(groups: Iterable[str], limit: int) -> set[int] | None:
-    """Their inode numbers, on any file system, for the processes of these control groups.
+    """Return the inode numbers, on any file system, of the files that the processes of these cgroups can write.
 
     Returns None if the result could be incomplete, or if there are more than `limit` descriptors to read.
     """

@@ -1,9 +1,10 @@
-"""The helper process that takes crash-consistent states of volumes into their snapshots.
+"""The helper process that takes crash-consistent snapshots of volumes.
 
-For each state: passes while the writers run; then a freeze, and a last pass that reads only what has changed since.
-In a volume with many files, the kernel reports what changes after the first of these passes, and the later ones visit
-nothing else. Each state begins with a pass over all files, so nothing depends on events from before it.
-A pass that outlasts the budget goes on after the thaw: it gives no state, but leaves less for the next one.
+Each snapshot starts with copy passes while the writers run. The writers are then frozen for a last pass, which reads
+only what has changed since. In a volume with many files, the kernel reports the changes after the first pass, and later
+passes visit only those. Each snapshot begins with a pass over all files, so it does not depend on earlier events. A
+last pass that exceeds the freeze budget continues after the thaw. Its result is not consistent, but it leaves less work
+for the next attempt.
 """
 
 import gc
@@ -24,7 +25,11 @@ _MIN_TRACKED_FILES = 2000
 
 
 def main(next_order: Callable[[], Order]) -> None:
-    """The first order names sources and snapshots. Then two orders make a state: its budget, and whom to freeze."""
+    """Serve the worker's requests.
+
+    The first request lists the sources and snapshots. Each snapshot then takes two: its budget, and the containers to
+    freeze.
+    """
     volumes = [(Path(source), Path(snapshot)) for source, snapshot in next_order()["volumes"]]
     mirrors = [Mirror(source, snapshot) for source, snapshot in volumes]
     sizes, files = zip(*(mirror.needed() for mirror in mirrors), strict=True)
@@ -57,7 +62,7 @@ def main(next_order: Callable[[], Order]) -> None:
 
 
 def _catch_up(mirrors: list[Mirror], budget: float) -> None:
-    """Until a pass is so short that little can have changed meanwhile."""
+    """Run passes until one is so short that little can have changed during it."""
     for _ in range(_MAX_PASSES):
         began = time.monotonic()
         _run_passes(mirrors)
@@ -72,7 +77,7 @@ def _run_passes(mirrors: list[Mirror]) -> None:
 
 
 def _last_pass(mirrors: list[Mirror], groups: list[str]) -> None:
-    """The pass during the freeze. A file that is still open or mapped may have changed without an event."""
+    """Run the pass during the freeze. A file that is still open or mapped may have changed without an event."""
     if tracked := [mirror for mirror in mirrors if mirror.is_tracking]:
         inodes = open_files.writable_inodes(groups, limit=sum(mirror.files for mirror in tracked))
         for mirror in tracked:

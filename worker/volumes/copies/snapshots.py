@@ -1,6 +1,6 @@
-"""Takes crash-consistent states of this node's volumes into local directories, with a short freeze of their writers.
+"""Takes crash-consistent snapshots of this node's volumes into local directories, with a short freeze of the writers.
 
-Snapshots are kept in STATE/volumes/.shadows, on the volumes' file system, where reflinks can work.
+Snapshots are kept in STATE/volumes/.shadows, on the volumes' file system, so that reflinks can work.
 """
 
 import asyncio
@@ -20,16 +20,16 @@ from flota.worker.volumes.space import NoRoom
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.sessions import Helper
 
-# Seconds for which a snapshot outlives its use: the next leader goes on with it.
+# Seconds for which an unused snapshot is kept, so that a new leader can reuse it.
 _LINGER = 60.0
 
 
 class NoState(FailedPrecondition):
-    """No consistent state could be taken this time. The message is for users."""
+    """No consistent snapshot could be taken this time. The message is for users."""
 
 
 class Containers(Protocol):
-    """worker/runtime."""
+    """The part of worker/runtime that snapshots need."""
 
     volumes: Volumes
     watchdogs: Watchdogs
@@ -40,7 +40,7 @@ class Containers(Protocol):
 
 
 class Snapshot:
-    """The helper process that keeps `paths` like the volumes `names`. Raises OSError."""
+    """The helper process that mirrors the volumes `names` into `paths`. Raises OSError."""
 
     def __init__(self, volumes: Volumes, names: Sequence[str], paths: Sequence[Path]) -> None:
         self.names, self.paths = tuple(names), tuple(paths)
@@ -50,7 +50,7 @@ class Snapshot:
         self._unsent: list[object] = [{"volumes": pairs}]
 
     async def send(self, **fields: object) -> None:
-        """Send a request to the helper. The list of volumes goes before the first request."""
+        """Send a request to the helper. The first request is preceded by the list of volumes."""
         self._unsent.append(fields)
         while self._unsent:
             await self.helper.send(self._unsent.pop(0))
@@ -62,21 +62,21 @@ class Snapshot:
         return said
 
     async def close(self) -> None:
-        """Returns when it neither writes nor freezes any more."""
+        """Stop the helper, and wait until it can no longer write files or freeze containers."""
         if self.is_usable:
             self.is_usable = False
             await to_the_end(self.helper.close())
 
 
 class Snapshots:
-    """`start` it, and `stop` it. `only_reads(container, volume)` spares a container the freeze."""
+    """Takes snapshots. Call `start` and `stop`. A container is not frozen if `only_reads(container, volume)`."""
 
     def __init__(self, containers: Containers, only_reads: Callable[[str, str], bool]) -> None:
         self._containers = containers
         self._volumes = containers.volumes
         self._directory = containers.volumes.directory / ".shadows"
         self._only_reads = only_reads
-        # One freeze at a time: a container may write to the volumes of two.
+        # Only one freeze runs at a time, because a container may write to the volumes of two snapshots.
         self._freezing = asyncio.Lock()
         self._idle: dict[tuple[str, ...], tuple[Snapshot, asyncio.TimerHandle]] = {}
         self._deleting: set[asyncio.Task[None]] = set()
@@ -88,7 +88,7 @@ class Snapshots:
                 self._discard(path)
 
     async def stop(self) -> None:
-        """End the helper processes."""
+        """Stop the helper processes."""
         idle, self._idle = self._idle, {}
         for snapshot, timer in idle.values():
             timer.cancel()
@@ -105,7 +105,7 @@ class Snapshots:
 
     @asynccontextmanager
     async def kept(self, names: Sequence[str]) -> AsyncIterator[Snapshot]:
-        """A snapshot of the volumes for the caller alone, to `renew` again and again. Raises OSError."""
+        """Provide a snapshot of the volumes for exclusive use, to `renew` repeatedly. Raises OSError."""
         if (idle := self._idle.pop(tuple(names), None)) is not None:
             snapshot, timer = idle
             timer.cancel()
@@ -139,9 +139,9 @@ class Snapshots:
         task.add_done_callback(self._deleting.discard)
 
     async def renew(self, snapshot: Snapshot, budget: float) -> None:
-        """Give the snapshot the volumes' state of one moment during the call. Writers stand still for `budget` at most.
+        """Update the snapshot to a consistent state of the volumes, freezing writers for at most `budget` seconds.
 
-        Raises NoState; or Unavailable, OSError, after which the snapshot is of no further use.
+        Raises NoState. Also raises Unavailable or OSError, after which the snapshot is unusable.
         """
         try:
             await snapshot.send(budget=budget)
@@ -159,7 +159,7 @@ class Snapshots:
             raise NoState(f"the files that changed could not be copied in a pause of {budget:g} s: raise pause{advice}")
 
     async def _last_pass(self, snapshot: Snapshot) -> None:
-        """Returns when the writers run again. Meanwhile no container gets the volumes, or is started with them."""
+        """Freeze the writers, and return when they run again. Meanwhile no container can mount the volumes or start."""
         containers = self._containers
         async with AsyncExitStack() as stack:
             for name in sorted(snapshot.names):

@@ -1,4 +1,4 @@
-"""Brings a directory of another node to the state of one here (docs/internals/volumes.md).
+"""Synchronizes a directory on another node with a local directory (docs/internals/volumes.md).
 
     tree ─► differ ─► frames ─► TLS ─► (journal) ─► applier
 

@@ -1,7 +1,7 @@
-"""Applies changes to a copy, and keeps its index from what it reads back.
+"""Applies changes to a copy, and updates the copy's index from the data that it reads back.
 
-The sender is not trusted with paths: each is resolved name by name below the root, through no link. A pass that was
-interrupted can be applied again from its beginning.
+The sender's paths are not trusted: each is resolved name by name below the root, without following symlinks. An
+interrupted pass can be applied again from its beginning.
 """
 
 import errno
@@ -29,7 +29,7 @@ from flota.worker.volumes.transfer.tree import ROOT, TransferError
 
 _PAGE = 4096
 _WRITEBACK_EVERY = 16 << 20
-# With more changed paths, one sync of the file system is quicker than one of each.
+# With more changed paths than this, one syncfs is faster than an fsync of each path.
 _MAX_SYNCED_ALONE = 200
 _FILE = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -45,17 +45,17 @@ class _File:
 
 
 class Applier:
-    """`apply` each change of a pass, then `sync`; `close` it in the end. Methods raise TransferError, OSError."""
+    """Call `apply` for each change of a pass, then `sync`, and then `close`. Methods raise TransferError, OSError."""
 
     def __init__(self, root: Path, index: Index) -> None:
         self.index = index
         self._root = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        # The directory of the last change: changes come sorted.
+        # Caches the directory of the last change, because changes arrive sorted by path.
         self._parent = (ROOT, os.dup(self._root))
         self._file: _File | None = None
         # Directories get their attributes after their content, which would change their times.
         self._directories: dict[str, Entry | None] = {}
-        # None when only a sync of the file system will do.
+        # The paths to fsync; None if the whole file system must be synced.
         self._unsynced: set[str] | None = None
 
     def close(self) -> None:
@@ -66,7 +66,7 @@ class Applier:
         os.close(self._root)
 
     def apply(self, change: Change) -> None:
-        """Nothing is durable before `sync`."""
+        """Apply one change. It is not durable before `sync`."""
         kind, file = change.kind, self._file
         try:
             if file is None and kind in (frames.CREATE, frames.PATCH):
@@ -95,7 +95,7 @@ class Applier:
         return self._file.descriptor
 
     def finish(self) -> None:
-        """Finish the pass."""
+        """Finish the pass by setting the directories' attributes."""
         if self._file is not None:
             raise TransferError("a pass ended in the middle of a file")
         directories, self._directories = self._directories, {}
@@ -108,7 +108,7 @@ class Applier:
                 self._note_unsynced(path)
 
     def sync(self) -> None:
-        """Finish the pass, and put it on the disk."""
+        """Finish the pass, and sync it to disk."""
         self.finish()
         unsynced, self._unsynced = self._unsynced, set()
         if unsynced is None:
@@ -170,7 +170,7 @@ class Applier:
         self._file = None
         os.close(descriptor)
 
-    # All others.
+    # Directories, links and special files.
 
     def _put(self, change: Change) -> None:
         path, wanted = change.path, attributes.unpack(change.data)
@@ -179,7 +179,7 @@ class Applier:
                 self._make_directory(*self._place(path))
             self._directories[path] = Entry(change.data, change.number)
             return
-        # These cannot be synced by themselves.
+        # Links and special files cannot be fsynced individually.
         self._unsynced = None
         if wanted.mode == attributes.HARD_LINK:
             self._link(os.fsdecode(wanted.target), path)
@@ -227,7 +227,7 @@ class Applier:
         try:
             parent, name = self._place(path)
         except OSError as error:
-            # Its directory was replaced earlier in this pass.
+            # The path's directory was replaced earlier in this pass.
             if error.errno in tree.GONE:
                 return
             raise
@@ -237,7 +237,7 @@ class Applier:
     # Paths.
 
     def _place(self, path: str) -> tuple[int, str]:
-        """The open directory of a path, until the next call; and its name."""
+        """Return a descriptor of the path's parent directory, valid until the next call, and the file name."""
         directory, slash, name = path.rpartition("/")
         _check_name(name)
         return self._enter(directory if slash else ROOT), name

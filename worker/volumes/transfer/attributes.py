@@ -1,4 +1,4 @@
-"""All of a file but its content and time, as bytes that are equal when the attributes are."""
+"""Serializes a file's attributes, except its mtime, to bytes that are equal exactly when the attributes are."""
 
 import errno
 import os
@@ -9,14 +9,14 @@ from typing import NamedTuple
 # Mode, owner, group, size or device number.
 _FIXED = struct.Struct("<IIIQ")
 _LENGTH = struct.Struct("<I")
-# The mode of a further name of a file: it has no type.
+# The mode that marks an additional hard link to a file. It has no type bits.
 HARD_LINK = 0
-# Each node's policy labels its own files.
+# SELinux labels are not transferred, because each node's policy labels its own files.
 _LOCAL = "security.selinux"
 
 
 class Attributes(NamedTuple):
-    """`number` is a file's size or a device's number; `target` a symbolic link's, or a hard link's first path."""
+    """A file's attributes. `number` is its size or device number. `target` is a symlink's or hard link's target."""
 
     mode: int
     owner: int
@@ -27,7 +27,7 @@ class Attributes(NamedTuple):
 
 
 def read(place: int | str, status: os.stat_result, target: bytes = b"") -> bytes:
-    """Those of an open file, or of a path from `tree.path_of`. Raises OSError."""
+    """Serialize the attributes of an open file, or of a path from `tree.path_of`. Raises OSError."""
     mode = status.st_mode
     number = status.st_size if stat.S_ISREG(mode) else status.st_rdev if stat.S_IFMT(mode) in _DEVICES else 0
     parts = [target]
@@ -44,7 +44,7 @@ _DEVICES = (stat.S_IFCHR, stat.S_IFBLK)
 
 
 def hard_link(first_path: str) -> bytes:
-    """Those of a further name."""
+    """Return the serialized attributes of a hard link to `first_path`."""
     return _FIXED.pack(HARD_LINK, 0, 0, 0) + _joined([os.fsencode(first_path)])
 
 
@@ -53,7 +53,7 @@ def _joined(parts: list[bytes]) -> bytes:
 
 
 def type_and_size(packed: bytes) -> tuple[int, int]:
-    """The type as stat.S_IFMT gives it, and `number`."""
+    """Return the file type (as from stat.S_IFMT) and the `number` field."""
     mode, _, _, number = _FIXED.unpack_from(packed)
     return stat.S_IFMT(mode), number
 
@@ -71,10 +71,10 @@ def unpack(packed: bytes) -> Attributes:
 
 
 def write(place: int | str, wanted: Attributes, modified: int) -> None:
-    """Give them to a file, with its time of modification in nanoseconds. Raises OSError."""
-    # First: a change of owner clears capabilities and the setuid bit.
+    """Apply the attributes and the mtime, in nanoseconds, to a file. Raises OSError."""
+    # Change the owner first, because chown clears capabilities and the setuid bit.
     os.chown(place, wanted.owner, wanted.group)
-    # A new file has inherited its directory's default ACL.
+    # Remove unwanted attributes, such as the default ACL that a new file inherits from its directory.
     for name in _names(place):
         if name not in wanted.extended:
             os.removexattr(place, name)

@@ -1,4 +1,4 @@
-"""The VolumeTransfers service: what the leader asks of this node when a volume comes or goes."""
+"""The VolumeTransfers service: the leader's calls for moving a volume to or from this node."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -34,7 +34,7 @@ from flota.worker.volumes.transfer.mirror import has_reflinks
 
 
 class TransferCalls:
-    """`membership` gives this node's identity and the address at which others reach it. Calls raise FlotaError."""
+    """The VolumeTransfers servicer. `membership` returns this node's identity and address. Calls raise FlotaError."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class TransferCalls:
         self._membership = membership
 
     async def MeasureVolumes(self, request: MeasureVolumesRequest, context: Any) -> MeasureVolumesResponse:
-        """Walks the volumes."""
+        """Report the size and state of volumes and their copies. This walks their directory trees."""
         with as_api_errors():
             return await asyncio.to_thread(self._measure, list(request.names))
 
@@ -76,7 +76,7 @@ class TransferCalls:
         return answer
 
     async def ReceiveVolume(self, request: ReceiveVolumeRequest, context: Any) -> AsyncIterator[ReceiveVolumeMessage]:
-        """Until the sender leaves."""
+        """Receive a volume until the sender disconnects."""
         if not request.sender_node_id or not request.home_id:
             raise InvalidArgument("sender_node_id and home_id are needed")
         with as_api_errors():
@@ -85,7 +85,7 @@ class TransferCalls:
                     yield message
 
     async def SendVolume(self, requests: AsyncIterator[SendVolumeRequest], context: Any) -> AsyncIterator[PassProgress]:
-        """A pass of the live volume for each request."""
+        """Send one pass over the live volume for each request."""
         if (first := await anext(requests, None)) is None:
             return
         with as_api_errors():
@@ -105,12 +105,12 @@ class TransferCalls:
                     request = await anext(requests, None)
 
     async def AdoptCopy(self, request: AdoptCopyRequest, context: Any) -> AdoptCopyResponse:
-        """May be repeated."""
+        """Turn a copy into the volume. Idempotent."""
         with as_api_errors():
             return AdoptCopyResponse(set_aside_as=await self._copies.adopt(request))
 
     async def RetireVolume(self, request: RetireVolumeRequest, context: Any) -> RetireVolumeResponse:
-        """May be repeated."""
+        """Turn a volume into a copy. Idempotent."""
         with as_api_errors():
             await self._copies.retire(request)
         return RetireVolumeResponse()
@@ -122,7 +122,7 @@ class TransferCalls:
         return CheckTaskResponse()
 
     async def FetchImage(self, request: FetchImageRequest, context: Any) -> FetchImageResponse:
-        """As a task would get it."""
+        """Fetch an image in the same way as a task would."""
 
         async def credentials() -> str:
             return request.registry_auth

@@ -1,6 +1,7 @@
-"""The connection of one transfer: TLS 1.3 with the certificates of both nodes, frames, and a limit on bandwidth.
+"""The connection of one transfer: mutual TLS 1.3 with the nodes' certificates, framing, and a bandwidth limit.
 
-Not gRPC: its Python side copies each message several times, on the loop that also carries the worker's heartbeats.
+It does not use gRPC, whose Python side copies each message several times on the loop that also carries the worker's
+heartbeats.
 """
 
 import socket
@@ -13,12 +14,12 @@ from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.tree import TransferError
 
-# Seconds to connect and shake hands.
+# Timeout in seconds for connecting and the handshake.
 HANDSHAKE_LIMIT = 10.0
 # A peer that has vanished is noticed after 10 + 4 * 5 seconds.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 4))
 _BUFFER = 256 << 10
-# Under a limit, data is sent in pieces of this many seconds.
+# Under a bandwidth limit, data is sent in pieces that each take this many seconds.
 _PIECE = 0.02
 
 
@@ -41,15 +42,15 @@ class Connection:
             raise TransferError(f"the other side is {shown.name or 'unknown'}, not node {peer_id}")
         self._reader = self._socket.makefile("rb", 64 << 10)
         self._buffer = bytearray()
-        # When what was sent so far is through at the limit.
+        # The time at which the data sent so far would finish at the bandwidth limit.
         self._busy_until = 0.0
 
     def wait_without_limit(self) -> None:
-        """After the greeting: a peer may read its disk for a long time."""
+        """Remove the timeout after the handshake, because a peer may be busy reading its disk for a long time."""
         self._socket.settimeout(None)
 
     def close(self) -> None:
-        """Drops what was not flushed."""
+        """Close the connection, and discard unflushed data."""
         self._reader.close()
         self._socket.close()
 
@@ -58,7 +59,7 @@ class Connection:
         return frames.read(self._reader)
 
     def write(self, change: Change) -> None:
-        """Buffered until `flush`."""
+        """Write a frame. It may stay buffered until `flush`."""
         self._buffer += frames.header(change)
         if len(change.data) >= _BUFFER:
             self.flush()
@@ -89,7 +90,7 @@ class Connection:
 def _context(identity: Path, accepts: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # The peer is known by the node id in its subject, which both sides check.
+    # The peer is identified by the node ID in its certificate's subject, which both sides check.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(identity / "root.pem")

@@ -1,9 +1,9 @@
-"""Finds the changes that bring a copy to the state of a tree, given an index of what the copy holds.
+"""Finds the changes that bring a copy to the state of a tree, given an index of the copy's content.
 
-A file is read only if its inode, size or ctime has changed, or if they could not be trusted when it was read last:
-- A store into a mapped page that is dirty already changes no time. After a sync every page is clean, and the next store
-  sets the ctime. So only a ctime from before the last sync is trusted.
-- A write sets the ctime at its start, and from a coarse clock. So that ctime must be older by a margin.
+A file is read only if its inode, size or ctime has changed, or if its ctime could not be trusted at the last read:
+- A write to a mapped page that is already dirty changes no timestamp. After a sync every page is clean, and the next
+  write sets the ctime. So only a ctime from before the last sync is trusted.
+- A write sets the ctime when it starts, from a coarse clock. So that ctime must also be older by a margin.
 """
 
 import errno
@@ -23,28 +23,28 @@ _READ = os.O_RDONLY | os.O_CLOEXEC | os.O_NOATIME
 
 
 class Differ:
-    """`index` follows the changes as they are given out: after a pass that was not applied whole, it is of no use."""
+    """Computes changes. `index` is updated as they are yielded, so it is invalid after a partly applied pass."""
 
     def __init__(self, root: Path, index: Index) -> None:
         self.index = index
         # With a tracker, a pass visits only the paths that may have changed.
         self.tracker: Tracker | None = None
-        # Of the pass in progress.
+        # Progress counters of the current pass.
         self.seen_bytes = self.seen_files = 0
         self._root = root
         self._trusted_before = 0
 
     def changes(self, settle: bool) -> Iterator[Change]:
-        """One pass. `settle`: sync the file system first, so that later passes can skip more.
+        """Yield the changes of one pass. With `settle`, sync the file system first, so that later passes can skip more.
 
-        If the tree is still meanwhile, the changes give exactly its state. Raises TransferError, OSError.
+        If the tree does not change meanwhile, the changes reproduce it exactly. Raises TransferError, OSError.
         """
         told: set[str] = set()
         for change in self._changes(settle):
             if change.kind == frames.PUT and stat.S_ISDIR(attributes.type_and_size(change.data)[0]):
                 told.add(change.path)
             elif change.kind in (frames.PUT, frames.CREATE):
-                # A link that is made anew changes its directory's time in the copy only.
+                # Resend the parent's mtime, because recreating an entry changes it only in the copy.
                 directory = change.path.rpartition("/")[0] or tree.ROOT
                 if directory not in told:
                     told.add(directory)
@@ -56,7 +56,7 @@ class Differ:
         entries = self.index.entries
         self.seen_bytes = self.seen_files = 0
         first_paths: dict[tuple[int, int], str] = {}
-        # Paths that get a new inode in this pass: their further names must be linked again.
+        # Paths that get a new inode in this pass. Their other hard links must be recreated.
         made: set[str] = set()
         with tree.opened(self._root) as root:
             if settle and not system.is_in_memory(root):
@@ -133,7 +133,7 @@ class Differ:
             yield Change(frames.CLOSE)
 
     def _content(self, file: int, status: os.stat_result, old: Entry | None, hashes: Hashes) -> Iterator[Change]:
-        """The blocks that differ from `old`; fills `hashes`."""
+        """Yield the blocks that differ from `old`, and fill `hashes`."""
         size = status.st_size
         known, old_size = (unpacked(old.blocks), attributes.type_and_size(old.attributes)[1]) if old else ({}, 0)
         has_holes = status.st_blocks * 512 < size or (size > BLOCK and _seek(file, 0, os.SEEK_HOLE, size) < size)
@@ -146,11 +146,11 @@ class Differ:
                     break
                 offset -= offset % CHUNK
             length = min(CHUNK, size - offset)
-            # It may have been truncated meanwhile.
+            # Pad the data, because the file may have been truncated meanwhile.
             data = os.pread(file, length, offset).ljust(length, b"\0")
             now = hashes[offset // CHUNK] = self.index.hashes_of(data)
             before = known.pop(offset // CHUNK, [])
-            # Zeros that have disk space at the source get it in the copy: a database counts on that.
+            # Zeros that are allocated in the source are also allocated in the copy, because databases rely on that.
             new_from = len(now) if has_holes or offset + length <= old_size else max(0, old_size - offset) // BLOCK
             if now != before:
                 for first, end in _differing(now, before, new_from):
@@ -163,7 +163,7 @@ class Differ:
 
 
 def scan(root: Path, seed: int | None = None) -> Index:
-    """The index of a tree that nothing changes. Reads all of it. Raises TransferError, OSError."""
+    """Build the index of an unchanging tree by reading all of it. Raises TransferError, OSError."""
     differ = Differ(root, Index(seed))
     for _ in differ.changes(settle=False):
         pass
@@ -175,7 +175,7 @@ def _stamp(status: os.stat_result) -> int:
 
 
 def _pin(parent: int, name: str, listed: os.stat_result) -> tuple[int, os.stat_result] | None:
-    """None if the name is gone, or has become a file of another type."""
+    """Open an entry with O_PATH and stat it; None if it is gone, or its type has changed since it was listed."""
     try:
         pinned = tree.pin(parent, name)
     except FileNotFoundError:
@@ -188,7 +188,7 @@ def _pin(parent: int, name: str, listed: os.stat_result) -> tuple[int, os.stat_r
 
 
 def _seek(file: int, offset: int, whence: int, size: int) -> int:
-    """On ext4 and btrfs this also waits for a write that is in progress, as reading does on XFS."""
+    """Seek to data or a hole. On ext4 and btrfs this also waits for a write in progress, as a read does on XFS."""
     try:
         return os.lseek(file, offset, whence)
     except OSError as error:

@@ -1,7 +1,7 @@
-"""Keeps a copy's whole state while a move overwrites the copy with passes that are not whole. Blocks.
+"""Preserves a copy's consistent state while a move overwrites the copy with inconsistent passes. Blocks.
 
-`fallback/` in the copy's directory is a second `_data` with its own volume.json, made with reflinks where there are
-any. It exists only when it is complete. Each step can be repeated after a crash. All raise OSError, Unreadable.
+`fallback/` in the copy's directory is a second `_data` with its own volume.json, created with reflinks if possible. It
+exists only when it is complete. Each step can be repeated after a crash. All functions raise OSError, Unreadable.
 """
 
 import os
@@ -18,12 +18,12 @@ _WHAT = "keeping the copy during the move"
 
 
 def exists(directory: Path) -> bool:
-    """Whether the copy in `directory` has one."""
+    """Whether the copy in `directory` has a fallback."""
     return (directory / _FALLBACK).exists()
 
 
 def keep(directory: Path) -> None:
-    """Make the copy's state its fallback, if it is whole and there is none. Also raises TransferError."""
+    """Save the copy's state as its fallback, if it is consistent and no fallback exists. Also raises TransferError."""
     epoch, serial = journal.state(directory)
     if exists(directory) or not serial:
         return
@@ -43,7 +43,7 @@ def keep(directory: Path) -> None:
 
 
 def restore(directory: Path) -> None:
-    """Make the fallback the copy's state again, if there is one."""
+    """Restore the copy from its fallback, if it has one."""
     fallback = directory / _FALLBACK
     if (fallback / "_data").exists():
         journal.record(directory, journal.state(directory)[0], 0)
@@ -62,7 +62,7 @@ def finish_restoring(directory: Path) -> None:
 
 
 def discard(directory: Path) -> None:
-    """Delete the fallback, and what a crash has left of one."""
+    """Delete the fallback, and any partial fallback that a crash has left."""
     for name in (_UNFINISHED, _DISCARDED):
         if (directory / name).exists():
             shutil.rmtree(directory / name)

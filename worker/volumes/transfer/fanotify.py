@@ -1,8 +1,8 @@
-"""Collects which inodes and directory entries of a file system change, with fanotify(7).
+"""Collects the changed inodes and directory entries of a file system, with fanotify(7).
 
-The whole file system is marked, not single directories: a file can be changed through a hard link in a directory that
-exists only for a moment. That needs CAP_SYS_ADMIN and Linux 5.9. The kernel reports no write through a mapping or
-through asynchronous I/O, but it reports the last close of such a file, which comes after its last munmap(2).
+The whole file system is marked instead of single directories, because a file can be changed through a hard link in a
+short-lived directory. That needs CAP_SYS_ADMIN and Linux 5.9. The kernel does not report writes through a mapping or
+through asynchronous I/O. It does report the last close of such a file, which comes after its last munmap(2).
 """
 
 import ctypes
@@ -34,7 +34,7 @@ _HANDLE_OFFSET = 12
 # The kernel queues 16,384 events by default, so a thread reads them this often (seconds).
 _POLL_INTERVAL = 0.02
 _READ_SIZE = 256 << 10
-# With more changes than this, walking the tree is cheaper than keeping them.
+# With more changes than this, walking the tree is cheaper than tracking them.
 _MAX_CHANGES = 200_000
 
 
@@ -137,7 +137,7 @@ class Watch:
                 at = end
 
     def _inode_of(self, handle: bytes) -> int | None:
-        """None if the inode was deleted. Its directory then has an event of its own."""
+        """Return a file handle's inode number; None if the inode was deleted, which its directory's event covers."""
         try:
             descriptor = _checked(_libc.open_by_handle_at(self._root, handle, os.O_PATH | os.O_CLOEXEC))
         except OSError as error:

@@ -1,4 +1,4 @@
-"""Changes of a tree, and their form on the wire and in the journal."""
+"""The frames that describe changes of a tree, on the wire and in the journal."""
 
 import os
 import struct
@@ -6,26 +6,26 @@ from typing import NamedTuple, Protocol
 
 from flota.worker.volumes.transfer.tree import TransferError
 
-# Of this format. Both sides name theirs when they connect.
+# The version of this format, which is checked when the sender connects.
 VERSION = 1
 
-# A directory, link or special file: `data` has its attributes, `number` its time.
+# A directory, link or special file. `data` has its attributes, and `number` its mtime.
 PUT = 1
-# Likewise a regular file, which is made anew or changed in place. Its content follows, and then CLOSE.
+# Like PUT, for a regular file that is recreated or patched in place. Its content follows, and then CLOSE.
 CREATE, PATCH = 2, 3
 # Blocks of one chunk at the offset `number`; in a file with holes, pages of zeros become holes.
 DATA, SPARSE_DATA = 4, 5
 # The chunk at the offset `number` is a hole.
 HOLE = 6
 CLOSE, REMOVE = 7, 8
-# Around a pass: `number` is its epoch, and then its serial; END has the sender's digest.
+# These delimit a pass. `number` is the epoch in BEGIN and the serial in END. END also has the sender's digest.
 BEGIN, END = 9, 10
 # From the sender: `number` is the version, `data` the token.
 HELLO = 11
-# From the receiver: the seed, then each ENTRY that it has and its BLOCKS, then DONE. DONE or FAILED after each pass.
+# From the receiver: first its index (SEED, each ENTRY with its BLOCKS, DONE), then DONE or FAILED after each pass.
 SEED, ENTRY, BLOCKS, DONE, FAILED = 12, 13, 14, 15, 16
 
-# Kind, bytes of path and data, number: 128 bits, as nanoseconds of far years need more than 64.
+# Kind, path length, data length, and number. The number has 128 bits, because far-off times in nanoseconds exceed 64.
 _HEADER = struct.Struct("<BIIqQ")
 _MAX_PATH, LARGEST_DATA = 1 << 20, 16 << 20
 _LOW = (1 << 64) - 1
@@ -44,12 +44,12 @@ class Readable(Protocol):
     """A buffered stream."""
 
     def read(self, size: int, /) -> bytes:
-        """Fewer bytes only at the end."""
+        """Return `size` bytes, or fewer only at EOF."""
         ...
 
 
 def header(change: Change) -> bytes:
-    """All of a frame that comes before its data."""
+    """Encode the part of a frame that precedes its data."""
     path = os.fsencode(change.path)
     return _HEADER.pack(change.kind, len(path), len(change.data), change.number >> 64, change.number & _LOW) + path
 

@@ -1,4 +1,4 @@
-"""What the helper processes of transfers share: JSON lines from and to the worker, and an end together with it."""
+"""Shared code of the transfer helper processes: they exchange JSON lines with the worker, and exit when it does."""
 
 import json
 import os
@@ -16,13 +16,13 @@ _speaking = threading.Lock()
 
 
 def say(**fields: object) -> None:
-    """One line to the worker."""
+    """Send one JSON line to the worker."""
     with _speaking:
         os.write(sys.stdout.fileno(), json.dumps(fields).encode() + b"\n")
 
 
 def words(error: Exception) -> str:
-    """For people."""
+    """Return an error's text for users."""
     if isinstance(error, EOFError):
         return "the other node closed the connection"
     return (error.strerror if isinstance(error, OSError) else "") or str(error) or type(error).__name__
@@ -32,7 +32,7 @@ FAILURES = (TransferError, EOFError, OSError, struct.error, ValueError, Overflow
 
 
 def run(main: Callable[[Callable[[], Order]], None]) -> None:
-    """Run `main`, which gets a function that waits for the worker's next order. The process ends with its input."""
+    """Run `main`, passing a function that waits for the worker's next request. The process exits at EOF on stdin."""
     orders: queue.SimpleQueue[Order] = queue.SimpleQueue()
 
     def listen() -> None:
@@ -45,5 +45,5 @@ def run(main: Callable[[Callable[[], Order]], None]) -> None:
         main(orders.get)
     except FAILURES as error:
         say(error=words(error))
-    # An orderly end would wait for the lock of the input.
+    # A normal exit would wait for the stdin lock, which the listener thread holds.
     os._exit(0)

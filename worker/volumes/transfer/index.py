@@ -1,7 +1,7 @@
-"""What a tree holds: attributes and block hashes by path, and one digest of it all.
+"""The index of a tree: attributes and block hashes by path, and one digest of the whole tree.
 
-Blocks are hashed with XXH3 and a random seed, so nobody can prepare two contents with one hash. A block of zeros has
-the hash 0 and holes have none: a huge sparse file costs nothing, and the digest does not depend on where holes are.
+Blocks are hashed with XXH3 and a random seed, so collisions cannot be prepared. A block of zeros has the hash 0, and
+holes have no hash. A huge sparse file therefore costs nothing, and the digest does not depend on where holes are.
 """
 
 import os
@@ -13,11 +13,11 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
 
 BLOCK = 16 << 10
-# Files are read, and their hashes kept, in chunks of so many blocks.
+# Files are read, and their hashes stored, in chunks of this many blocks.
 BLOCKS_IN_CHUNK = 32
 CHUNK = BLOCK * BLOCKS_IN_CHUNK
 ZEROS = bytes(BLOCK)
-# The number of a chunk, and the bytes of its hashes.
+# A chunk's number, and the length of its hashes in bytes.
 _RECORD = struct.Struct("<QH")
 _DIGESTS = (1 << 128) - 1
 
@@ -26,7 +26,7 @@ Hashes = dict[int, list[int]]
 
 
 class Entry(NamedTuple):
-    """One path. `stamp` stands for the source's inode, size and ctime when it was read; 0 = read it again."""
+    """The entry of one path. `stamp` is a hash of the source's inode, size and ctime; 0 forces a reread."""
 
     attributes: bytes
     modified: int
@@ -35,7 +35,7 @@ class Entry(NamedTuple):
 
 
 class Index:
-    """Entries by path. `digest` covers paths, attributes and contents; not times, which file systems round."""
+    """Entries by path. `digest` covers paths, attributes and contents, but not times, which file systems round."""
 
     def __init__(self, seed: int | None = None) -> None:
         self.seed = secrets.randbits(63) if seed is None else seed
@@ -44,18 +44,18 @@ class Index:
         self._of_zeros = xxh3_64_intdigest(ZEROS, self.seed)
 
     def put(self, path: str, entry: Entry) -> None:
-        """Add or replace."""
+        """Add or replace an entry."""
         self.remove(path)
         self.entries[path] = entry
         self.digest = (self.digest + self._digest_of(path, entry)) & _DIGESTS
 
     def remove(self, path: str) -> None:
-        """Also if there is none."""
+        """Remove an entry, if it exists."""
         if (old := self.entries.pop(path, None)) is not None:
             self.digest = (self.digest - self._digest_of(path, old)) & _DIGESTS
 
     def hashes_of(self, data: bytes) -> list[int]:
-        """One for each block; the last block may be short."""
+        """Return the hash of each block of `data`. The last block may be short."""
         seed, view, size = self.seed, memoryview(data), len(data)
         hashes = [xxh3_64_intdigest(view[at : at + BLOCK], seed) for at in range(0, size, BLOCK)]
         if self._of_zeros in hashes:
@@ -69,7 +69,7 @@ class Index:
 
 
 def packed(hashes: Hashes) -> bytes:
-    """For `Entry.blocks`; without zeros at the end of a chunk, so that equal contents give equal bytes."""
+    """Encode hashes for `Entry.blocks`. A chunk's trailing zeros are omitted, so equal content gives equal bytes."""
     records = []
     for number in sorted(hashes):
         some = hashes[number]
@@ -82,7 +82,7 @@ def packed(hashes: Hashes) -> bytes:
 
 
 def unpacked(blocks: bytes) -> Hashes:
-    """The reverse. Raises struct.error, ValueError."""
+    """Decode the result of `packed`. Raises struct.error, ValueError."""
     hashes, at = {}, 0
     while at < len(blocks):
         number, size = _RECORD.unpack_from(blocks, at)

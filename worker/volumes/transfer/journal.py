@@ -1,8 +1,8 @@
-"""Puts passes into a copy's directory, and records in its volume.json which state that has.
+"""Writes passes into a copy's directory, and records the copy's epoch and serial in its volume.json.
 
-Serial 0 says that the copy has no whole state. A staged pass keeps one at all times: it is written to `journal`,
-synced, and only then applied; after a crash it is applied again. A held pass waits in `held-SERIAL` until it is known
-whether the other volumes of its round have arrived too.
+Serial 0 means that the copy has no consistent state. A staged pass keeps the copy recoverable at all times: it is
+written to `journal` and synced before it is applied, and is reapplied after a crash. A held pass waits in `held-SERIAL`
+until it is known whether the other volumes of its sync cycle have arrived too.
 """
 
 import os
@@ -23,7 +23,7 @@ JOURNAL = "journal"
 
 
 def state(directory: Path) -> tuple[int, int]:
-    """Epoch and serial. Raises Unreadable."""
+    """Return the copy's epoch and serial. Raises Unreadable."""
     document = read_json(directory / "volume.json") or {}
     return document.get("epoch", 0), document.get("serial", 0)
 
@@ -38,7 +38,7 @@ def record(directory: Path, epoch: int, serial: int) -> None:
 
 
 def apply(applier: Applier, changes: Iterable[Change]) -> Change:
-    """Apply and sync the changes of a pass; returns its END."""
+    """Apply and sync the changes of a pass, and return its END frame."""
     for change in changes:
         if change.kind == frames.END:
             applier.sync()
@@ -48,7 +48,7 @@ def apply(applier: Applier, changes: Iterable[Change]) -> Change:
 
 
 def stage(directory: Path, epoch: int, changes: Iterable[Change], held: bool = False) -> Change:
-    """Write a pass into the journal; returns its END."""
+    """Write a pass into the journal, and return its END frame."""
     unfinished = directory / f"{JOURNAL}.part"
     try:
         with unfinished.open("wb") as file:
@@ -71,7 +71,7 @@ def held_serial(directory: Path) -> int:
 
 
 def release(directory: Path, serial: int) -> bool:
-    """Make the held pass the journal if it has this serial, and else drop it. Whether there is a journal then."""
+    """Turn the held pass into the journal if it has this serial, or else drop it. Returns whether a journal exists."""
     for held in directory.glob("held-*"):
         if held.name == f"held-{serial}":
             held.rename(directory / JOURNAL)
@@ -83,7 +83,7 @@ def release(directory: Path, serial: int) -> bool:
 
 
 def staged(directory: Path) -> Iterator[Change]:
-    """The journal's BEGIN, and then its changes without end. Frees the space that is held for applying them."""
+    """Yield the journal's BEGIN frame and then its changes; the caller stops at END. Frees the preallocated space."""
     space.release_for_journal(directory)
     with (directory / JOURNAL).open("rb") as file:
         while True:
@@ -91,7 +91,7 @@ def staged(directory: Path) -> Iterator[Change]:
 
 
 def discard(directory: Path) -> None:
-    """Durably: a journal that came back would be applied over later passes."""
+    """Delete the journal durably. A journal that reappeared after a crash would be applied over later passes."""
     (directory / JOURNAL).unlink()
     sync_directory(directory)
 

@@ -1,8 +1,8 @@
-"""Keeps a local directory, the snapshot, like a volume. Blocks.
+"""Mirrors a volume into a local directory, the snapshot. Blocks.
 
-Where the file system has reflinks (XFS, btrfs), a changed file is cloned: that reads nothing, and shares its disk
-space. Elsewhere it is read, and the blocks that differ are written. A snapshot is never synced: it does not outlive
-its process.
+If the file system has reflinks (XFS, btrfs), a changed file is cloned, which reads nothing and shares its disk space.
+Otherwise the file is read, and the blocks that differ are written. A snapshot is never synced, because it does not
+outlive its process.
 """
 
 import errno
@@ -22,14 +22,14 @@ from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import CHUNK, Entry, Hashes, Index, packed
 from flota.worker.volumes.transfer.tracker import Tracker
 
-# ioctl_ficlone(2), and how it says that these two files cannot share extents.
+# ioctl_ficlone(2), and its errors for two files that cannot share extents.
 _FICLONE = 0x40049409
 _NO_REFLINK = (errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOTTY)
 _PROBE_BYTES = 4096
 
 
 def _clone(source: int, target: int) -> bool:
-    """Give `target` the content of `source`. If that is not possible, it is empty afterwards."""
+    """Clone `source` into `target`, and return whether it worked. If not, `target` is left empty."""
     os.ftruncate(target, 0)
     try:
         fcntl.ioctl(target, _FICLONE, source)
@@ -53,7 +53,7 @@ def _is_large_and_untrusted(entry: Entry) -> bool:
 
 
 class _CloningDiffer(Differ):
-    """The entry of a cloned file has no blocks. One that has is of a file that could not be cloned."""
+    """A Differ that clones files. Only the index entries of files that could not be cloned have block hashes."""
 
     def __init__(self, root: Path, index: Index, applier: Applier) -> None:
         super().__init__(root, index)
@@ -74,7 +74,7 @@ class _CloningDiffer(Differ):
 
 
 class Mirror:
-    """`snapshot` is created, or is empty. Methods raise TransferError, OSError; then it is of no further use."""
+    """Mirrors `source` into a new or empty `snapshot`. After a TransferError or OSError the mirror is unusable."""
 
     def __init__(self, source: Path, snapshot: Path, what: str = "the local snapshot") -> None:
         snapshot.mkdir(0o700, parents=True, exist_ok=True)
@@ -117,9 +117,10 @@ class Mirror:
             tracker.close()
 
     def run(self, settle: bool) -> None:
-        """One pass. If the source is still meanwhile, the snapshot has its state after `finish`."""
+        """Run one pass. If the source does not change meanwhile, the snapshot matches it after `finish`."""
         if settle and self._differ.tracker is not None:
-            # After this pass's sync their timestamps may be trusted, which saves reading them during the freeze.
+            # Revisit large files now: after this sync their ctimes are trusted, so they need not be read during the
+            # freeze.
             entries = self._differ.index.entries.items()
             self._differ.tracker.revisit_paths(path for path, entry in entries if _is_large_and_untrusted(entry))
         for change in self._differ.changes(settle):
@@ -127,7 +128,7 @@ class Mirror:
             self._applier.apply(change)
 
     def finish(self) -> None:
-        """The part of a pass that does not read the source."""
+        """Complete a pass. This part does not read the source."""
         self._applier.finish()
 
     def close(self) -> None:

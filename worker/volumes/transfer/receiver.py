@@ -1,4 +1,4 @@
-"""The helper process that receives a tree into a copy: it accepts one sender, tells what it has, and applies passes."""
+"""The helper process that receives a tree into a copy: it accepts one sender, sends its index, and applies passes."""
 
 import errno
 import hmac
@@ -22,12 +22,12 @@ from flota.worker.volumes.transfer.tree import TransferError
 
 # A port is open only until its sender has connected.
 PORTS = VOLUME_PORTS
-# Seconds to wait for the first port, for any, and for the sender.
+# Timeouts in seconds: for the first port to become free, for any port to become free, and for the sender to connect.
 _FIRST_PORT_LIMIT, _PORT_LIMIT, _SENDER_LIMIT = 3.0, 20.0, 60.0
 
 
 def main(next_order: Callable[[], Order]) -> None:
-    """An order without a sender only gives the copy its last whole state."""
+    """Receive from the requested sender. Without a sender, only restore the copy's last consistent state."""
     order = next_order()
     directory = Path(order["directory"])
     if order["sender_id"]:
@@ -45,7 +45,7 @@ def main(next_order: Callable[[], Order]) -> None:
 
 
 def recover(directory: Path) -> None:
-    """Finish a staged pass that was interrupted, or take back the passes of a move."""
+    """Finish an interrupted staged pass, or roll back the passes of a move."""
     journal.replay(directory)
     fallback.restore(directory)
 
@@ -54,7 +54,7 @@ def _listen(host: str) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     began = time.monotonic()
     while (waited := time.monotonic() - began) < _PORT_LIMIT:
-        # The first one is soon free again, and may be the only one that a firewall lets through.
+        # Prefer the first port: it is soon free again, and may be the only one that a firewall allows.
         for port in PORTS if waited > _FIRST_PORT_LIMIT else PORTS[:1]:
             try:
                 return socket.create_server((host, port), family=family)
@@ -69,7 +69,7 @@ def _listen(host: str) -> socket.socket:
 
 
 def _accept(listener: socket.socket, order: Order) -> Connection:
-    """Strangers are turned away, and the wait goes on."""
+    """Wait for the expected sender, and reject all other connections."""
     deadline, last = time.monotonic() + _SENDER_LIMIT, ""
     while (left := deadline - time.monotonic()) > 0:
         listener.settimeout(left)
@@ -111,7 +111,7 @@ class Passes:
         self._held_serial = 0
 
     def store(self, begin: Change, changes: Iterator[Change]) -> Change:
-        """One pass, durably. Returns its END."""
+        """Store one pass durably, and return its END frame."""
         directory, epoch = self._directory, self._epoch
         if begin != Change(frames.BEGIN, "", epoch):
             raise TransferError(f"a pass of epoch {begin.number} was refused: the home's is {epoch}")
@@ -172,7 +172,7 @@ def _in_order(changes: Iterator[Change], had: tuple[int, int], epoch: int) -> It
 def _with_room_to_apply(changes: Iterator[Change], directory: Path) -> Iterator[Change]:
     """Before the END of a staged pass, allocate the space for applying it, or refuse the pass.
 
-    A journal must be applied to the end: one that fills the disk would leave the copy without a whole state.
+    A journal must be applied completely. If it filled the disk, the copy would be left without a consistent state.
     """
     size = files = 0
     for change in changes:
@@ -185,7 +185,7 @@ def _with_room_to_apply(changes: Iterator[Change], directory: Path) -> Iterator[
 
 
 def _apply_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator[Change] | None) -> Change:
-    """Those changes, or else the journal's. Returns the END, whose digest the copy then has."""
+    """Apply `changes`, or the journal if that is None. Verifies the copy's digest, and returns the END frame."""
     is_staged = changes is None
     if changes is None:
         changes = journal.staged(directory)

@@ -10,7 +10,7 @@ from flota.v1.volume_transfers_pb2 import CheckTaskRequest
 from flota.worker.runtime import devices, mount_config, network_shares
 from flota.worker.runtime.container import BadContainer
 
-# Seconds for a path to answer: it may be on a network share.
+# Timeout in seconds for checking a path, which may be on a network share.
 _PATH_TIMEOUT = 10.0
 
 

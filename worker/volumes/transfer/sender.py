@@ -1,4 +1,4 @@
-"""The helper process that sends a tree: it learns what the receiver has, and makes a pass for each order."""
+"""The helper process that sends a tree: it receives the receiver's index, and sends one pass per request."""
 
 import socket
 import ssl
@@ -19,7 +19,7 @@ _REPORT_EVERY = 0.2
 
 
 def main(next_order: Callable[[], Order]) -> None:
-    """The first order says where from and where to."""
+    """Serve the worker's requests. The first one gives the source directory and the receiver's address."""
     order = next_order()
     connection = _connect(order)
     differ = Differ(Path(order["source"]), _receivers_index(connection))
@@ -70,7 +70,7 @@ def _reported_pass(connection: Connection, differ: Differ, order: Order) -> None
     def report() -> None:
         told = None
         while not over.wait(_REPORT_EVERY):
-            # Silence tells the worker that the pass is stuck.
+            # Report only progress, so that the worker can detect a stuck pass by the lack of messages.
             if told != (told := counts()):
                 helper.say(**told)
 
@@ -85,7 +85,7 @@ def _reported_pass(connection: Connection, differ: Differ, order: Order) -> None
 
 
 def _pass(connection: Connection, differ: Differ, order: Order) -> None:
-    # A receiver that gives up says why before it closes the connection.
+    # A receiver that aborts sends the reason before it closes the connection, so read that below.
     with suppress(ConnectionError, ssl.SSLError):
         connection.write(Change(frames.BEGIN, "", order["epoch"]))
         for change in differ.changes(order["settle"]):

@@ -53,13 +53,14 @@ async def _helper(module: str, **first_order: object) -> AsyncIterator[Helper]:
 
 
 class Sender:
-    """The sending end. After an error it is of no further use."""
+    """The sending end of a transfer. It is unusable after an error."""
 
     def __init__(self, helper: Helper) -> None:
         self._helper = helper
 
     async def send_pass(self, epoch: int, serial: int, *, settle: bool) -> AsyncIterator[PassProgress]:
-        """Bring the copy to the source's state. Serial 0: the source is changing, and the result is no whole state.
+        """Bring the copy to the source's state. Serial 0 means that the source is changing, so the result is
+        inconsistent.
 
         `settle`: see Differ.changes. Raises Unavailable.
         """
@@ -84,14 +85,14 @@ async def sending(
 
 
 class Receiver:
-    """The receiving end."""
+    """The receiving end of a transfer."""
 
     def __init__(self, helper: Helper, peer: TransferPeer) -> None:
         self.helper = helper
         self._peer = peer
 
     async def messages(self) -> AsyncIterator[ReceiveVolumeMessage]:
-        """Where it listens, and then each state that it has stored, until the sender leaves. Raises Unavailable."""
+        """Yield the listening address, and then each stored state until the sender disconnects. Raises Unavailable."""
         while said := await self.helper.answer():
             if "port" in said:
                 self._peer.port = said["port"]
@@ -113,6 +114,6 @@ async def receiving(
 
 
 async def replay(directory: Path) -> None:
-    """Give a copy its last whole state, after an interrupted pass or a failed move. Raises Unavailable, OSError."""
+    """Restore a copy's last consistent state after an interrupted pass or failed move. Raises Unavailable, OSError."""
     async with _helper("receiver", directory=str(directory), sender_id="") as helper:
         await helper.answer()

@@ -33,7 +33,7 @@ def begin_writeback(descriptor: int) -> None:
 
 
 def punch_hole(descriptor: int, offset: int, length: int) -> None:
-    """Make a range read as zeros; by writing them where the file system has no holes."""
+    """Punch a hole in a file, or write zeros if the file system does not support holes."""
     try:
         _check(_libc.fallocate(descriptor, _PUNCH_HOLE_KEEP_SIZE, offset, length))
     except OSError as error:
@@ -45,7 +45,7 @@ def punch_hole(descriptor: int, offset: int, length: int) -> None:
 
 
 def is_in_memory(descriptor: int) -> bool:
-    """Whether the file system never writes pages back: there a store into a mapped file may change no time stamp."""
+    """Whether the file system never writes pages back, so that writes to a mapped file may not change its times."""
     return _type_of(descriptor) in _IN_MEMORY
 
 

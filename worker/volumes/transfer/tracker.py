@@ -18,7 +18,7 @@ from flota.worker.volumes.transfer.tree import ROOT, Visit
 
 
 class Tracker:
-    """For each pass call `select`, `walk` and `forget`, in that order; `close` it in the end. Raises OSError."""
+    """For each pass call `select`, `walk` and `forget`, in that order. Finally call `close`. Raises OSError."""
 
     def __init__(self, root: int) -> None:
         self._device = os.fstat(root).st_dev
@@ -28,7 +28,7 @@ class Tracker:
         self._paths: dict[int, list[str]] = {}
         self._has_mounts = False
         self._pending: set[int] = set()
-        # Of the pass in progress: the names to visit by directory, or None for all; and directories that became files.
+        # State of the current pass: the names to visit by directory (None = all), and directories that became files.
         self._selection: dict[str, set[str]] | None = None
         self._replaced: list[str] = []
 
@@ -45,7 +45,7 @@ class Tracker:
         self._pending.update(inode for path in paths if (inode := self._inode(path)) is not None)
 
     def select(self, root: int) -> set[str] | None:
-        """The paths that this pass visits, or removes if they are gone; None stands for all."""
+        """Return the paths that this pass must visit, or remove if they are gone. None means all paths."""
         changes, pending, self._pending = self._watch.take(), self._pending, set()
         status = os.fstat(root)
         has_same_root = status.st_dev == self._device and self._paths.get(status.st_ino) == [ROOT]
@@ -115,7 +115,7 @@ class Tracker:
             return
         self._paths[inode].remove(path)
         if self._paths[inode]:
-            # Its other names may be recorded as links to this one.
+            # Revisit the inode, because its other names may be recorded as hard links to the removed path.
             self._pending.add(inode)
         else:
             del self._paths[inode]

@@ -1,7 +1,7 @@
-"""Reads a directory tree that a container may be changing, without ever leaving it.
+"""Reads a directory tree that a container may be changing, without ever leaving the tree.
 
-Every step is one name relative to an open directory, and follows no link. A file is first opened with O_PATH, which
-touches no device and waits for no pipe; what is read afterwards is that very inode, through /proc/self/fd.
+Every step opens one name relative to an open directory, and follows no symlink. A file is first opened with O_PATH,
+which neither activates a device nor blocks on a pipe. That same inode is then read through /proc/self/fd.
 """
 
 import errno
@@ -11,25 +11,25 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-# Each level of directories takes a descriptor.
+# The maximum directory depth. Each level takes a descriptor.
 DEEPEST = 400
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-# The name is gone, or is no directory any longer.
+# Errors that mean that the name is gone, or is no longer a directory.
 GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 ROOT = "."
 # A path, its open parent, its name in that parent, and its status.
 Visit = tuple[str, int, str, os.stat_result]
-# Gives the names to visit in the directory with this path; None stands for all.
+# Returns the names to visit in the directory with this path. None means all.
 Selection = Callable[[str], Collection[str] | None]
 
 
 class TransferError(Exception):
-    """A transfer cannot go on. The message is for users."""
+    """A transfer has failed. The message is for users."""
 
 
 @contextmanager
 def opened(root: Path) -> Iterator[int]:
-    """A descriptor of the tree's root, whose path is flota's own."""
+    """Provide a descriptor of the tree's root. flota controls this path, so symlinks in it are followed."""
     descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield descriptor
@@ -61,7 +61,7 @@ def walk(root: int, select: Selection = lambda _: None) -> Iterator[Visit]:
                 levels.append(_level(f"{prefix}{name}/", inner, select(prefix + name)))
                 if len(levels) > DEEPEST + 1:
                     raise TransferError(f"directories are nested more than {DEEPEST} deep below {prefix[:60]!r}")
-                # By its own descriptor: the name may lead elsewhere by now.
+                # Yield the directory's own descriptor, because its name may refer to something else by now.
                 yield prefix + name, inner, ".", status
                 break
             else:
@@ -83,12 +83,12 @@ def _level(prefix: str, directory: int, selected: Collection[str] | None) -> tup
 
 
 def pin(parent: int, name: str) -> int:
-    """A descriptor of whatever has the name now, without opening it. Raises OSError."""
+    """Return an O_PATH descriptor of the entry, without following a symlink. Raises OSError."""
     return os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
 
 
 def path_of(pinned: int) -> str:
-    """A path that leads to a pinned inode; to a symbolic link itself, not to its target."""
+    """Return a path to a pinned inode. For a symlink, it refers to the link itself and not to its target."""
     return f"/proc/self/fd/{pinned}"
 
 
