@@ -48,21 +48,21 @@ class Reader(LineSink):
         self.lines: list[tuple[float, str, str, str, str]] = []
         self.notes: list[str] = []
         self.news = asyncio.Event()
-        self._room = asyncio.Event()
-        self._room.set()
+        self._has_space = asyncio.Event()
+        self._has_space.set()
 
     async def show_line(self, message: LogMessage, data: bytes) -> None:
         """Buffer a line for the page."""
         # Filter here too, because a leader of an earlier release sends all lines.
         if self._words and self._words not in data.lower():
             return
-        await self._room.wait()
+        await self._has_space.wait()
         context = message.context
         task, node = self._task_names.of(context)
         stream = "err" if message.stream == LogStream.LOG_STREAM_STDERR else "out"
         self.lines.append((seconds_of(message.timestamp), task, node, stream, plain(data)))
         if len(self.lines) >= _MAX_WAITING:
-            self._room.clear()
+            self._has_space.clear()
             self.news.set()
 
     def warn(self, text: str) -> None:
@@ -80,7 +80,7 @@ class Reader(LineSink):
         lines, notes = self.lines, self.notes
         self.lines, self.notes = [], []
         self.news.clear()
-        self._room.set()
+        self._has_space.set()
         return lines, notes
 
 

@@ -55,11 +55,11 @@ _STEP_SECONDS = 0.2
 # The maximum fraction of time that a stream spends rendering, regardless of the cluster's size.
 _SHARE = 0.25
 # Seconds between keepalive messages, which keep proxies and browsers from closing the stream.
-_QUIET_SECONDS = 15.0
+_KEEPALIVE_SECONDS = 15.0
 # Seconds between checks of a user's rights. A removed user keeps an open stream for about this long at most.
-_GUEST_SECONDS = 30.0
+_RIGHTS_CHECK_SECONDS = 30.0
 # Seconds before retrying after a page's gRPC call has failed.
-_AGAIN_SECONDS = 1.0
+_RETRY_SECONDS = 1.0
 _PART = re.compile(r"<!--part ([\w.:-]+)-->(.*?)<!--end \1-->", re.DOTALL)
 _MARK = re.compile(r"<!--(?:part [\w.:-]+|end [\w.:-]+|live)-->")
 # The marker before and after the live-updated content.
@@ -209,10 +209,10 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
     with open_stream(request) as response:
         await response.prepare(request)
         # Close a user's stream periodically. The page then reconnects, which checks the user's rights again.
-        end = time.monotonic() + _GUEST_SECONDS if visitor_of(request).name else math.inf
+        end = time.monotonic() + _RIGHTS_CHECK_SECONDS if visitor_of(request).name else math.inf
         await response.write(b"retry: 300\n\n")
         sent = visitor_of(request).pages.pop(request.query.get("page", ""), {})
-        async for _ in request.app[CLUSTER].changes(_QUIET_SECONDS):
+        async for _ in request.app[CLUSTER].changes(_KEEPALIVE_SECONDS):
             if (begun := time.monotonic()) > end:
                 return response
             try:
@@ -225,7 +225,7 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
                 await tell(response, "unanswered", capital(error.details() or error.code().name))
                 # Send the whole page with the next update, which clears the error message.
                 sent = {}
-                await asyncio.sleep(_AGAIN_SECONDS)
+                await asyncio.sleep(_RETRY_SECONDS)
                 continue
             text = found.render(shown)
             parts = parts_of(text)

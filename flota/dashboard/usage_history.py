@@ -123,7 +123,7 @@ class Figures:
         # The latest sample of each node: its tasks and their usage.
         self._newest: dict[str, dict[str, Used]] = {}
         # The latest counters of each node's reverse proxy: the proxy's process id, and its stats by (service, route).
-        self._doors: dict[str, tuple[int, dict[tuple[str, str], RouteStats]]] = {}
+        self._proxies: dict[str, tuple[int, dict[tuple[str, str], RouteStats]]] = {}
         self._summed = 0.0
         self.since = wall_time()
 
@@ -168,7 +168,7 @@ class Figures:
                     self.take_requests(answer, wall_time())
             except grpc.aio.AioRpcError:
                 self._newest.clear()
-                self._doors.clear()
+                self._proxies.clear()
             await asyncio.sleep(_RETRY_SECONDS)
 
     def take(self, node_id: str, tasks: Iterable[TaskStats], service_of: Callable[[str], str], now: float) -> None:
@@ -203,8 +203,8 @@ class Figures:
         if not answer.door_process:
             return
         counters = {(one.service_id, one.route): one for one in answer.routes}
-        process, before = self._doors.get(answer.node_id, (answer.door_process, counters))
-        self._doors[answer.node_id] = answer.door_process, counters
+        process, before = self._proxies.get(answer.node_id, (answer.door_process, counters))
+        self._proxies[answer.node_id] = answer.door_process, counters
         for key, new in counters.items():
             old = before.get(key, RouteStats()) if process == answer.door_process else RouteStats()
             if (more := new.requests - old.requests) > 0:

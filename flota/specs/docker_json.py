@@ -169,7 +169,7 @@ def _fields(descriptor: Descriptor) -> tuple[_Field, ...]:
             tuple(outer),
             key,
             _is_always_shown(field),
-            _shower(field),
+            _formatter(field),
             _is_part(field),
             _name(field) in _WRITE_ONLY,
             field,
@@ -218,7 +218,7 @@ def _is_part(field: FieldDescriptor) -> bool:
     return field.message_type is not None and not field.is_repeated and not _is_duration(field)
 
 
-def _shower(field: FieldDescriptor) -> Callable[[Any], Any]:
+def _formatter(field: FieldDescriptor) -> Callable[[Any], Any]:
     name = _name(field)
     if _is_map(field):
         return dict
@@ -296,7 +296,7 @@ def read_host_config(given: Given, spec: Message) -> None:
 def shown_host_config(spec: Message) -> Json:
     """Return the HostConfig fields that come from a service spec, as `docker inspect` shows them."""
     return {
-        each.host_config: _shower(message.DESCRIPTOR.fields_by_name[name])(getattr(message, name))
+        each.host_config: _formatter(message.DESCRIPTOR.fields_by_name[name])(getattr(message, name))
         for each in _OF_HOSTS
         for message, name in [each.place(spec)]
     }

@@ -95,10 +95,10 @@ def _advance(tx: Transaction) -> None:
     if cluster is None or not cluster.root_ca.HasField("rotation"):
         return
     coming = cluster.root_ca.rotation.certificate
-    behind = [node for node in tx.nodes if not _is_there(node, coming)]
+    behind = [node for node in tx.nodes if not _has_rotated(node, coming)]
     for node in behind:
         # Skip a node that was issued a new certificate but has not reported it yet.
-        if node.certificate.state != Certificate.STATE_ROTATE and not _was_given(node, coming):
+        if node.certificate.state != Certificate.STATE_ROTATE and not _was_issued(node, coming):
             told = copy.deepcopy(node)
             told.certificate.state = Certificate.STATE_ROTATE
             tx.update(told)
@@ -109,12 +109,12 @@ def _advance(tx: Transaction) -> None:
         _log.info("another root certificate is trusted from now on", digest=changed.root_ca.digest)
 
 
-def _is_there(node: Node, coming: bytes) -> bool:
+def _has_rotated(node: Node, coming: bytes) -> bool:
     """Whether the node uses a certificate from the new root, and was not issued one from another root since."""
-    return x509_facts.is_issuer(coming, node.description.tls_info) and _was_given(node, coming)
+    return x509_facts.is_issuer(coming, node.description.tls_info) and _was_issued(node, coming)
 
 
-def _was_given(node: Node, coming: bytes) -> bool:
+def _was_issued(node: Node, coming: bytes) -> bool:
     """Whether the node's newest certificate was issued by the new root."""
     try:
         issuer = x509_facts.read_issuer(node.certificate.certificate_chain)

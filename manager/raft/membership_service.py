@@ -40,7 +40,7 @@ _SLOW_POLL_INTERVAL = 0.5
 # Seconds before retrying the promotion of a learner that did not respond.
 _PAUSE = 0.01
 # A learner within this many entries of the commit index counts as caught up.
-_CLOSE = 100
+_MAX_LAG = 100
 _ATTEMPTS = 20
 
 
@@ -76,7 +76,7 @@ class GroupChanges:
         """Promote learners that have caught up, and keep this member's address current. Runs until cancelled."""
         while True:
             if self._raft.conf.learners:
-                await self._next_words(_POLL_INTERVAL)
+                await self._wait_for_message(_POLL_INTERVAL)
             else:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_SLOW_POLL_INTERVAL):
@@ -98,7 +98,7 @@ class GroupChanges:
         if heard is not None:
             heard.set()
 
-    async def _next_words(self, limit: float) -> None:
+    async def _wait_for_message(self, limit: float) -> None:
         """Wait up to `limit` seconds for a message from any member."""
         heard = self._heard = self._heard or asyncio.Event()
         with suppress(TimeoutError):
@@ -122,7 +122,7 @@ class GroupChanges:
             progress = raft.progress.get(raft_id)
             if progress is None or progress.state is not ProgressState.REPLICATE or not progress.active:
                 continue
-            if progress.match + _CLOSE < raft.log.committed:
+            if progress.match + _MAX_LAG < raft.log.committed:
                 continue
             member = self._known(raft_id)
             if member is not None:
@@ -246,7 +246,7 @@ class GroupChanges:
             here = [id for id in reachable if id in self._raft.respondents(round)]
             if has_quorum(wanted, here) or not has_quorum(wanted, reachable) or loop.time() >= limit:
                 return here
-            await self._next_words(_POLL_INTERVAL)
+            await self._wait_for_message(_POLL_INTERVAL)
 
     async def _check_removal(self, member: Member) -> None:
         if member.raft_id not in self._raft.conf.voters:

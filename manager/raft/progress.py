@@ -70,15 +70,15 @@ class Progress:
         self.match = max(self.match, index)
         self.next = max(self.next, index + 1)
         while self.inflight and self.inflight[0][0] <= index:
-            self._landed()
+            self._drop_oldest_inflight()
         return news
 
     def make_room(self) -> None:
         """The follower is alive, but the window is full of appends that may all have been lost: allow one more."""
         while self.state is ProgressState.REPLICATE and self.inflight and self.blocked():
-            self._landed()
+            self._drop_oldest_inflight()
 
-    def _landed(self) -> None:
+    def _drop_oldest_inflight(self) -> None:
         self.inflight_bytes -= self.inflight.popleft()[1]
 
     def refused(self, index: int, hint: int) -> bool:

@@ -29,7 +29,7 @@ from flota.v1.raft_pb2 import (
 from flota.v1.raft_pb2_grpc import RaftTransportServicer
 
 # Seconds that an incoming stream waits for the local member to start.
-_BEGINNING = 1.0
+_START_TIMEOUT = 1.0
 
 
 class Receiver(Protocol):
@@ -84,10 +84,10 @@ class TransportServicer(RaftTransportServicer):
         self.receiver = receiver
         self._begun.set()
 
-    async def _beginning(self) -> Receiver | None:
+    async def _wait_for_start(self) -> Receiver | None:
         """Wait briefly for the local member to start: a leader connects as soon as it learns of a joining manager."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(_BEGINNING):
+            async with asyncio.timeout(_START_TIMEOUT):
                 await self._begun.wait()
         return self.receiver
 
@@ -100,7 +100,7 @@ class TransportServicer(RaftTransportServicer):
             return
         try:
             async for batch in request_iterator:
-                receiver = self.receiver or await self._beginning()
+                receiver = self.receiver or await self._wait_for_start()
                 if receiver is None:
                     await context.abort(grpc.StatusCode.UNAVAILABLE, "this manager is starting or stopping")
                     return

@@ -67,7 +67,7 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
     _check_floating_addresses(spec.floating_addresses)
     check_each("internal_domains", spec.internal_domains, _check_internal_domain)
     check_networks("trusted_proxies", "trusted proxy", spec.trusted_proxies)
-    check_each("front_door_constraints", spec.front_door_constraints, _check_door_constraint)
+    check_each("front_door_constraints", spec.front_door_constraints, _check_proxy_constraint)
     if spec.HasField("default_log_driver"):
         with within("default_log_driver"):
             check_log_driver(spec.default_log_driver)
@@ -143,7 +143,7 @@ def _check_internal_domain(domain: str) -> None:
         raise SpecError.of("", "internal domain", domain, allowed)
 
 
-def _check_door_constraint(expression: str) -> None:
+def _check_proxy_constraint(expression: str) -> None:
     """Validate a constraint on the reverse proxy's nodes. Service affinities are not allowed."""
     key = constraints.parse(expression).key
     if key.lower().startswith("service.") or unknown_keys(Placement(constraints=[expression])):

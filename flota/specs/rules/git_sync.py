@@ -20,7 +20,7 @@ _LONGEST, _MAX_PATHS, _MAX_KNOWN_HOSTS = 1000, 20, 64 << 10
 
 def check_follow(spec: FollowSpec) -> None:
     """Raises SpecError."""
-    if allowed := _against_url(spec):
+    if allowed := _url_error(spec):
         raise SpecError.of("url", "repository", re.sub(r"//[^/@]*@", "//", spec.url), allowed)
     if not spec.branch or len(spec.branch) > _LONGEST or _BAD_BRANCH.search(spec.branch):
         raise SpecError.of("branch", "branch", spec.branch, "the name of a branch is needed")
@@ -41,7 +41,7 @@ def check_follow(spec: FollowSpec) -> None:
         raise SpecError("known_hosts", f"the known hosts are larger than {_MAX_KNOWN_HOSTS >> 10} KiB")
 
 
-def _against_url(spec: FollowSpec) -> str:
+def _url_error(spec: FollowSpec) -> str:
     url, needed = spec.url, "https://HOST/PATH, ssh://USER@HOST/PATH, USER@HOST:PATH, http:// or git:// is needed"
     if len(url) > _LONGEST or not url.isprintable() or " " in url:
         return needed

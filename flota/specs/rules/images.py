@@ -29,7 +29,7 @@ def check_image(reference: str) -> None:
 def check_registry(text: str) -> None:
     """Raises SpecError unless this is HOST[:PORT][/PATH]."""
     try:
-        _beginning(text)
+        _name_prefix(text)
     except ValueError:
         allowed = "HOST[:PORT][/PATH] is needed, such as registry.example.com:5000/team or docker.io/library"
         raise SpecError.of("", "registry", text, allowed) from None
@@ -62,7 +62,7 @@ def _is_url(text: str) -> bool:
 def comes_from(image: str, registries: Iterable[str]) -> bool:
     """Whether an image is under one of the `registries` (HOST[:PORT][/PATH]). The arguments must be valid."""
     name = ImageReference.parse(image).name.lower()
-    return any(f"{name}/".startswith(f"{_beginning(registry)}/") for registry in registries)
+    return any(f"{name}/".startswith(f"{_name_prefix(registry)}/") for registry in registries)
 
 
 def same_registry(image: str, other: str) -> bool:
@@ -73,7 +73,7 @@ def same_registry(image: str, other: str) -> bool:
         return False
 
 
-def _beginning(registry: str) -> str:
+def _name_prefix(registry: str) -> str:
     """The prefix of full image names in a registry. Raises ValueError."""
     # Parsed like an image's name, so that both are normalized alike; Docker Hub's names have at least two parts.
     below = "/a/a"

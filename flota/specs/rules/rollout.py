@@ -47,7 +47,7 @@ def check_canary(spec: ServiceSpec) -> None:
         raise SpecError("canary.steps", "the settings of a canary need its steps, such as --canary 10%:2m")
     for step in canary.steps:
         check_duration("canary.steps", "time of a canary's step", step.duration)
-    if allowed := _against_steps(canary) or _against_canaries(spec):
+    if allowed := _steps_error(canary) or _canary_error(spec):
         raise SpecError.of("canary.steps", "canary", steps_text(canary.steps[: _MAX_STEPS + 1]), allowed)
     check_word("canary.too_few", "action after too few requests", canary.too_few, CanaryConfig.TooFew)
     if not 0 <= canary.max_errors <= 100:
@@ -58,7 +58,7 @@ def check_canary(spec: ServiceSpec) -> None:
         raise SpecError.of("canary.max_latency", "canary max latency", canary.max_latency, allowed)
 
 
-def _against_steps(canary: CanaryConfig) -> str:
+def _steps_error(canary: CanaryConfig) -> str:
     shares = [step.percent for step in canary.steps]
     if len(shares) > _MAX_STEPS:
         return f"at most {_MAX_STEPS} steps are allowed"
@@ -70,7 +70,7 @@ def _against_steps(canary: CanaryConfig) -> str:
     return "a step takes at least 1s" if is_short else ""
 
 
-def _against_canaries(spec: ServiceSpec) -> str:
+def _canary_error(spec: ServiceSpec) -> str:
     """Return why the service cannot have a canary, or "" if it can."""
     if mode_of(spec) != "replicated":
         return "only replicated services have canaries"
@@ -124,7 +124,7 @@ def _volume_of_one(spec: ServiceSpec) -> str:
 
 def _check_targets(spec: ServiceSpec) -> None:
     cpu, requests = spec.autoscale.target_cpu, spec.autoscale.target_requests
-    if cpu and (allowed := _against_cpu_target(spec)):
+    if cpu and (allowed := _cpu_target_error(spec)):
         raise SpecError.of("autoscale.target_cpu", "CPU target", percent_text(cpu), allowed)
     if requests and not 0.001 <= requests < math.inf:
         raise SpecError.of("autoscale.target_requests", "target of requests", requests, "at least 0.001 is needed")
@@ -133,7 +133,7 @@ def _check_targets(spec: ServiceSpec) -> None:
         raise SpecError.of("autoscale.target_requests", "target of requests", f"{requests:g}", allowed)
 
 
-def _against_cpu_target(spec: ServiceSpec) -> str:
+def _cpu_target_error(spec: ServiceSpec) -> str:
     target, limit = spec.autoscale.target_cpu, spec.task.resources.limits.nano_cpus / NANO
     if not 1 <= target < math.inf:
         return "at least 1% is needed"

@@ -8,7 +8,7 @@ from flota.v1.specs_pb2 import ContainerSpec
 
 _TRUE, _FALSE = ("", "true"), ("false",)
 # Options that are accepted but set nothing. flota applies no SELinux labels.
-_ANYWAY = frozenset({("label", "disable"), ("seccomp", "builtin"), ("seccomp", "default")})
+_ACCEPTED = frozenset({("label", "disable"), ("seccomp", "builtin"), ("seccomp", "default")})
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ def security_options(texts: Iterable[str]) -> Security:
             unconfined, profile = False, value
         elif name == "apparmor" and value:
             apparmor = value
-        elif (name, value) not in _ANYWAY:
+        elif (name, value) not in _ACCEPTED:
             unknown.append(text)
         elif name == "seccomp":
             unconfined, profile = False, ""
