@@ -116,7 +116,7 @@ class Watched:
         self.problems: list[Problem] = []
         self.events: list[SwarmEvent] = []
         # Why the cached state may be stale; empty while it is current.
-        self.trouble = "not heard of the cluster yet"
+        self.trouble = "the cluster has not answered yet"
         # Time of the last message from the cluster (seconds since 1970).
         self.heard = 0.0
         self.version = 0

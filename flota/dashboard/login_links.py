@@ -24,7 +24,7 @@ def links(no_browser: bool) -> Callable[[str, Visitors], Awaitable[None]]:
         link = f"{address}/enter/{visitors.new_link()}"
         click.echo(f"The dashboard is at {link}")
         if terminal:
-            click.echo("Enter: a link for another browser. Ctrl-C: the end.")
+            click.echo("Press Enter for a link for another browser, or Ctrl-C to stop.")
         sys.stdout.flush()
         if not no_browser:
             open_in_browser(link)

@@ -103,9 +103,9 @@ _UPDATES = {
     "updating": "is being updated",
     "completed": "is updated",
     "paused": "has stopped its update",
-    "rollback_started": "goes back",
-    "rollback_completed": "has gone back",
-    "rollback_paused": "has stopped on its way back",
+    "rollback_started": "is being rolled back",
+    "rollback_completed": "was rolled back",
+    "rollback_paused": "has paused its rollback",
 }
 _VERBS = {"create": "was created", "remove": "was removed", "running": "runs", "complete": "is done"}
 

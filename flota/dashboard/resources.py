@@ -149,7 +149,7 @@ def _files(files: list[Any], users: Mapping[str, list[str]], named: Mapping[str,
     for one in files:
         row, labels = rows[one.id], one.spec.annotations.labels
         is_managers = labels.get(PURPOSE, USERS) not in (USERS, PAGE) or BACKUP_SECRET in labels
-        other_use = "used by the managers or the front door" if is_managers else named.get(row.name, "")
+        other_use = "used by the managers or the reverse proxy" if is_managers else named.get(row.name, "")
         successor = current[row.stack, versions.name_of(one)]
         replaced = f"replaced by {successor.name}" if successor is not row and not row.users else ""
         found.append(

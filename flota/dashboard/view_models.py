@@ -206,7 +206,9 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
     serving = {task.id for task in tasks if not is_release(task)}
     running = sum(cell.style in ("ok", "new", "old", "unready") for cell in cells if cell.wanted and cell.id in serving)
     spec = service.spec
-    unreachable = next((f"node {_name(nodes, cell.node)} is silent" for cell in cells if cell.style == "silent"), "")
+    unreachable = next(
+        (f"node {_name(nodes, cell.node)} is unreachable" for cell in cells if cell.style == "silent"), ""
+    )
     problem = _problem(service, tasks, progress.failure) or unreachable
     is_waiting = bool(service.waits_for) or any(cell.style == "waiting" and cell.note for cell in cells)
     if spec.stopped:
@@ -307,7 +309,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         id=task.id,
         name=display_name(task) if task.slot else f"{task.service_annotations.name}@{_name(nodes, task.node_id)}",
         style=style,
-        state={"unready": "not ready", "silent": "node is silent"}.get(style) or state_word_of(task),
+        state={"unready": "not ready", "silent": "node is unreachable"}.get(style) or state_word_of(task),
         hue=hue,
         service=service.spec.annotations.name,
         node=task.node_id,
@@ -337,7 +339,7 @@ def view_node(node: Node, cells: tuple[Cell, ...]) -> NodeView:
     elif state == NodeState.NODE_STATE_DISCONNECTED and node.status.HasField("back_by"):
         tone, words = "busy", "Daemon stopped; containers run on"
     elif state != NodeState.NODE_STATE_READY:
-        tone, words = "busy", "Not heard of" if state == NodeState.NODE_STATE_UNKNOWN else "Connection lost"
+        tone, words = "busy", "No heartbeat yet" if state == NodeState.NODE_STATE_UNKNOWN else "Connection lost"
     elif unreachable:
         tone, words = "bad", node.manager_status.trouble or "Manager cannot be reached"
     elif pressures:

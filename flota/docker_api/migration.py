@@ -146,7 +146,7 @@ def _network(given: Json, here: Mapping[str, set[str]], configurations: Mapping[
     notes = []
     options = {key: value for key, value in (given.get("Options") or {}).items() if "vxlanid" not in key}
     if (given.get("IPAM") or {}).get("Config"):
-        notes.append("its subnet is given anew")
+        notes.append("it gets a new subnet")
     return _step(
         "network",
         name,
@@ -215,7 +215,7 @@ def _service_notes(service: ServiceSpec) -> list[str]:
         if mount.type in kinds and mount.source
     ]
     notes += [
-        f"constraint {each!r} speaks of nodes of the other swarm"
+        f"constraint {each!r} refers to nodes of the Docker swarm"
         for each in service.task.placement.constraints
         if each.strip().lower().startswith(("node.id", "node.hostname", "node.ip"))
     ]

@@ -115,7 +115,7 @@ class PersonBackend(Backend):
         """Open a stream that the manager keeps open while the user may call `path`. Raises AioRpcError."""
         stream = self._users.HoldRight(HoldRightRequest(method=path, name=name, id=id, error=error))
         if await stream.read() is grpc.aio.EOF:
-            raise Unavailable("no manager answers whether that is allowed: try again in a moment")
+            raise Unavailable("no manager is available to authorize this request: try again in a moment")
         return stream
 
     async def call(self, begin: Callable[[Any, Any], Any], details: Any, request: Any) -> Any:

@@ -55,7 +55,7 @@ def _key(pem: bytes) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey:
         key = serialization.load_pem_private_key(pem, None)
     except TypeError:
         raise _wrong(
-            "key", "it is encrypted: a key in clear is needed (openssl pkey -in FILE takes a password off)"
+            "key", "it is encrypted: an unencrypted key is needed (openssl pkey -in FILE removes the password)"
         ) from None
     except Exception:  # noqa: BLE001 - what the library raises for bytes that are no key has no common base
         hint = " (this is a certificate)" if b"BEGIN CERTIFICATE-----" in pem else ""

@@ -180,7 +180,7 @@ class Services:
             return Empty()
         ref = request.result.ref.id or request.result.plain_ref
         if ref and ref not in build.asked:
-            raise InvalidArgument.of("reference", ref, "it is of no request")
+            raise InvalidArgument.of("reference", ref, "no earlier Solve call returned it")
         build.returned.set_result(build.asked.get(ref))
         return Empty()
 
@@ -231,7 +231,7 @@ def _check_filters(filters: Iterable[str]) -> None:
     """Reject any filter. Clients send an empty string to mean no filter."""
     for text in filters:
         if text:
-            raise Unsupported(f"invalid filter {text!r}: the cache is one whole")
+            raise Unsupported(f"invalid filter {text!r}: the build cache cannot be filtered")
 
 
 def _record(cache: GetBuildCacheResponse) -> UsageRecord:

@@ -255,7 +255,7 @@ async def remove(call: Call) -> web.StreamResponse:
 
 async def search(call: Call) -> web.StreamResponse:
     """Raises Unsupported."""
-    raise Unsupported("flota searches no registry: look at its own pages for names, then docker pull")
+    raise Unsupported("flota searches no registry: find the name on the registry's website, then run docker pull")
 
 
 async def distribution(call: Call) -> web.StreamResponse:

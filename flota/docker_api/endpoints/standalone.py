@@ -186,7 +186,7 @@ async def _is_worker(call: Call) -> bool:
 async def start(call: Call) -> web.StreamResponse:
     """Start a standalone container."""
     if call.query("checkpoint"):
-        raise Unsupported("--checkpoint is not supported: a container starts anew")
+        raise Unsupported("--checkpoint is not supported: a container always starts from the beginning")
     plain = await local_containers.find_plain(call, "start")
     if plain.paused:
         raise HttpFailure(409, "cannot start a paused container, try unpause instead")

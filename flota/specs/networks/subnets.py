@@ -177,7 +177,7 @@ def warnings_for_node(
 ) -> list[str]:
     """Return the collision warnings for a node with these ranges that creates or joins a swarm."""
     return [
-        f"{one.cause('this node')}. To mend it, on a manager: {one.remedy}"
+        f"{one.cause('this node')}. To fix it, on a manager: {one.remedy}"
         for one in collisions(ranges, cluster, networks, nodes)
     ]
 

@@ -148,7 +148,7 @@ def _check_proxy_constraint(expression: str) -> None:
     key = constraints.parse(expression).key
     if key.lower().startswith("service.") or unknown_keys(Placement(constraints=[expression])):
         allowed = "a key of nodes is needed, such as node.labels.edge or node.role"
-        raise SpecError.of("", "constraint of the front door", expression, allowed)
+        raise SpecError.of("", "reverse proxy constraint", expression, allowed)
 
 
 def _check_floating_addresses(addresses: Sequence[str]) -> None:

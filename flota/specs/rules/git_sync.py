@@ -55,7 +55,7 @@ def _url_error(spec: FollowSpec) -> str:
         if scheme not in _SCHEMES or not parts.hostname or parts.netloc.startswith("-"):
             return needed
         if parts.password or (parts.username and scheme != "ssh"):
-            return "everybody could read a login in it: put that into a secret, --git-secret"
+            return "all users could read a login in the URL: put that into a secret, --git-secret"
     elif not _SHORT_SSH.fullmatch(url):
         return needed
     return "SSH needs a private key: --git-secret" if scheme == "ssh" and not spec.git_secret else ""

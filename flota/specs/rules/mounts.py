@@ -139,7 +139,7 @@ def _check_tmpfs(mount: Mount) -> None:
             "tmpfs_size_bytes", "tmpfs size", mount.tmpfs_size_bytes, "0 (no limit) or more bytes are allowed"
         )
     if mount.tmpfs_options:
-        allowed = "size and mode are; others are for containers without a service only"
+        allowed = "size and mode are allowed; others are for containers without a service only"
         raise SpecError.of("tmpfs_options", "tmpfs option", mount.tmpfs_options[0], allowed)
     if mount.tmpfs_mode > 0o7777:
         raise SpecError.of("tmpfs_mode", "tmpfs mode", f"{mount.tmpfs_mode:o}", "at most 7777 (octal) is allowed")

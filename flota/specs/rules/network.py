@@ -49,7 +49,7 @@ def check_network(spec: NetworkSpec) -> None:
         check_network_name(spec.annotations.name)
     if spec.annotations.name in PREDEFINED:
         raise SpecError.of(
-            "annotations.name", "network name", spec.annotations.name, "every node has that one by itself"
+            "annotations.name", "network name", spec.annotations.name, "that name is predefined on every node"
         )
     check_annotations(spec.annotations)
     for option in spec.ipam_options:
@@ -87,7 +87,7 @@ def _check_lan(spec: NetworkSpec) -> None:
     if PARENT_OPTION not in spec.driver.options:
         raise SpecError(
             "driver.options",
-            f"{what} needs the option {PARENT_OPTION}: the nodes' device in the LAN, eth0 say",
+            f"{what} needs the option {PARENT_OPTION}: the nodes' device in the LAN, such as eth0",
         )
     for field, asked in (("ingress", spec.ingress), ("internal", spec.internal)):
         if asked:

@@ -81,7 +81,7 @@ def _canary_error(spec: ServiceSpec) -> str:
     if any(one.addresses or keeps_address(one) for one in spec.task.networks):
         return "a canary cannot run beside a task that keeps its network address"
     if any(port.publish_mode == PortConfig.PUBLISH_MODE_HOST for port in spec.endpoint.ports):
-        return "a port in host mode would lead clients to the canary, past the front door"
+        return "a port in host mode would let clients bypass the reverse proxy and reach the canary"
     return ""
 
 
@@ -147,11 +147,9 @@ def check_follow_image(spec: ServiceSpec) -> None:
     if not spec.HasField("follow_image"):
         return
     follow, image = spec.follow_image, spec.task.container.image
-    check_duration("follow_image", "time between looks at the image", follow.every)
+    check_duration("follow_image", "image poll interval", follow.every)
     if follow.HasField("every") and (every := nanoseconds_of(follow.every)) < NANO:
-        raise SpecError.of(
-            "follow_image", "time between looks at the image", format_duration(every), "at least 1s is needed"
-        )
+        raise SpecError.of("follow_image", "image poll interval", format_duration(every), "at least 1s is needed")
     if image.startswith("sha256:") or ("@" in image and not ImageReference.parse(image).tag):
         raise SpecError.of("follow_image", "image to follow", image, "it names no tag")
     if mode_of(spec) not in ("replicated", "global") and not spec.HasField("schedule"):

@@ -252,7 +252,9 @@ def _check_port(port: PortConfig) -> None:
         if not is_client_network(network):
             raise SpecError.of("allow", "allowed network", network[:200], ALLOW_FORM)
     if port.interface and port.host_address:
-        raise SpecError.of("interface", "interface", port.interface, "an address is given, too: one of both is allowed")
+        raise SpecError.of(
+            "interface", "interface", port.interface, "an address is given, too: only one of them is allowed"
+        )
     if port.interface and not _INTERFACE.fullmatch(port.interface):
         raise SpecError.of("interface", "interface", port.interface, "a name such as eth1 is needed")
     check_word("proxy_protocol", "PROXY protocol", port.proxy_protocol, PortConfig.ProxyProtocol)

@@ -79,7 +79,7 @@ def check_resources(resources: ResourceRequirements) -> None:
     if resources.pids_limit < 0:
         raise SpecError.of("pids_limit", "process limit", resources.pids_limit, "0 (no limit) or more is allowed")
     if resources.cpu_shares or resources.cpuset_cpus or resources.cpuset_mems:
-        raise SpecError("cpu_shares", "cpu shares and sets of processors are for containers without a service only")
+        raise SpecError("cpu_shares", "cpu shares and cpusets are for containers without a service only")
     _check_swap(resources)
 
 

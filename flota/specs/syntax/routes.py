@@ -100,12 +100,12 @@ def parse_place(text: str, whole: object = None) -> HttpRoute:
         return HttpRoute(auth_only=True, allowed=[LATCH])
     scheme, there, _ = text.partition("://")
     if there:
-        raise BadValue(whole, f"without {scheme}://, as http and https lead to the same")
+        raise BadValue(whole, f"omit {scheme}://, as a route serves both http and https")
     host, slash, path = text.partition("/")
     if not text or "=" in host:
         raise BadValue(whole, FORM)
     if ":" in host:
-        raise BadValue(whole, "without the port that visitors use, which is 80 or 443; port=8080 says where it leads")
+        raise BadValue(whole, "omit the port: clients use 80 or 443; port=8080 sets the container's port")
     return HttpRoute(host="" if host == "*" else host.lower().rstrip("."), path=f"/{path}".rstrip("/") if slash else "")
 
 

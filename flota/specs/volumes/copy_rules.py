@@ -42,7 +42,7 @@ def _contradiction(mount: Mount) -> str:
             return ""
     key = "copies" if is_copied(mount) else "lease"
     if mount.read_only or not lasting_volumes([mount]):
-        return f"{key} needs a writable volume whose name is the same for the task's successors"
+        return f"{key} needs a writable volume whose name is the same for replacement tasks"
     if mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY:
         return f"on-loss=empty contradicts {key}"
     if is_copied(mount) and mount.volume_driver.options:

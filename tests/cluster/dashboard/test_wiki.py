@@ -179,8 +179,9 @@ def test_an_unreachable_node_with_a_volume(lab: Lab, browser: Browser, operator:
     expect(viewer.locator("#tasks")).to_contain_text("the only writer of volume wiki_data")
     expect(viewer.locator("#tasks [data-label=Memory]")).to_have_text("–")
     expect(viewer.locator(".facts")).to_contain_text("flota volume promote wiki_data")
-    for path, text in (("/", f"node {home} is down"), ("/nodes", "last heard"), (f"/nodes/{home}", "It is silent"),
-                       ("/resources/volumes", "node down"), ("/services/wiki_db", "node is silent")):  # fmt: skip
+    for path, text in (("/", f"node {home} is down"), ("/nodes", "last heard"),
+                       (f"/nodes/{home}", "It is unreachable"),
+                       ("/resources/volumes", "node down"), ("/services/wiki_db", "node is unreachable")):  # fmt: skip
         operator.goto(path)
         expect(operator.locator("main")).to_contain_text(text)
         check_legible(operator)

@@ -66,7 +66,7 @@ def test_a_node_that_is_gone_needs_attention() -> None:
     node.status.state = NodeState.NODE_STATE_DOWN
     tables.put("node", node)
     (service,), (shown,) = views.services(tables), views.nodes(tables)
-    assert (service.tone, shown.tone, service.trouble) == ("bad", "bad", f"node {shown.name} is silent")
+    assert (service.tone, shown.tone, service.trouble) == ("bad", "bad", f"node {shown.name} is unreachable")
     assert {cell.style for cell in shown.cells} == {"silent"}
 
 

@@ -66,7 +66,7 @@ def test_what_is_no_root_is_refused_in_words_that_name_what_is_needed() -> None:
     refused(key, certificate, r"invalid CA certificate: it cannot be read \(this is a private key\)")
     refused(certificate, certificate, r"invalid CA key: it cannot be read \(this is a certificate\)")
     refused(certificate, b"nonsense", "invalid CA key: it cannot be read: a private key in PEM is needed")
-    refused(certificate, pem_of(P256, b"secret"), "invalid CA key: it is encrypted: a key in clear is needed")
+    refused(certificate, pem_of(P256, b"secret"), "invalid CA key: it is encrypted: an unencrypted key is needed")
     refused(certificate + certificate, key, "invalid CA certificate: there are 2 of them: the root alone is needed")
     refused(certificate, pem_of(other), "invalid CA key: it is not the key of the CA certificate")
     refused(root(ca=False), key, "invalid CA certificate: it is not an authority's: .* CA:TRUE are needed")
