@@ -15,6 +15,7 @@ import asyncio
 import os
 import socket
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random, SystemRandom
 
@@ -35,7 +36,7 @@ from flota.overlay.firewall import source_guard
 from flota.overlay.ingress.loader import Publisher
 from flota.overlay.ingress.namespace import Ingress
 from flota.overlay.ingress.proxies import Proxies
-from flota.overlay.kernel import dialing, namespaces
+from flota.overlay.kernel import dialing, namespaces, sock_diag
 from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.kernel.own_addresses import interface_of, source_toward
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads, open_home
@@ -262,6 +263,25 @@ class Network:
         """A TCP connection from inside the task's network namespace, for the caller to close. Raises OSError."""
         namespace = None if is_on_host(task) else task_namespace(self._run_directory, task.id)
         return await dialing.connect(namespace, self._underlay.home, address, port)
+
+    async def listening_ports(self, task: Task, pids: Collection[int]) -> set[int]:
+        """The TCP ports on which a task listens, except on loopback. Raises OverlayError, OSError.
+
+        On the network `host` only the sockets of `pids` count, which are the task's processes.
+        """
+        if not is_on_host(task):
+            namespace = task_namespace(self._run_directory, task.id)
+            return set((await self._threads.quickly_inside(namespace, sock_diag.listening_sockets)).values())
+
+        def owned_ports() -> set[int]:
+            owned = sock_diag.socket_inodes(pids)
+            return {port for inode, port in sock_diag.listening_sockets().items() if inode in owned}
+
+        return await self._threads.inside(None, owned_ports)
+
+    def resolving_starting_tasks(self, task_id: str) -> AbstractContextManager[None]:
+        """During the block, the task also finds the starting tasks of its own service in DNS."""
+        return self._attached.dns.resolver.with_starting_tasks(task_id)
 
     # Queries.
 

@@ -210,6 +210,7 @@ class Worker:
             self._node,
             self._credentials,
             dialer=self._network,
+            listeners=self._network,
         )
         self._leases = Leases(lambda: self._runtime.watchdogs)
         self.log_archive = Archive(state / "log-archive")

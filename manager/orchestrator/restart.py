@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 
 from flota.manager.clock import seconds, timestamp
-from flota.manager.orchestrator.tasks import is_gone
+from flota.manager.orchestrator.tasks import expect_ports, is_gone
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.services.restart_policy import delay_after, delay_of, short_runs_after
@@ -94,6 +94,7 @@ def should_restart(service: Service, task: Task, slot: Sequence[Task]) -> bool:
 def succeed(successor: Task, task: Task) -> None:
     """Write into `successor` whose place it takes, and the failures in the slot so far."""
     successor.replaces = task.id
+    expect_ports(successor, task)
     successor.former_node_id = (
         task.node_id if task.status.state >= TaskState.TASK_STATE_ASSIGNED and task.node_id else task.former_node_id
     )

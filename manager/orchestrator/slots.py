@@ -31,6 +31,7 @@ from flota.manager.orchestrator.start_time import ran_since, started_at
 from flota.manager.orchestrator.task_version import awaits_gate, version_for
 from flota.manager.orchestrator.tasks import (
     Desired,
+    expect_ports,
     has_no_room,
     is_gone,
     is_node_ready,
@@ -358,6 +359,9 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
     task = fresh(service, key, world, TaskState.TASK_STATE_READY if before else running, node_id, why)
     if before:
         task.replaces = before[-1].id
+    if isinstance(key, str) and (former := world.in_slot(service.id, key)):
+        # A global service returns to its node after a drain or a reboot.
+        expect_ports(task, max(former, key=slot_order))
     return Group(service.id, create=[task])
 
 

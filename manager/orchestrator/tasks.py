@@ -17,6 +17,7 @@ from flota.v1 import log_drivers
 from flota.v1.ids import new_id
 from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.route_order import USUAL_PORT
 from flota.v1.task_states import is_terminal, kind_of_slot
 from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, TaskState
 
@@ -47,6 +48,7 @@ def new_task(
         desired_state=desired,
         allow_from=service.spec.allow_from,
         health_host=health_host(service.spec),
+        routed_ports=sorted({route.port or USUAL_PORT for route in service.spec.routes}),
         runs_service_steps=runs_service_steps_in_task(service.spec),
         measured=bool(service.spec.autoscale.target_cpu),
     )
@@ -69,6 +71,16 @@ def new_task(
     if why:
         note(task, by, why, now)
     return task
+
+
+def expect_ports(task: Task, predecessor: Task) -> None:
+    """Have a new task wait until it listens where `predecessor` did (worker/tasks/listening.py).
+
+    A predecessor that never started passes on the ports that it was waiting for.
+    """
+    has_started = predecessor.HasField("running_since")
+    listened = predecessor.status.container.listening_ports
+    task.predecessor_ports[:] = listened if has_started else predecessor.predecessor_ports or listened
 
 
 def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = False) -> None:

@@ -245,6 +245,13 @@ def _peer_names(peer: NetworkPeer) -> Iterable[tuple[str, bool]]:
         yield peer.task_name.lower(), not peer.service_id
 
 
+def names_of_all_tasks(peer: NetworkPeer, service: NetworkService | None) -> set[str]:
+    """The names that lead to the addresses of all tasks of the peer's service."""
+    names = _service_names(peer.service_name, peer.aliases)
+    has_address = service is not None and virtual_addresses(service)
+    return {f"tasks.{name}" for name in names}.union(() if has_address else names)
+
+
 def _slot_names(peer: NetworkPeer) -> list[str]:
     return [f"{name}.{peer.slot}" for name in _service_names(peer.service_name, peer.aliases)] if peer.slot else []
 

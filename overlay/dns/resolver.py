@@ -7,12 +7,13 @@ name.
 
 import ipaddress
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 from random import Random
 from typing import TypeVar
 
 from flota.overlay.dns import wire
-from flota.overlay.dns.names import NameTable, Stacks
+from flota.overlay.dns.names import NameTable, Stacks, names_of_all_tasks
 from flota.overlay.model import Model
 from flota.v1.links import parse_link
 from flota.v1.objects_pb2 import Task
@@ -60,6 +61,19 @@ class Resolver:
         # The record cache, valid for this revision of the model.
         self._revision = -1
         self._records: dict[tuple[int, str, tuple[str, ...], str], list[bytes] | None] = {}
+        self._seeing_starting_tasks: set[str] = set()
+
+    @contextmanager
+    def with_starting_tasks(self, task_id: str) -> Iterator[None]:
+        """During the block, answers to this task include the starting tasks of its own service.
+
+        A program may look up itself and its peers before it listens, while it counts as starting until it listens.
+        """
+        self._seeing_starting_tasks.add(task_id)
+        try:
+            yield
+        finally:
+            self._seeing_starting_tasks.discard(task_id)
 
     def answer(
         self,
@@ -92,10 +106,24 @@ class Resolver:
             if not self._model.complete and "." not in question.name:
                 return wire.reply(question, wire.SERVFAIL)
             return None
+        if task_id in self._seeing_starting_tasks:
+            known = [*known, *_records(question.kind, self._starting_tasks(question.name, networks, task_id))]
         if len(known) > 1:
             known = known.copy()
             self._shuffle(known)
         return wire.reply(question, wire.NOERROR, known, limit)
+
+    def _starting_tasks(self, name: str, networks: Sequence[str], task_id: str) -> list[str]:
+        """The addresses of the starting tasks of the asking task's service, if `name` leads to that service's tasks."""
+        for network_id in networks:
+            peers, services = self._model.by_id(network_id)
+            if (own := peers.get(task_id)) is None:
+                continue
+            names = names_of_all_tasks(own, services.get(own.service_id))
+            if any(there in names for _, there in self._places(name, [network_id])):
+                starting = (peer for peer in peers.values() if peer.starting and peer.service_id == own.service_id)
+                return [address.partition("/")[0] for peer in starting for address in peer.addresses]
+        return []
 
     def _stack_of(self, task_id: str, networks: Sequence[str]) -> str:
         # A plain loop for speed, because every query runs this code.

@@ -20,7 +20,7 @@ class TaskServers:
         self.host = host
         self._run_directory = run_directory
         self._threads = threads
-        self._resolver = Resolver(model, Random())
+        self.resolver = Resolver(model, Random())
         self._upstream = Upstream()
         self._servers: dict[str, Server] = {}
 
@@ -35,7 +35,7 @@ class TaskServers:
             sockets,
             networks=[attachment.network_id for attachment in task.networks],
             nameservers=nameservers,
-            resolver=self._resolver,
+            resolver=self.resolver,
             upstream=Upstream(self._opener(task.id)) if nameservers else self._upstream,
             host=self.host,
         )

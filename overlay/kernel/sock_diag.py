@@ -6,7 +6,9 @@
 import os
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from ipaddress import IPv6Address
 from typing import NamedTuple
 
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
@@ -16,6 +18,7 @@ _TCP_LISTEN, _INET_DIAG_SKV6ONLY = 10, 11
 # struct nlmsghdr, struct inet_diag_req_v2 and struct nlattr; and the local port and address in struct inet_diag_msg.
 _HEADER, _REQUEST, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BB2xI48x"), struct.Struct("=HH")
 _SOCKET = struct.Struct("!4xH2x16s48x")
+_INODE = struct.Struct("=68xI")
 _TIMEOUT = 2.0
 ANY_ADDRESS = "0.0.0.0"
 
@@ -41,6 +44,39 @@ def ipv4_listeners() -> set[Listener]:
             if (not any(address) or address[:12] == bytes(10) + b"\xff\xff") and not _is_ipv6_only(message):
                 found.add(Listener(socket.inet_ntoa(address[12:]), port))
     return found
+
+
+def listening_sockets() -> dict[int, int]:
+    """The port of each socket, by inode, that accepts connections at an address other than loopback. Raises OSError."""
+    found = {}
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
+        netlink.settimeout(_TIMEOUT)
+        for family in (socket.AF_INET, socket.AF_INET6):
+            for message in _dump(netlink, family):
+                port, address = _SOCKET.unpack_from(message)
+                if not _is_loopback(family, address):
+                    found[_INODE.unpack_from(message)[0]] = port
+    return found
+
+
+def socket_inodes(pids: Iterable[int]) -> set[int]:
+    """The inodes of the sockets that these processes have open."""
+    found = set()
+    for pid in pids:
+        # Processes exit, and descriptors are closed, at any time.
+        with suppress(OSError):
+            for name in os.listdir(f"/proc/{pid}/fd"):
+                with suppress(OSError):
+                    if (target := os.readlink(f"/proc/{pid}/fd/{name}")).startswith("socket:["):
+                        found.add(int(target.removeprefix("socket:[")[:-1]))
+    return found
+
+
+def _is_loopback(family: int, address: bytes) -> bool:
+    if family == socket.AF_INET:
+        return address[0] == 127
+    parsed = IPv6Address(address)
+    return (parsed.ipv4_mapped or parsed).is_loopback
 
 
 def _dump(netlink: socket.socket, family: int) -> Iterator[bytes]:

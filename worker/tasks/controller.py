@@ -9,11 +9,12 @@ means that the worker stops: the container runs on, and a controller of the next
 
 A task that crashes while no manager answers is restarted in place (restarting.py), and stays RUNNING for the managers.
 
-Health checks are in readiness.py, hooks in hooks.py, config updates in config_renewal.py, a task's end in teardown.py.
+Readiness is in readiness.py, hooks in hooks.py, config updates in config_renewal.py, a task's end in teardown.py.
 The controller never decides the desired state or talks to managers: `observed` is called on every change.
 """
 
 import asyncio
+import copy
 import signal
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
@@ -48,6 +49,7 @@ from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Unhealthy
 from flota.worker.tasks.hooks import POST_START_TIMEOUT, STEP_SUFFIX, HookFailed, run_commands, run_steps, steps_of
+from flota.worker.tasks.listening import WAITING
 from flota.worker.tasks.preparing import prepare_with_steps
 from flota.worker.tasks.readiness import ReadinessMonitor, check_of
 from flota.worker.tasks.restarting import LocalRestarts
@@ -118,6 +120,8 @@ class Controller:
         self.prepared = prepared
         # Start time of this controller, for metrics.
         self.since = asyncio.get_running_loop().time()
+        # Whether the metrics have counted the task as started.
+        self.is_counted = self.status.state >= RUNNING
         self._parts = parts
         self._observed = observed
         self._predecessor = predecessor
@@ -345,8 +349,11 @@ class Controller:
             stage = step.leads_to
             # Keep the status that the step reported itself: running, but not ready.
             if stage != self.status.state or not self.status.unready:
-                warning = self.prepared.image_warning if self.prepared is not None and stage == RUNNING else ""
-                self._observe(stage, step.message, warning)
+                self._observe(stage, step.message, self._warnings() if stage == RUNNING else "")
+
+    def _warnings(self) -> str:
+        image_warning = self.prepared.image_warning if self.prepared is not None else ""
+        return "; ".join(filter(None, (self._readiness.listening.warning, image_warning)))
 
     async def _attempt(self, step: Step) -> Outcome | None:
         """Do the work of a step, with retries. Return an outcome if the task has ended."""
@@ -413,11 +420,13 @@ class Controller:
             except ContainerError as error:
                 return Outcome(FAILED, "failed", str(error))
         # The hooks may have finished under an earlier worker.
-        if self.status.message != _AWAITS_HEALTH and (outcome := await self._post_start()) is not None:
+        hooks_have_run = self.status.message.startswith((_AWAITS_HEALTH, WAITING))
+        if not hooks_have_run and (outcome := await self._post_start()) is not None:
             return outcome
         check = check_of(self.prepared)
         if check is None:
-            return None
+            exit = await self._readiness.until_listening()
+            return outcome_of(exit) if exit is not None else None
         self._observe(STARTING, _AWAITS_HEALTH)
         try:
             exit = await self._readiness.until_healthy(check)
@@ -452,7 +461,7 @@ class Controller:
         return None
 
     async def _watch(self) -> Exit:
-        async with self._configs.enabled():
+        async with self._configs.enabled(), self._readiness.following_ports(self._observe_ports):
             return await self._readiness.until_exit(self.prepared, restarted=bool(self._restarts))
 
     # Ending the task.
@@ -496,6 +505,7 @@ class Controller:
             if state == STARTING and self.prepared is not None and self.prepared.healthcheck.start_period.seconds:
                 status.container.health_start_period.CopyFrom(self.prepared.healthcheck.start_period)
             status.container.hidden_volumes.extend(self.prepared.hidden_volumes if self.prepared is not None else ())
+            status.container.listening_ports[:] = self._readiness.listening.ports
             self._restarts.describe(status)
             self._keep_start_times(known, status)
         if self.prepared is not None and self.prepared.ports and not is_over(state):
@@ -504,6 +514,12 @@ class Controller:
             status.container.exit_code = -1 if exit.code is None else exit.code
             status.container.oom_killed = exit.oom_killed
             status.container.node_was_full = exit.node_was_full
+        self._observed(self)
+
+    def _observe_ports(self) -> None:
+        """Report new listening ports. The status keeps its timestamp, because the task's state has not changed."""
+        self.status = copy.deepcopy(self.status)
+        self.status.container.listening_ports[:] = self._readiness.listening.ports
         self._observed(self)
 
     def _keep_start_times(self, known: TaskStatus, status: TaskStatus) -> None:

@@ -4,7 +4,8 @@ They are protocols, so that controllers can be tested without a kernel (tests/un
 """
 
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -84,6 +85,8 @@ class Containers(Protocol):
     async def create(self, container: Container) -> None: ...
     async def launch(self, container_id: str) -> Running: ...
     def is_alive(self, container_id: str) -> bool: ...
+    async def members(self, container_id: str) -> set[int]: ...
+
     async def wait(self, container_id: str) -> Exit: ...
     async def signal(self, container_id: str, number: int) -> None: ...
     async def execute(self, container_id: str, argv: Sequence[str], *, limit: float) -> Completed: ...
@@ -109,6 +112,14 @@ class Dialer(Protocol):
     @property
     def listen_address(self) -> str: ...
     async def connect(self, task: Task, address: str, port: int) -> socket.socket: ...
+
+
+class Listeners(Protocol):
+    """Lists a task's listening ports (overlay)."""
+
+    async def listening_ports(self, task: Task, pids: Collection[int]) -> set[int]: ...
+
+    def resolving_starting_tasks(self, task_id: str) -> AbstractContextManager[None]: ...
 
 
 async def _no_credentials(task_id: str) -> str:
@@ -153,3 +164,5 @@ class TaskDependencies:
     leases: Leases | None = None
     # None where no task has an HTTP or TCP health check.
     dialer: Dialer | None = None
+    # Without it, tasks neither report their ports nor wait until they listen.
+    listeners: Listeners | None = None

@@ -4,6 +4,9 @@ Within the start period, until the first success, checks run every start interva
 `retries` failures in a row make the container unhealthy: for good, or (action unready) until a check succeeds again. A
 check that takes longer than its timeout has failed. The results of the last checks are kept for users. Semantics:
 Docker's daemon/health.go.
+
+Unlike in Docker, a task's check is also tried between the scheduled ones until it first succeeds, unless it has a start
+interval. An early try that fails does not count.
 """
 
 import asyncio
@@ -21,6 +24,8 @@ from flota.worker.runtime.processes import Completed
 
 _INTERVAL = _TIMEOUT = 30.0
 _START_INTERVAL = 5.0
+# Limits in seconds of the pause between early tries, which grows with the time since the start.
+_MIN_EARLY_PAUSE, _MAX_EARLY_PAUSE = 0.25, 5.0
 _RETRIES = 3
 _SHELL = ("/bin/sh", "-c")
 # Limits on a check's output: characters in an error message, and bytes in a stored result.
@@ -72,7 +77,8 @@ class Check:
     timeout: float = _TIMEOUT
     retries: int = _RETRIES
     start_period: float = 0.0
-    start_interval: float = _START_INTERVAL
+    # 0 = not given.
+    start_interval: float = 0.0
     # Instead of a command: the port to connect to, and for HTTP the path.
     port: int = 0
     path: str = ""
@@ -99,7 +105,7 @@ class Check:
             seconds(config.timeout) or _TIMEOUT,
             config.retries or _RETRIES,
             seconds(config.start_period),
-            seconds(config.start_interval) or _START_INTERVAL,
+            seconds(config.start_interval),
             port,
             path,
         )
@@ -119,9 +125,9 @@ class Health:
         self._time = asyncio.get_running_loop().time
         self._started = self._time()
 
-    async def until_healthy(self) -> None:
+    async def until_healthy(self, *, tries_early: bool = False) -> None:
         """Wait for the first success. Raises Unhealthy."""
-        while not await self._probe(starting=True):
+        while not await self._probe(starting=True, tries_early=tries_early and not self._check.start_interval):
             pass
 
     async def until_unhealthy(self) -> None:
@@ -137,11 +143,14 @@ class Health:
                 return
             self.found.failing_streak += 1
 
-    async def _probe(self, *, starting: bool) -> bool:
+    async def _probe(self, *, starting: bool, tries_early: bool = False) -> bool:
         """Wait for the next check and run it; whether it succeeded. Raises Unhealthy after too many failures."""
         check, found = self._check, self.found
         forgiven = starting and self._time() - self._started < check.start_period
-        await asyncio.sleep(check.start_interval if forgiven else check.interval)
+        due = self._time() + ((check.start_interval or _START_INTERVAL) if forgiven else check.interval)
+        if tries_early and await self._succeeds_before(due):
+            return True
+        await asyncio.sleep(due - self._time())
         forgiven = starting and self._time() - self._started < check.start_period
         failure = await self._failure()
         if failure is None:
@@ -153,6 +162,17 @@ class Health:
                 times = "the health check failed" + (f" {check.retries} times in a row" if check.retries > 1 else "")
                 raise Unhealthy(f"unhealthy: {times}, at last: {failure}")
         return False
+
+    async def _succeeds_before(self, due: float) -> bool:
+        """Try the check repeatedly until the next scheduled one is `due`. Return whether a try succeeded."""
+        while True:
+            pause = min(max((self._time() - self._started) / 8, _MIN_EARLY_PAUSE), _MAX_EARLY_PAUSE)
+            if self._time() + pause >= due:
+                return False
+            await asyncio.sleep(pause)
+            metrics.HEALTH_CHECKS.inc()
+            if await self._checked() is None:
+                return True
 
     async def _failure(self) -> str | None:
         """Run the check once. Return the reason if it failed."""

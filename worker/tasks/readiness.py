@@ -1,7 +1,9 @@
-"""Waits for a task's program to exit while it runs the task's health checks and reports changes of readiness."""
+"""Decides when a task is ready, by its health check or its listening ports, while it waits for the program to exit."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 from flota.base.background import cancel
@@ -12,6 +14,7 @@ from flota.worker.runtime.container import Exit
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Check, Health, Unhealthy
+from flota.worker.tasks.listening import Expectation, PortMonitor, is_server
 from flota.worker.tasks.network_checks import check_over_network
 from flota.worker.tasks.state_machine import (
     RUNNING,
@@ -34,15 +37,34 @@ class ReadinessMonitor:
         self._id = task().id
         self._containers = parts.containers
         self._dialer = parts.dialer
+        self._is_standalone = parts.again
         self._status = status
         self._observe = observe
         # None until the first check starts, and for a task without a health check.
         self.health: Health | None = None
+        self.listening = PortMonitor(task, parts, status().container.listening_ports)
+        self._reads_ports = parts.listeners is not None and is_server(task())
+
+    async def until_listening(self) -> Exit | None:
+        """Wait until the task listens where its predecessor did; return the exit if the program exits first."""
+        expected = Expectation.of(self._task())
+        if expected is None or not self._reads_ports:
+            return None
+        return await self._exit_or(self.listening.until_listening(expected, partial(self._observe, STARTING)))
+
+    @asynccontextmanager
+    async def following_ports(self, on_change: Callable[[], None]) -> AsyncIterator[None]:
+        """Call `on_change` during the block whenever the task listens on other ports."""
+        following = asyncio.create_task(self.listening.follow(on_change)) if self._reads_ports else None
+        try:
+            yield
+        finally:
+            await cancel(following)
 
     async def until_healthy(self, check: Check) -> Exit | None:
         """Wait for the first successful check; return the exit if the program exits first. Raises Unhealthy."""
         self.health = Health(check, self._execute)
-        return await self._exit_or(self.health.until_healthy())
+        return await self._exit_or(self.health.until_healthy(tries_early=not self._is_standalone))
 
     async def until_exit(self, prepared: PreparedTask | None, *, restarted: bool) -> Exit:
         """Wait until the running program exits. Raises Unhealthy, unless the check's action is `unready`.

@@ -39,7 +39,7 @@ class Work(Enum):
     PASS = auto()
     # Get the image, attach the networks, create the container.
     PREPARE = auto()
-    # Start the program; with a health check, wait until it is healthy.
+    # Start the program, and wait until it is healthy or listens (readiness.py).
     START = auto()
     # Wait until the program ends.
     WATCH = auto()

@@ -217,7 +217,7 @@ class Tasks:
             confirmation = copy.deepcopy(status)
             confirmation.confirmed = True
             self._report(assigned.id, confirmation)
-        elif status.state > assigned.status.state:
+        elif status.state > assigned.status.state or _has_other_ports(status, assigned.status):
             self._report(assigned.id, status)
 
     def _goes_on(self, controller: Controller) -> bool:
@@ -301,12 +301,18 @@ class Tasks:
         if status.state >= READY:
             prepared = controller.prepared if status.state == READY else None
             self._journal.observed(controller.id, status, prepared)
-        if status.state == RUNNING:
+        if status.state == RUNNING and not controller.is_counted:
+            controller.is_counted = True
             metrics.STARTED.inc()
             metrics.START.observe(asyncio.get_running_loop().time() - controller.since)
         elif is_over(status.state):
             metrics.ENDED.labels(short_name(status.state).lower()).inc()
         self._report(controller.id, status)
+
+
+def _has_other_ports(status: TaskStatus, stored: TaskStatus) -> bool:
+    are_equal = status.container.listening_ports == stored.container.listening_ports
+    return status.state == stored.state == RUNNING and not are_equal
 
 
 def _holds_up(other: Controller, successor: Task) -> bool:

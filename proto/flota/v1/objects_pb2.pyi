@@ -1478,6 +1478,8 @@ class Task(_message.Message):
     CONFIRMATION_ASKED_AT_FIELD_NUMBER: _builtins.int
     CONFIRMED_UNTIL_FIELD_NUMBER: _builtins.int
     HEALTH_HOST_FIELD_NUMBER: _builtins.int
+    PREDECESSOR_PORTS_FIELD_NUMBER: _builtins.int
+    ROUTED_PORTS_FIELD_NUMBER: _builtins.int
     RUNS_SERVICE_STEPS_FIELD_NUMBER: _builtins.int
     RUNS_ONLY_STEPS_FIELD_NUMBER: _builtins.int
     ONE_OFF_FIELD_NUMBER: _builtins.int
@@ -1629,6 +1631,14 @@ class Task(_message.Message):
         """The time of the last confirmation request to which the node answered that the task is running."""
 
     @_builtins.property
+    def predecessor_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The TCP ports on which the task that it replaces listened. Without a health check it is STARTING until it listens too."""
+
+    @_builtins.property
+    def routed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports to which its service's routes led when it was created."""
+
+    @_builtins.property
     def one_off(self) -> Global___OneOff:
         """Set for the tasks of `flota run` and `flota debug`. Feature level 5."""
 
@@ -1680,6 +1690,8 @@ class Task(_message.Message):
         confirmation_asked_at: _timestamp_pb2.Timestamp | None = ...,
         confirmed_until: _timestamp_pb2.Timestamp | None = ...,
         health_host: _builtins.str = ...,
+        predecessor_ports: _abc.Iterable[_builtins.int] | None = ...,
+        routed_ports: _abc.Iterable[_builtins.int] | None = ...,
         runs_service_steps: _builtins.bool = ...,
         runs_only_steps: _builtins.bool = ...,
         one_off: Global___OneOff | None = ...,
@@ -1687,7 +1699,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "backup_searches", b"backup_searches", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "kind", b"kind", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "backup_searches", b"backup_searches", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "kind", b"kind", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,7 +2,8 @@
 
 import asyncio
 import signal
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import wraps
 from pathlib import Path
@@ -68,10 +69,13 @@ class Node:
     attached: set[str] = field(default_factory=set)
     # Whether its containers may live again: those without a service.
     again: bool = False
+    # The ports on which every program listens, and how often they were read.
+    listening: set[int] = field(default_factory=set)
+    polls: int = 0
 
     def parts(self) -> TaskDependencies:
         facts = NodeFacts("n1", "host-one", Platform(os="linux", architecture="x86_64"))
-        return TaskDependencies(self, self, self, SecretFiles(), facts, again=self.again)
+        return TaskDependencies(self, self, self, SecretFiles(), facts, again=self.again, listeners=self)
 
     async def _do(self, call: str, note: str = "") -> None:
         await asyncio.sleep(self.delays.get(call, 0))
@@ -109,6 +113,15 @@ class Node:
     async def detach(self, task_id: str) -> None:
         await self._do("detach")
         self.attached.discard(task_id)
+
+    async def listening_ports(self, task: Task, pids: Collection[int]) -> set[int]:
+        self.polls += 1
+        if self.failures.get("listening_ports"):
+            raise self.failures["listening_ports"].pop(0)
+        return set(self.listening)
+
+    def resolving_starting_tasks(self, task_id: str) -> AbstractContextManager[None]:
+        return nullcontext()
 
     # Containers.
 

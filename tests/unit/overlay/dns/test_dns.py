@@ -68,6 +68,29 @@ def test_srv_is_read_by_others_as_it_was_meant() -> None:
     assert ask(model, "_http._tcp.web", "SRV", networks=["n2"]) is None
 
 
+@pytest.mark.parametrize("virtual_ip", ["10.0.1.99/24", ""])
+def test_a_task_that_waits_to_listen_finds_the_starting_tasks_of_its_service(virtual_ip: str) -> None:
+    model = a_model()
+    service = NetworkService(network_id="n1", service_id="web", service_name="web", virtual_ip=virtual_ip)
+    peers = [
+        NetworkPeer(network_id="n1", task_id=f"t{n}", service_id=name, service_name=name, addresses=[f"10.0.1.{n}/24"])
+        for n, name in enumerate(("web", "web", "web", "db"), 1)
+    ]
+    peers[0].starting = peers[1].starting = peers[2].ready = peers[3].starting = True
+    model.apply([AssignmentChange(service=service), *(AssignmentChange(peer=peer) for peer in peers)], complete=False)
+    resolver = Resolver(model, Random(1))
+
+    def hosts(name: str, task_id: str) -> list[int]:
+        answer = DNSRecord.parse(resolver.answer(question(name, "A"), ["n1"], None, task_id=task_id))
+        return sorted(int(str(one.rdata).rpartition(".")[2]) for one in answer.rr)
+
+    with resolver.with_starting_tasks("t1"):
+        assert hosts("tasks.web", "t1") == hosts("tasks.web.app", "t1") == [1, 2, 3]
+        assert hosts("web", "t1") == ([99] if virtual_ip else [1, 2, 3])
+        assert (hosts("tasks.db", "t1"), hosts("tasks.web", "t2")) == ([], [3])
+    assert hosts("tasks.web", "t1") == [3]
+
+
 labels = st.text(st.sampled_from("abcXYZ019-_"), min_size=1, max_size=63)
 
 

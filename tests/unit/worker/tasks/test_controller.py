@@ -376,12 +376,41 @@ async def test_a_worker_that_stops_just_after_it_was_told_to_end_a_task_stops() 
 async def test_it_runs_when_it_is_healthy() -> None:
     node = Node(image=ImageConfig(healthcheck=health(interval=3)))
     one = Life(node, task())
-    assert (await one.until("RUNNING"))[0] == 3.0
+    assert (await one.until("RUNNING"))[0] == 0.25
     assert node.notes[4:] == ["execute check"]
     assert one.controller.status.container.healthy
     unchecked = Life(Node(), task())
     await unchecked.until("RUNNING")
     assert not unchecked.controller.status.container.healthy
+
+
+@pytest.mark.parametrize(
+    ("check", "standalone", "starts_by"),
+    [
+        (health(retries=1), False, (10, 11.5)),
+        (health(retries=1, start_period=60), False, (10, 11.5)),
+        (health(retries=1, start_period=60, start_interval=8), False, (16, 16)),
+        (health(retries=1, start_interval=1), False, (30, 30)),
+        (health(retries=1), True, (30, 30)),
+    ],
+)
+@virtual
+async def test_a_task_is_checked_often_until_the_first_success(
+    check: HealthConfig, standalone: bool, starts_by: tuple[float, float]
+) -> None:
+    now = asyncio.get_running_loop().time
+    node = Node(health=lambda: Completed(int(now() < 10), ""), again=standalone)
+    one = Life(node, task_with(check))
+    assert starts_by[0] <= (await one.until("RUNNING"))[0] <= starts_by[1]
+    checks = node.notes.count("execute check")
+    await asyncio.sleep(61)
+    assert node.notes.count("execute check") == checks + 2
+
+
+@virtual
+async def test_early_tries_do_not_make_a_task_fail_sooner() -> None:
+    one = Life(Node(health=lambda: Completed(1, "")), task_with(health()))
+    assert (await one.until("FAILED"))[0] == 90.1
 
 
 @virtual
@@ -423,7 +452,7 @@ async def test_a_container_without_a_service_that_never_was_healthy_runs_on_and_
 async def test_it_is_called_sick_before_it_is_stopped() -> None:
     results = iter([0, *[1] * 100])
     node = Node(health=lambda: Completed(next(results), ""), obeys={signal.SIGTERM: 3.0})
-    one = Life(node, task_with(health(interval=1, retries=1)))
+    one = Life(node, task_with(health(interval=1, start_interval=1, retries=1)))
     await one.until("FAILED")
     assert [(when, state) for when, state, error in one.seen if error] == [(2.0, "RUNNING"), (5.0, "FAILED")]
 
@@ -432,7 +461,7 @@ async def test_it_is_called_sick_before_it_is_stopped() -> None:
 async def test_only_failures_in_a_row_count() -> None:
     results = iter([0, 1, 1, 0, 1, 1, 1])
     node = Node(health=lambda: Completed(next(results), ""))
-    one = Life(node, task_with(health(interval=1)))
+    one = Life(node, task_with(health(interval=1, start_interval=1)))
     assert (await one.until("FAILED"))[0] == 7.1
 
 
@@ -448,7 +477,7 @@ async def test_a_check_that_hangs_has_failed() -> None:
 async def test_what_the_last_checks_found_is_kept() -> None:
     results = iter([Completed(1, "é" * 4000), *[Completed(code, f"{code}") for code in (0, 0, 0, 1, 1, 0, 1, 1, 1)]])
     node = Node(health=lambda: next(results))
-    one = Life(node, task_with(health(interval=1)))
+    one = Life(node, task_with(health(interval=1, start_interval=1)))
     assert one.controller.health is None
     await asyncio.sleep(1.5)
     found = one.controller.health
@@ -469,7 +498,7 @@ async def test_what_the_last_checks_found_is_kept() -> None:
 @virtual
 async def test_a_check_that_could_not_be_done_is_kept_with_its_cause() -> None:
     node = Node(delays={"execute": 60})
-    one = Life(node, task_with(health(interval=5, timeout=2)))
+    one = Life(node, task_with(health(interval=5, start_interval=1, timeout=2)))
     await asyncio.sleep(8)
     assert one.controller.health is not None
     [probe] = one.controller.health.log

@@ -1,0 +1,43 @@
+"""With default settings a replacement task starts when its real program listens."""
+
+import pytest
+
+from flota.v1.types_pb2 import TaskState
+from tests.cluster.waiting import wait_until
+
+pytestmark = pytest.mark.xdist_group("lab")
+# The second version listens on loopback, finds itself in DNS, and opens the real port when the test says so.
+SCRIPT = """
+if [ $V = 2 ]; then
+  httpd -p 127.0.0.1:18081 -h /etc
+  until [ -z "$OWN_NAME" ] || ping -c 1 $OWN_NAME; do sleep 0.1; done
+  until [ -e /flags/listen ]; do sleep 0.1; done
+fi
+exec httpd -f -p 18080 -h /etc
+"""
+
+
+@pytest.mark.parametrize(
+    ("flags", "awaited"),
+    [
+        pytest.param(("--publish", "18080:18080", "--env", "OWN_NAME=tasks.web"), "port 18080", id="published"),
+        pytest.param(("--network", "host"), "a TCP port", id="host network"),
+    ],
+)
+def test_a_replacement_is_starting_until_it_listens(swarm, tmp_path, flags, awaited):
+    flota = swarm.lab.nodes["m1"].flota
+    flags += ("--init", "--env", "V=1", "--mount", f"type=bind,source={tmp_path},target=/flags,readonly")
+    flota("service", "create", "-d", "--name", "web", *flags, "busybox:latest", "sh", "-c", SCRIPT)
+
+    def has_task(state, message, ports):
+        statuses = (task.status for task in swarm.tasks("web"))
+        return any(
+            (one.state, one.message, one.container.listening_ports) == (state, message, ports) for one in statuses
+        )
+
+    wait_until(lambda: has_task(TaskState.TASK_STATE_RUNNING, "started", [18080]), "the first task reports its port")
+    flota("service", "update", "-d", "--env-add", "V=2", "web")
+    waiting = f"waiting until it listens on {awaited}"
+    wait_until(lambda: has_task(TaskState.TASK_STATE_STARTING, waiting, []), "the replacement waits")
+    (tmp_path / "listen").touch()
+    wait_until(lambda: has_task(TaskState.TASK_STATE_RUNNING, "started", [18080]), "the replacement listens")

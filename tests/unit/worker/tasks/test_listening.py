@@ -1,0 +1,123 @@
+"""A replacement task without a health check starts when it listens where its predecessor did. On virtual time."""
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import HealthConfig, PortConfig, TaskState, TaskStatus
+from flota.worker.runtime.container import Phase
+from flota.worker.tasks.listening import LONG_TIMEOUT, SHORT_TIMEOUT
+from tests.unit.worker.node import Life, Node, found, task, virtual
+
+
+def replacement(listened: Sequence[int], published: Sequence[int] = (), routed: Sequence[int] = ()) -> Task:
+    made = task()
+    made.predecessor_ports[:], made.routed_ports[:] = listened, routed
+    made.endpoint.spec.ports.extend(PortConfig(target_port=port) for port in published)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("new", "opens", "awaited", "starts_at"),
+    [
+        pytest.param(replacement([80], [80]), {4: 80}, "port 80", 4, id="published"),
+        pytest.param(replacement([80], routed=[80]), {4: 80}, "port 80", 4, id="routed"),
+        pytest.param(replacement([80, 90], [80]), {1: 90, 4: 80}, "port 80", 4, id="another port opens first"),
+        pytest.param(replacement([80, 90], [80, 90]), {1: 90, 4: 80}, "ports 80, 90", 4, id="two ports"),
+        pytest.param(replacement([80], [80, 443]), {4: 80}, "port 80", 4, id="a published port was never used"),
+        pytest.param(replacement([80], [80]), {100: 80}, "port 80", 100, id="slower than a minute"),
+        pytest.param(replacement([80], [8080]), {4: 8080}, "a TCP port", 4, id="changed target port"),
+        pytest.param(replacement([5432]), {4: 5433}, "a TCP port", 4, id="nothing published"),
+    ],
+)
+@virtual
+async def test_a_replacement_starts_when_it_listens(
+    new: Task, opens: dict[int, int], awaited: str, starts_at: float
+) -> None:
+    node = Node()
+    for delay, port in opens.items():
+        asyncio.get_running_loop().call_later(delay, node.listening.add, port)
+    one = Life(node, new)
+    await asyncio.sleep(0.5)
+    assert one.controller.status.message == f"waiting until it listens on {awaited}"
+    when, _, error = await one.until("RUNNING")
+    assert starts_at <= when <= starts_at + 0.5
+    assert (error, one.controller.status.container.listening_ports) == ("", sorted(opens.values()))
+
+
+@pytest.mark.parametrize(
+    ("new", "listening", "missing", "limit"),
+    [
+        (replacement([5432]), set(), "a TCP port", SHORT_TIMEOUT),
+        (replacement([80, 90], [80, 90]), {80}, "port 90", SHORT_TIMEOUT),
+        (replacement([80], [80]), {8080}, "port 80", SHORT_TIMEOUT),
+        (replacement([80], [80]), set(), "port 80", LONG_TIMEOUT),
+    ],
+)
+@virtual
+async def test_a_version_that_no_longer_listens_starts_with_a_warning(
+    new: Task, listening: set[int], missing: str, limit: float
+) -> None:
+    one = Life(Node(listening=listening), new)
+    await asyncio.sleep(20)
+    assert one.controller.status.error == f"waiting until it listens on {missing}"
+    when, _, error = await one.until("RUNNING")
+    assert limit <= when <= limit + 0.5
+    assert error == f"did not listen on {missing} within {limit:g} s, unlike the task that it replaced"
+
+
+@pytest.mark.parametrize("reason", ["no report", "job", "health check", "no sock_diag"])
+@virtual
+async def test_tasks_that_do_not_wait(reason: str) -> None:
+    node, new = Node(), replacement([] if reason == "no report" else [80], [80])
+    if reason == "job":
+        new.job_iteration.index = 1
+    elif reason == "health check":
+        new.spec.container.healthcheck.CopyFrom(HealthConfig(test=["CMD", "true"]))
+    elif reason == "no sock_diag":
+        node.failures["listening_ports"] = [FileNotFoundError()]
+    when, _, error = await Life(node, new).until("RUNNING")
+    assert (when < 1, error) == (True, "")
+
+
+@virtual
+async def test_a_crash_ends_the_wait() -> None:
+    node = Node()
+    one = Life(node, replacement([80], [80]))
+    asyncio.get_running_loop().call_later(3, node.end, one.controller.id, 1)
+    assert await one.until("FAILED") == (3.0, "FAILED", "task: non-zero exit (1)")
+    assert "RUNNING" not in one.states
+
+
+@virtual
+async def test_ports_are_reported_once_and_outlast_the_program() -> None:
+    node = Node()
+    one = Life(node, task())
+    await one.until("RUNNING")
+    started, reports = one.controller.status.timestamp, len(one.seen)
+    await asyncio.sleep(10)
+    node.listening.add(80)
+    await asyncio.sleep(3)
+    assert (one.controller.status.container.listening_ports, one.controller.status.timestamp) == ([80], started)
+    node.listening.clear()
+    await asyncio.sleep(3600)
+    polls = node.polls
+    await asyncio.sleep(3600)
+    assert (len(one.seen), node.polls - polls < 5) == (reports + 1, True)
+    node.end(one.controller.id, 1)
+    await one.until("FAILED")
+    assert one.controller.status.container.listening_ports == [80]
+
+
+@virtual
+async def test_a_restarted_worker_keeps_waiting_without_repeating_post_start() -> None:
+    node, new = Node(), replacement([80], [80])
+    new.spec.container.post_start.add(command=["true"])
+    node.take(new.id)
+    status = TaskStatus(state=TaskState.TASK_STATE_STARTING, message="waiting until it listens on port 80")
+    one = Life(node, new, status=status, found=found(Phase.RUNNING))
+    asyncio.get_running_loop().call_later(4, node.listening.add, 80)
+    assert (await one.until("RUNNING"))[0] >= 4
+    assert node.notes == []
