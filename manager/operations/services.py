@@ -124,6 +124,9 @@ def update_service(
     if changed.spec == stored.spec and not update_status.is_paused(stored):
         if not as_given:
             return stored
+        if not update_status.is_under_way(stored):
+            # Docker's client would take the result of the previous update for the result of this one.
+            changed.ClearField("update_status")
     else:
         changed = _with_update_status(changed, stored, op.now())
     if changed.spec != stored.spec:

@@ -17,7 +17,7 @@ from flota.v1 import log_drivers
 from flota.v1.ids import new_id
 from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
-from flota.v1.route_order import USUAL_PORT
+from flota.v1.reverse_proxy import USUAL_PORT
 from flota.v1.task_states import is_terminal, kind_of_slot
 from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, TaskState
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import grpc
 import grpc.aio
 from aiohttp import web
 
-from flota.docker_api import selection
+from flota.docker_api import progress, selection
 from flota.docker_api.http import Call, Route, answer
 from flota.docker_api.selection import ServiceTask
 from flota.specs.docker_api import responses
@@ -16,11 +18,11 @@ from flota.v1.control_pb2 import (
     GetTaskRequest,
     ListFilters,
     ListNetworksRequest,
+    ListNodesRequest,
     ListServicesRequest,
     ListTasksRequest,
 )
-from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_one_off
+from flota.v1.objects_pb2 import Task
 
 _STATES = ("running", "shutdown", "accepted", "ready", "complete", "remove")
 
@@ -33,14 +35,20 @@ async def ls(call: Call) -> web.StreamResponse:
     for key in ("service", "node"):
         wanted.put(key, [await _id_of(call, key, word) for word in wanted.get(key)])
     filters = ListFilters(service_ids=wanted.get("service"), node_ids=wanted.get("node"))
-    there = (await control.ListTasks(ListTasksRequest(filters=filters))).tasks
-    services = {}
+    there: Sequence[Task] = (await control.ListTasks(ListTasksRequest(filters=filters))).tasks
+    services, nodes = {}, {}
     if "_up-to-date" in wanted:
         services = {each.id: each for each in (await control.ListServices(ListServicesRequest())).services}
-    candidates = (ServiceTask(task, is_up_to_date(task, services.get(task.service_id))) for task in there)
+        nodes = {each.id: each for each in (await control.ListNodes(ListNodesRequest())).nodes}
+        if wanted.flag("_up-to-date"):
+            there = progress.with_readiness(there, services, nodes)
+    candidates = (
+        ServiceTask(task, progress.is_up_to_date(task, services.get(task.service_id), nodes.get(task.node_id)))
+        for task in there
+    )
     tasks = [one.task for one in selection.select(selection.TASKS, wanted, candidates, ServiceTask(Task()))]
     networks = await _networks(call, tasks)
-    return answer([responses.task(task, networks) for task in tasks])
+    return answer([_shown(task, networks) for task in tasks])
 
 
 async def _id_of(call: Call, kind: str, wanted: str) -> str:
@@ -62,19 +70,19 @@ async def _networks(call: Call, tasks: list[Task]) -> responses.Networks:
     return {each.id: each for each in (await call.backend.control.ListNetworks(ListNetworksRequest())).networks}
 
 
-def is_up_to_date(task: Task, service: Service | None) -> bool:
-    """Whether a task matches its service's current spec; changes outside the task's spec do not matter."""
-    if service is None or is_one_off(task):
-        return False
-    if service.HasField("job_status"):
-        return task.job_iteration.index == service.job_status.iteration.index
-    return task.spec_version.index == service.spec_version.index or task.spec == service.spec.task
+def _shown(task: Task, networks: responses.Networks) -> dict[str, object]:
+    shape = responses.task(task, networks)
+    if slot := progress.docker_slot(task):
+        shape["Slot"] = slot
+    else:
+        shape.pop("Slot", None)
+    return shape
 
 
 async def inspect(call: Call) -> web.StreamResponse:
     """One task."""
     task = (await call.backend.control.GetTask(GetTaskRequest(task_id=call.name()))).task
-    return answer(responses.task(task, await _networks(call, [task])))
+    return answer(_shown(task, await _networks(call, [task])))
 
 
 ROUTES: list[Route] = [("GET", "/tasks", ls), ("GET", "/tasks/{id}", inspect)]

@@ -245,6 +245,7 @@ def test_the_client_deploys_a_stack_that_is_too_large_for_the_leader(
     done = flota("stack", "deploy", "-d", "-c", str(tmp_path / "compose.yml"), "shop")
     assert done.status == 0
     assert "this client deploys it" in done.err
+    assert "release commands and canaries do not hold back other services" in done.err
     assert (image(swarm), list(swarm.cluster.store.stack_runs)) == ("web:1", [])
 
 

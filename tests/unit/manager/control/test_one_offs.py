@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from flota.docker_api.endpoints.tasks import is_up_to_date
+from flota.docker_api.progress import is_up_to_date
 from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.control.one_offs import MAX_AT_ONCE, create_debug_task, create_run_task
 from flota.manager.controllers.reboots.checks import Facts

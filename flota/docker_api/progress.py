@@ -1,0 +1,58 @@
+"""Tasks as Docker's client needs them to follow a service's progress. Pure.
+
+The client lists a service's tasks with the filter `_up-to-date`, keeps one for each slot or node, and counts the
+running or completed ones (docker/cli, cli/command/service/progress).
+"""
+
+import copy
+from collections.abc import Collection, Mapping
+
+from flota.specs.services.service_tasks import is_outdated
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_replica, is_terminal, is_wanted
+from flota.v1.types_pb2 import TaskState, UpdateStatus
+
+_UNDER_WAY = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+
+
+def docker_slot(task: Task) -> int:
+    """The task's slot in Docker's API, which numbers the slots of a job from 0."""
+    return task.slot - 1 if task.slot and task.HasField("job_iteration") and is_replica(task) else task.slot
+
+
+def is_up_to_date(task: Task, service: Service | None, node: Node | None = None) -> bool:
+    """Whether a task is a replica that the orchestrator would not replace, or belongs to a job's current run."""
+    if service is None or not is_replica(task):
+        return False
+    if service.HasField("job_status"):
+        # The client prefers a running task to a completed one, so a task on a lost node would hide its replacement.
+        is_abandoned = task.desired_state > TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
+        return task.job_iteration.index == service.job_status.iteration.index and not is_abandoned
+    return not is_outdated(service, task, node)
+
+
+def with_readiness(tasks: Collection[Task], services: Mapping[str, Service], nodes: Mapping[str, Node]) -> list[Task]:
+    """The tasks, with the state `starting` for running ones that the client must not count yet.
+
+    These are unready tasks, and the first batch of a global service's update during its monitor time. The client does
+    not know how many nodes are left, and would take that pause for the end of the update.
+    """
+    has_outdated, has_proven = set(), set()
+    for task in tasks:
+        service = services.get(task.service_id)
+        if service is None or task.slot or service.update_status.state not in _UNDER_WAY or not is_wanted(task):
+            continue
+        if is_outdated(service, task, nodes.get(task.node_id)):
+            has_outdated.add(service.id)
+        elif task.proven:
+            has_proven.add(service.id)
+    in_first_batch = has_outdated - has_proven
+    return [_as_starting(task) if task.status.unready or task.service_id in in_first_batch else task for task in tasks]
+
+
+def _as_starting(task: Task) -> Task:
+    if task.status.state != TaskState.TASK_STATE_RUNNING:
+        return task
+    shown = copy.deepcopy(task)
+    shown.status.state = TaskState.TASK_STATE_STARTING
+    return shown
