@@ -23,10 +23,14 @@ _shown = 0
 ManagerProcess.forked = True
 
 
+def _uses_shared_lab(item: pytest.Item) -> bool:
+    return "_shared_lab" in getattr(item, "fixturenames", ())
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        if "_shared_lab" in getattr(item, "fixturenames", ()) and not item.get_closest_marker("xdist_group"):
+        if _uses_shared_lab(item) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group("lab"))
 
 
@@ -64,17 +68,25 @@ def make_lab() -> Iterator[Callable[..., Lab]]:
 
 
 @pytest.fixture(scope="session")
-def _shared_lab() -> Iterator[Lab]:
-    with lab_up(managers=3, workers=2) as lab:
-        yield lab
+def _shared_lab() -> Iterator[list[Lab]]:
+    """A list that holds the shared lab while it is up."""
+    labs: list[Lab] = []
+    yield labs
+    for lab in labs:
+        lab.down()
 
 
 @pytest.fixture
-def lab(_shared_lab: Lab) -> Lab:
-    """A swarm of three managers and two workers, all READY, with nothing on it."""
-    with Swarm(_shared_lab) as swarm:
+def lab(_shared_lab: list[Lab], request: pytest.FixtureRequest) -> Iterator[Lab]:
+    """A swarm of three managers and two workers, all READY, without services."""
+    if not _shared_lab:
+        _shared_lab.append(lab_up(managers=3, workers=2))
+    with Swarm(_shared_lab[0]) as swarm:
         swarm.make_clean()
-    return _shared_lab
+    yield _shared_lab[0]
+    # The lab's five nodes would otherwise use CPU time until the end of the run.
+    if request.node is [item for item in request.session.items if _uses_shared_lab(item)][-1]:
+        _shared_lab.pop().down()
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -27,6 +28,7 @@ from flota.v1.local_pb2_grpc import LocalStub
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.types_pb2 import JoinTokens, NodeRole, NodeState
 from tests.addresses import free_address
+from tests.cluster.waiting import pause_after
 from tests.cluster.forking import Program, start
 
 MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
@@ -46,6 +48,7 @@ async def mute_address() -> AsyncIterator[str]:
 async def eventually(what: Callable[[], Awaitable[Any]], within: float = 60.0) -> Any:
     """What `what` gives once that is true; calls that fail meanwhile count as not yet."""
     last: object = None
+    started = time.monotonic()
     try:
         async with asyncio.timeout(within):
             while True:
@@ -55,7 +58,7 @@ async def eventually(what: Callable[[], Awaitable[Any]], within: float = 60.0) -
                         return last
                 except grpc.aio.AioRpcError as error:
                     last = error.details()
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(pause_after(time.monotonic() - started))
     except TimeoutError:
         raise AssertionError(f"not within {within:g} s; last seen: {last!r}") from None
 

@@ -18,7 +18,7 @@ from tests.cluster.dashboard import team
 from tests.cluster.dashboard.scene import check_legible, chromium, dashboard, deploy, flota_at, visit
 from tests.cluster.waiting import wait_until
 
-pytestmark = pytest.mark.xdist_group("dashboard")
+pytestmark = pytest.mark.xdist_group("browser")
 expect.set_options(timeout=60_000)
 HELD_AT_ITS_CANARY = """
 x-app: &app

@@ -16,7 +16,7 @@ from tests.cluster.dashboard.scene import chromium, deploy, flota_at, new_page
 from tests.cluster.dashboard.team import HOST, ask, enter, invite, sign_on
 from tests.cluster.waiting import wait_until
 
-pytestmark = [pytest.mark.xdist_group("dashboard-team"), pytest.mark.slow]
+pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.slow]
 expect.set_options(timeout=60_000)
 
 

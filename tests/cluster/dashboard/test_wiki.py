@@ -17,7 +17,7 @@ from tests.cluster.dashboard.scene import check_legible, chromium
 from tests.cluster.git_sync.repository import Repository
 from tests.cluster.waiting import wait_until
 
-pytestmark = [pytest.mark.xdist_group("dashboard-wiki"), pytest.mark.slow]
+pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.slow]
 expect.set_options(timeout=60_000)
 
 
