@@ -7,6 +7,7 @@ import importlib
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -87,11 +88,19 @@ STARTS = {
 }
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield all statements, at any depth. This skips expressions, so it is much faster than ast.walk."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, block, ()):
+            yield child
+            yield from statements(child)
+
+
 @functools.cache
 def imports_of(file: Path) -> set[str]:
     """Every flota module a file imports, also within functions."""
     found: set[str] = set()
-    for node in ast.walk(ast.parse(file.read_text())):
+    for node in statements(ast.parse(file.read_text())):
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):

@@ -1,5 +1,6 @@
 """Identifiers use the field's standard terms. Names in the released .proto files are exempt: they cannot change."""
 
+import functools
 import re
 import tokenize
 from pathlib import Path
@@ -26,6 +27,7 @@ RETIRED = {
 RETIRED_IN_CONSTANTS = {"most": "MAX_…", "tries": "…_ATTEMPTS"}
 
 
+@functools.cache
 def standard_term_for(identifier):
     words = "_".join(re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", identifier)).lower()
     retired = RETIRED | (RETIRED_IN_CONSTANTS if identifier.isupper() else {})
@@ -41,8 +43,11 @@ def test_no_identifier_has_a_retired_word():
     released = {name for file in ROOT.glob("proto/flota/v1/*.proto") for name in declared_in(file)}
     first_use = {}
     for file in (file for folder in FOLDERS for file in (ROOT / folder).rglob("*.py") if "_pb2" not in file.name):
-        with file.open("rb") as source:
-            names = {token.string for token in tokenize.tokenize(source.readline) if token.type == tokenize.NAME}
+        names = set()
+        # Tokenizing is slow, and most files have no retired word even in their comments and strings.
+        if any(map(standard_term_for, set(re.findall(r"\w+", file.read_text())) - released)):
+            with file.open("rb") as source:
+                names = {token.string for token in tokenize.tokenize(source.readline) if token.type == tokenize.NAME}
         for name in (names | {file.stem}) - released:
             first_use.setdefault(name, file.relative_to(ROOT))
     wrong = [f"{file}: {name} (use: {term})" for name, file in first_use.items() if (term := standard_term_for(name))]
