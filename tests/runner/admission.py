@@ -24,6 +24,7 @@ class Slot:
         self._folder, self._stat = folder, stat
         self._lock: IO[str] | None = None
         self._admitted = False
+        self._sampled_at, self._sample, self._was_spare = time.monotonic(), self._ticks(), False
 
     def acquire(self) -> None:
         """Block until this worker may run a test. Return at once if it already may."""
@@ -32,14 +33,8 @@ class Slot:
         with (self._folder / "queue").open("w") as queue:
             # Workers wait in line, so that a worker that releases a slot cannot take it back at once.
             fcntl.flock(queue, fcntl.LOCK_EX)
-            since, before = time.monotonic(), self._ticks()
-            while not self._lock_a_slot():
+            while not (self._lock_a_slot() or self._has_spare_time()):
                 time.sleep(_POLL)
-                if time.monotonic() - since >= _WINDOW:
-                    busy, total = (now - then for now, then in zip(self._ticks(), before, strict=True))
-                    if busy < _MAX_LOAD * total:
-                        break
-                    since, before = time.monotonic(), self._ticks()
         self._admitted = True
 
     def release(self) -> None:
@@ -60,6 +55,16 @@ class Slot:
                 self._lock = lock
                 return True
         return False
+
+    def _has_spare_time(self) -> bool:
+        """Whether the load was low in the latest window. The answer holds for one window."""
+        if (elapsed := time.monotonic() - self._sampled_at) >= _WINDOW:
+            sample = self._ticks()
+            busy, total = (now - then for now, then in zip(sample, self._sample, strict=True))
+            # The average over a long test says little about the current load.
+            self._was_spare = busy < _MAX_LOAD * total and elapsed < 2 * _WINDOW
+            self._sampled_at, self._sample = time.monotonic(), sample
+        return self._was_spare
 
     def _ticks(self) -> tuple[int, int]:
         """Return the busy and the total time of all cores. Time at a low priority, as of unit tests, counts as idle."""

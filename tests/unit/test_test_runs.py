@@ -115,7 +115,6 @@ def test_a_further_test_starts_only_while_the_cores_have_spare_time(
 ) -> None:
     stat, polls = tmp_path / "stat", []
     stat.write_text("cpu" + " 0" * 8)
-    slots = [admission.Slot(tmp_path, stat) for _ in range(admission.ALWAYS_ADMITTED + 1)]
 
     def pass_a_second(_: float) -> None:
         polls.append(None)
@@ -124,6 +123,7 @@ def test_a_further_test_starts_only_while_the_cores_have_spare_time(
             slots[0].release()
 
     monkeypatch.setattr(admission, "time", SimpleNamespace(sleep=pass_a_second, monotonic=lambda: len(polls)))
+    slots = [admission.Slot(tmp_path, stat) for _ in range(admission.ALWAYS_ADMITTED + 1)]
     for slot in slots:
         slot.acquire()
     assert (len(polls) < 100) == admitted

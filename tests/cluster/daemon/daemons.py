@@ -28,8 +28,8 @@ from flota.v1.local_pb2_grpc import LocalStub
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.types_pb2 import JoinTokens, NodeRole, NodeState
 from tests.addresses import free_address
-from tests.cluster.waiting import pause_after
 from tests.cluster.forking import Program, start
+from tests.cluster.waiting import pause_after
 
 MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
 ROOT = Path(__file__).resolve().parents[3]
