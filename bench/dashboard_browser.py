@@ -57,7 +57,7 @@ _DRAINS = 5
 # Seconds for which the overview stays open before its memory is measured.
 _OPEN = 10
 # Milliseconds to wait before the browser's CPU time is read.
-_GLANCE = 500
+_SETTLE_MS = 500
 # The browser's timings of the page: last byte, first contentful paint, transferred bytes.
 _TIMES = """async () => {
   const paint = await new Promise((tell) =>
@@ -204,7 +204,7 @@ def open_twice(browser: Browser, link: str) -> dict[str, float]:
 
     def used() -> float:
         # Let the browser settle. A user takes longer than this to start a browser or read a page.
-        page.wait_for_timeout(_GLANCE)
+        page.wait_for_timeout(_SETTLE_MS)
         processes = system.send("SystemInfo.getProcessInfo")["processInfo"]
         return 1000 * sum(float(each["cpuTime"]) for each in processes)
 

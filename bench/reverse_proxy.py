@@ -165,7 +165,7 @@ def measure(pid: int, port: int, seconds: int) -> tuple[float, float, float]:
     return rate, p99, used / int(count[1]) * 1e6
 
 
-def door(directory: Path, ports: tuple[int, ...]) -> Configuration:
+def proxy_configuration(directory: Path, ports: tuple[int, ...]) -> Configuration:
     """Return flota's proxy configuration with one route. Port 9000+N selects the backend at 127.0.0.N:9000."""
     tasks = {f"t{port}": f"127.0.0.{port - 9000}" for port in ports}
     target = Target("shop", HttpRoute(host=HOST, port=9000), tasks)
@@ -178,7 +178,7 @@ async def exchange(proxy: Proxy, seconds: int) -> tuple[float, int]:
     times = []
     for number in range(10):
         await asyncio.sleep(seconds / 12)
-        wanted = door(proxy.directory, PORTS[:2] if number % 2 == 0 else PORTS[1:])
+        wanted = proxy_configuration(proxy.directory, PORTS[:2] if number % 2 == 0 else PORTS[1:])
         begun = time.perf_counter()
         await proxy.apply(wanted)
         times.append((time.perf_counter() - begun) * 1000)
@@ -199,10 +199,10 @@ async def run(seconds: int, costs: bool) -> dict[str, float]:
 
         proxy = Proxy(scratch / "door", here)
         stack.push_async_callback(proxy.end)
-        await proxy.apply(door(proxy.directory, PORTS))
+        await proxy.apply(proxy_configuration(proxy.directory, PORTS))
         texts = dict(_BY_HAND)
         if costs:
-            whole = door(proxy.directory, PORTS).text()
+            whole = proxy_configuration(proxy.directory, PORTS).text()
             texts = {"whole": without(whole, ()), "nothing": without(whole, _PARTS)}
             texts |= {part: without(whole, [part]) for part in _PARTS}
         # Each proxy's process ID and port.

@@ -22,7 +22,7 @@ LIMIT = "limit_"
 # Idle seconds before memory is measured, so that processes can release unused memory.
 REST = 12
 # The polling interval for checks that return their own timestamp.
-SELDOM = 0.25
+POLL_INTERVAL = 0.25
 # The program of the workload's containers.
 COMMAND = ("/bin/sleep", "100000")
 
@@ -95,7 +95,7 @@ def timed(what: Callable[[], object], *checks: Callable[[], float | None]) -> fl
         while (since := check()) is None:
             if time.monotonic() - start > 120:
                 raise TimeoutError("the swarm did not get there within two minutes")
-            time.sleep(SELDOM)
+            time.sleep(POLL_INTERVAL)
         end = max(end, since)
     return end - begun
 

@@ -178,7 +178,7 @@ def _fill(task_id: str, plans: Sequence[InterfacePlan], segments: Mapping[str, S
         _plug(task_id, plans, segments, underlay)
         for one in plans:
             _configure(routes, one)
-        _answer_the_lan(routes, plans)
+        _add_lan_return_routes(routes, plans)
     namespaces.wait_for_routes(address for one in plans for address in one.addresses)
     return open_sockets(has_uplink=has_uplink(plans))
 
@@ -212,7 +212,7 @@ def rewire(
                 _plug(task_id, [named], segments, underlay)
                 _configure(routes, named)
             _set_default_routes(routes, plans)
-            _answer_the_lan(routes, plans)
+            _add_lan_return_routes(routes, plans)
         namespaces.wait_for_routes(address for one in added for address in one.addresses)
 
 
@@ -352,7 +352,7 @@ def _set_default_routes(routes: netlink.RouteSocket, plans: Sequence[InterfacePl
     routes.send(default_route(index, gateway) for index, gateway in ways if index is not None)
 
 
-def _answer_the_lan(routes: netlink.RouteSocket, plans: Sequence[InterfacePlan]) -> None:
+def _add_lan_return_routes(routes: netlink.RouteSocket, plans: Sequence[InterfacePlan]) -> None:
     """Route replies to LAN clients of a published port back through the gateway, instead of directly over the LAN."""
     in_lan = [one for one in plans if one.lan is not None]
     subnets = {interface("address", address).network for one in in_lan for address in one.addresses}

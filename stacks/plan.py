@@ -241,11 +241,11 @@ def plan(
 def differences(old: ServiceSpec, new: ServiceSpec, networks: Mapping[str, str]) -> tuple[Change, ...]:
     """The differences between two specs of one service, as Compose keys. `networks` maps ids to names."""
 
-    def told(spec: ServiceSpec) -> dict[str, Any]:
+    def keys(spec: ServiceSpec) -> dict[str, Any]:
         more: dict[str, Any] = {"force update": spec.task.force_update} if spec.task.force_update else {}
         return more | service_tree(spec, "", networks, {})
 
-    return _compared(told(with_defaults(old)), told(with_defaults(new)))
+    return _compared(keys(with_defaults(old)), keys(with_defaults(new)))
 
 
 def _left(kind: str, name: str, prune: bool, there: StackState) -> Step:
@@ -309,7 +309,7 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
     name = asked.annotations.name
     existing = there.services.get(name)
     if existing is None:
-        return Step("service", name, "create", _compared({}, _told(asked, stack)))
+        return Step("service", name, "create", _compared({}, _compose_keys(asked, stack)))
     old, new = with_defaults(by_names(existing.spec, names)), with_defaults(asked)
     # Credentials are never shown.
     old.task.container.registry_auth = new.task.container.registry_auth = ""
@@ -318,11 +318,11 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
         return Step("service", name, "refuse", (change,), note="the mode of a service cannot change: remove it first")
     if old == new:
         return Step("service", name, "same")
-    changes = _compared(_told(old, stack), _told(new, stack))
+    changes = _compared(_compose_keys(old, stack), _compose_keys(new, stack))
     if not _restarts(old, new) or asks_for_runs(new) or asks_for_runs(old):
         return Step("service", name, "change", changes or _fields_compared(old, new))
     before, after = _cause_of_restarts(old, new), _cause_of_restarts(new, new)
-    if _told(before, stack) == _told(after, stack):
+    if _compose_keys(before, stack) == _compose_keys(after, stack):
         changes += _fields_compared(before, after)
     tasks = there.tasks.get(name, 0)
     # Tasks removed by scaling down are not replaced.
@@ -356,14 +356,14 @@ def _cause_of_restarts(spec: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
 # --- trees to key: value ----------------------------------------------------------------------------------------------
 
 
-def _told(spec: ServiceSpec, stack: str) -> dict[str, Any]:
+def _compose_keys(spec: ServiceSpec, stack: str) -> dict[str, Any]:
     """A service as Compose keys, with the fields that Compose lacks."""
     volumes = {mount.source: tree for mount in mounts_of([spec]) if (tree := _volume(mount, stack))}
-    told: dict[str, Any] = {"volumes of the stack": volumes} if volumes else {}
-    told |= service_tree(spec, stack, {}, {})
+    keys: dict[str, Any] = {"volumes of the stack": volumes} if volumes else {}
+    keys |= service_tree(spec, stack, {}, {})
     for index, text in enumerate(unsupported(spec)):
-        told[f"note {index + 1}"] = text
-    return told
+        keys[f"note {index + 1}"] = text
+    return keys
 
 
 def _volume(mount: Mount, stack: str) -> dict[str, Any]:

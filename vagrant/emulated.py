@@ -24,7 +24,7 @@ ExecStart=/bin/sh -ec "ip link set eth0 up; ip address add {address}/24 dev eth0
 WantedBy=multi-user.target
 """
 MASKED = ("systemd-networkd", "systemd-networkd.socket", "systemd-networkd-wait-online", "serial-getty@ttyAMA0")
-PATIENCE = "[Manager]\nDefaultTimeoutStartSec=900\n"
+LONG_TIMEOUTS = "[Manager]\nDefaultTimeoutStartSec=900\n"
 COMMAND_LINE = "console=ttyAMA0 root=/dev/vda rw quiet mitigations=off apparmor=0 audit=0"
 
 
@@ -79,7 +79,7 @@ def _configure(root: Path, address: str, key: str) -> None:
     (root / "root/.ssh/authorized_keys").write_text(key)
     (root / "etc/systemd/system/lan.service").write_text(NETWORK.format(address=address, gateway=Client.address))
     (root / "etc/systemd/system.conf.d").mkdir(exist_ok=True)
-    (root / "etc/systemd/system.conf.d/slow.conf").write_text(PATIENCE)
+    (root / "etc/systemd/system.conf.d/slow.conf").write_text(LONG_TIMEOUTS)
     run("chroot", str(root), "systemctl", "enable", "--quiet", "lan")
     run("chroot", str(root), "systemctl", "mask", "--quiet", *MASKED)
 

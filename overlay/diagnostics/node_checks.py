@@ -55,7 +55,7 @@ _LIMIT = 20.0
 _TRIAL_LIMIT = 90.0
 _EXTRA_ATTEMPTS = 2
 # A handshake younger than this many seconds may have completed too late for the last probe.
-_JUST_NOW = 3.0
+_RECENT_HANDSHAKE = 3.0
 
 
 @dataclass(frozen=True)
@@ -166,14 +166,14 @@ class Checkup:
             if task.networks and not is_trial and (new or task.service_id not in seen) and len(chosen) < _MAX_NAMES:
                 seen.add(task.service_id)
                 networks |= new
-                chosen.append((task, [path for network_id in sorted(new) for path in self._elsewhere(network_id)]))
+                chosen.append((task, [path for network_id in sorted(new) for path in self._remote_paths(network_id)]))
         return chosen
 
     def _is_ready(self, task: Task) -> bool:
         peers = (self._view.model.by_id(one.network_id)[0].get(task.id) for one in task.networks)
         return any(peer is not None and peer.ready for peer in peers)
 
-    def _elsewhere(self, network_id: str) -> list[CheckedPath]:
+    def _remote_paths(self, network_id: str) -> list[CheckedPath]:
         """Return paths to one ready task per remote node and IP version on a network."""
         found: dict[tuple[str, int], CheckedPath] = {}
         if network_id in self._view.model.local:
@@ -244,7 +244,9 @@ def _peers_in(dump: str) -> Iterator[list[str]]:
 
 def is_shaking_hands(dump: str, now: float) -> bool:
     """Whether some peer has sent data but has no WireGuard session yet, or only a very recent one."""
-    return any(int(words[6]) and (not int(words[5]) or now - int(words[5]) < _JUST_NOW) for words in _peers_in(dump))
+    return any(
+        int(words[6]) and (not int(words[5]) or now - int(words[5]) < _RECENT_HANDSHAKE) for words in _peers_in(dump)
+    )
 
 
 def tunnels_of(dump: str, now: float) -> list[CheckedTunnel]:

@@ -25,7 +25,7 @@ Links = Mapping[str, Sequence[tuple[str, str]]]
 # Seconds. Clients that cache must follow a change soon.
 TTL = 2
 # Size of the record cache, in names; when it is full, it is cleared.
-_REMEMBERED = 4096
+_MAX_CACHED_NAMES = 4096
 
 
 @lru_cache(maxsize=65536)
@@ -153,7 +153,7 @@ class Resolver:
 
         The result is cached until the model changes, so callers must not modify it.
         """
-        if self._revision != self._model.revision or len(self._records) >= _REMEMBERED:
+        if self._revision != self._model.revision or len(self._records) >= _MAX_CACHED_NAMES:
             self._records.clear()
             self._revision = self._model.revision
         key = (kind, name, tuple(networks), stack)

@@ -24,7 +24,7 @@ from flota.overlay.dns import wire
 # retry after five seconds (resolv.conf(5), timeout), so the answer must arrive sooner.
 TIMEOUT = 4.5
 STAGGER = 1.5
-_AGAIN = 1.0
+_RETRANSMIT_INTERVAL = 1.0
 LONGEST = 300
 _QUARANTINE = 10.0
 _CACHED = 4096
@@ -155,18 +155,18 @@ class Upstream:
     async def _exchange(self, data: bytes, server: str, stream: bool) -> bytes | None:
         """Query one server; None on failure. A server that fails or exceeds STAGGER is marked as unreachable."""
         query = struct.pack("!H", secrets.randbits(16)) + data[2:]
-        idle_time = asyncio.get_running_loop().call_later(STAGGER, self._is_unreachable, server)
+        idle_time = asyncio.get_running_loop().call_later(STAGGER, self._mark_unreachable, server)
         try:
             answer = await (self._over_tcp(query, server) if stream else self._over_udp(query, server))
         except (OSError, EOFError, ValueError):
-            self._is_unreachable(server)
+            self._mark_unreachable(server)
             return None
         finally:
             idle_time.cancel()
         self._unreachable_until.pop(server, None)
         return data[:2] + answer[2:]
 
-    def _is_unreachable(self, server: str) -> None:
+    def _mark_unreachable(self, server: str) -> None:
         self._unreachable_until[server] = self._clock() + _QUARANTINE
 
     async def _socket(self, server: str, kind: int) -> socket.socket:
@@ -198,7 +198,7 @@ class Upstream:
             try:
                 while not answered.done():
                     connection.send(query)
-                    await asyncio.wait({answered}, timeout=_AGAIN)
+                    await asyncio.wait({answered}, timeout=_RETRANSMIT_INTERVAL)
                 return answered.result()
             finally:
                 loop.remove_reader(connection)

@@ -88,10 +88,10 @@ def reply(question: Question, code: int = NOERROR, records: Sequence[bytes] = ()
     flags = _QR | _AA | _RA | (question.flags & _RD) | code
     count = len(records)
     if limit is not None:
-        room = limit - 12 - len(question.section) - len(extra)
+        available = limit - 12 - len(question.section) - len(extra)
         for fits, record in enumerate(records):
-            room -= len(record)
-            if room < 0:
+            available -= len(record)
+            if available < 0:
                 flags |= _TC
                 count = fits
                 break

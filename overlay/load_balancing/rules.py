@@ -34,7 +34,7 @@ _UNKNOWN = ("?",)
 # The name prefixes of chains and maps. The virtual address follows the prefix.
 CHAIN, ROW = "vip_", "row_"
 # A virtual address gets a named map at this many backends, and keeps it if their number falls.
-_MANY = 50
+_MIN_BACKENDS_FOR_MAP = 50
 
 
 class Do(Enum):
@@ -129,7 +129,7 @@ def change(
             continue
         if address not in old:
             commands.append(Command(Do.ADD, address))
-        if address in rows or len(new[address]) >= _MANY:
+        if address in rows or len(new[address]) >= _MIN_BACKENDS_FOR_MAP:
             before, rows[address] = rows.get(address), follow(rows.get(address, ()), new[address], random)
             commands += _row_change(address, before, rows[address])
             if before is None or before == _UNKNOWN or len(before) != len(rows[address]):

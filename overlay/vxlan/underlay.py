@@ -71,7 +71,7 @@ def network_mtu(network: Network, underlay: Underlay) -> int:
     """
     if is_in_lan(network.spec):
         return int(network.spec.driver.options.get(MTU_OPTION, _LOCAL_MTU))
-    largest = min(underlay.mtu, _LOCAL_MTU) if is_local(network.spec) else _room(network, underlay)
+    largest = min(underlay.mtu, _LOCAL_MTU) if is_local(network.spec) else _max_payload(network, underlay)
     if network.keeps_ipv6 and underlay.has_ipv6 and (is_encrypted(network.spec) or version_of(underlay.address) == 4):
         largest = max(largest, SMALLEST_MTU_IPV6)
     asked = network.spec.driver.options.get(MTU_OPTION, "")
@@ -83,10 +83,10 @@ def network_mtu(network: Network, underlay: Underlay) -> int:
 def unfragmented_mtu(network: Network, underlay: Underlay) -> int:
     """The largest packet of a network that crosses the underlay in one piece."""
     mtu = network_mtu(network, underlay)
-    return min(mtu, _room(network, underlay)) if network.keeps_ipv6 else mtu
+    return min(mtu, _max_payload(network, underlay)) if network.keeps_ipv6 else mtu
 
 
-def _room(network: Network, underlay: Underlay) -> int:
+def _max_payload(network: Network, underlay: Underlay) -> int:
     if is_encrypted(network.spec):
         return mtu_over(tunnel_mtu(underlay.path_mtu, version_of(underlay.address)), PREFIX)
     return mtu_over(underlay.path_mtu, underlay.address)

@@ -52,17 +52,17 @@ class _Link:
     # All times are monotonic seconds.
     began: float
     received: int = 0
-    heard: float = -math.inf
+    last_received: float = -math.inf
     endpoints: tuple[str, ...] = ()
     attempts: int = 0
     tried: float = -math.inf
     # The endpoint from which the peer's last packet came.
-    heard_at: str = ""
+    last_endpoint: str = ""
     # How many more times the private address is tried while the peer answers at its public address.
     private_retries: int = 0
 
     def is_unreachable(self, now: float) -> bool:
-        return now - max(self.began, self.heard) > UNREACHABLE_TIMEOUT
+        return now - max(self.began, self.last_received) > UNREACHABLE_TIMEOUT
 
 
 def far_nodes(own: WanNode | None, nodes: Mapping[str, WanNode]) -> dict[str, WanNode]:
@@ -127,7 +127,7 @@ class Links:
             # us.
             grown = one.received - link.received
             if grown > 0 and grown not in _ONLY_ATTEMPTS and one.handshake_age < SESSION_LIFE:
-                link.heard, link.heard_at = now, one.endpoint
+                link.last_received, link.last_endpoint = now, one.endpoint
             link.received = one.received
 
     def settings(self, seen: Mapping[bytes, Seen], now: float) -> tuple[list[Setting], list[bytes]]:
@@ -141,7 +141,7 @@ class Links:
             allowed = self._allowed(peer, now)
             if there is not None and there.handshake_age < SESSION_LIFE and link.is_unreachable(now):
                 # Reset the session. Otherwise the peer could keep receiving from us, and stay on a one-way tunnel.
-                changes.append(Setting(key, allowed, endpoint or link.heard_at, anew=True))
+                changes.append(Setting(key, allowed, endpoint or link.last_endpoint, anew=True))
                 link.received = 0
             elif there is None or endpoint or there.allowed != allowed:
                 is_second = (
@@ -171,19 +171,19 @@ class Links:
 
     def is_settling(self, now: float) -> bool:
         """Whether a new peer is about to answer."""
-        return any(link.heard < link.began > now - 4 * _FIRST_TRY for link in self._links.values())
+        return any(link.last_received < link.began > now - 4 * _FIRST_TRY for link in self._links.values())
 
-    def _is_heard(self, peer: WanNode, now: float) -> bool:
+    def _is_reachable(self, peer: WanNode, now: float) -> bool:
         link = self._links.get(peer.key.public_key)
-        return link is not None and now - link.heard <= UNREACHABLE_TIMEOUT
+        return link is not None and now - link.last_received <= UNREACHABLE_TIMEOUT
 
     def _is_used(self, peer: WanNode, now: float) -> bool:
         """Whether traffic to the peer uses a tunnel. If an optional tunnel does not work, the pair uses plain VXLAN."""
         assert self.own is not None
-        if peer.required or self._is_heard(peer, now):
+        if peer.required or self._is_reachable(peer, now):
             return True
         needs_relay = not (self.own.open_address or peer.open_address)
-        return needs_relay and self._relay is not None and self._is_heard(self._relay, now)
+        return needs_relay and self._relay is not None and self._is_reachable(self._relay, now)
 
     def _allowed(self, peer: WanNode, now: float) -> frozenset[str]:
         assert self.own is not None
@@ -195,7 +195,7 @@ class Links:
         if peer.relay:
             # WireGuard chooses the longest prefix, so the relay gets all addresses that no other peer has.
             allowed.add(TUNNEL_RANGES[version])
-        elif self._relay is None or self._relay.id == self.own.id or self._is_heard(peer, now):
+        elif self._relay is None or self._relay.id == self.own.id or self._is_reachable(peer, now):
             allowed.add(f"{tunnel_address_of(peer.id, version)}/{32 if version == 4 else 128}")
         return frozenset(allowed)
 
@@ -207,9 +207,9 @@ class Links:
         is_news = bool(link.endpoints) and endpoints != link.endpoints and bool(peer.open_address)
         if endpoints != link.endpoints:
             link.endpoints, link.attempts, link.tried = endpoints, 0, -math.inf
-        if len(endpoints) > 1 and link.heard == now and self._returns(peer, link):
+        if len(endpoints) > 1 and link.last_received == now and self._retries_private_address(peer, link):
             return endpoints[0]
-        if not endpoints or (self._is_heard(peer, now) and not (is_news and len(endpoints) == 1)):
+        if not endpoints or (self._is_reachable(peer, now) and not (is_news and len(endpoints) == 1)):
             return ""
         # For a node behind a NAT router, the endpoint that WireGuard has learned is the best one available.
         if not peer.open_address and link.attempts:
@@ -221,14 +221,14 @@ class Links:
             link.private_retries = _PRIVATE_RETRIES
         return endpoints[(link.attempts - 1) % len(endpoints)]
 
-    def _returns(self, peer: WanNode, link: _Link) -> bool:
+    def _retries_private_address(self, peer: WanNode, link: _Link) -> bool:
         """Whether to try a neighbour's private address once more, because its public address has answered first.
 
         This happens after an outage, and when the first handshake is slow or lost. Only one of the two nodes tries
         again. If the private address does not work, the next packet of the other node restores the endpoint.
         """
         assert self.own is not None
-        if link.heard_at == link.endpoints[0]:
+        if link.last_endpoint == link.endpoints[0]:
             link.private_retries = 1
             return False
         if not link.private_retries:

@@ -125,7 +125,7 @@ class Wan:
         async with self._lock:
             if self._links.own is not None and self._links.peers:
                 self._is_up = True
-                await self._tend(self._device, self._links.own.id, version_of(self._links.own.vtep))
+                await self._sync_device(self._device, self._links.own.id, version_of(self._links.own.vtep))
             elif self._is_up:
                 await self._kernel.call(self._device.remove)
                 self._links.observe({}, time.monotonic())
@@ -136,7 +136,7 @@ class Wan:
             self._unreached = unreached
             self.reach_changed()
 
-    async def _tend(self, device: WanDevice, node_id: str, version: int) -> None:
+    async def _sync_device(self, device: WanDevice, node_id: str, version: int) -> None:
         if await self._kernel.call(device.require, node_id, version, self._underlay.wan_mtu, list(self._links.peers)):
             self._device_changed()
         seen = await self._kernel.call(device.peers)

@@ -135,8 +135,8 @@ def tunnel_mtu(underlay: int, version: int) -> int:
     modulo 1420. The result is the largest size that needs no padding in either case; padding would fragment every full
     packet.
     """
-    room = underlay - _OVERHEAD[version]
-    return room - room % _BELIEVED_MTU % _BLOCK
+    available = underlay - _OVERHEAD[version]
+    return available - available % _BELIEVED_MTU % _BLOCK
 
 
 def newest(keys: Iterable[TunnelKey]) -> TunnelKey | None:

@@ -149,10 +149,10 @@ def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], name: str
                 continue
             spec.routes.extend(found.routes)
             warnings += [f"service {key}: {warning}" for warning in found.warnings]
-    _attach_asked(specs.values())
+    _attach_auth_services(specs.values())
 
 
-def _attach_asked(specs: Collection[ServiceSpec]) -> None:
+def _attach_auth_services(specs: Collection[ServiceSpec]) -> None:
     """Let the reverse proxy reach the stack's services that its routes use for forward authentication."""
     urls = [route.auth for spec in specs for route in spec.routes if route.auth]
     if any(route.router.middlewares for spec in specs for route in spec.routes):

@@ -257,7 +257,7 @@ async def test_an_answer_is_kept_for_its_time_and_grows_older() -> None:
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    for what, seconds in (("TIMEOUT", 0.3), ("STAGGER", 0.05), ("_AGAIN", 0.1)):
+    for what, seconds in (("TIMEOUT", 0.3), ("STAGGER", 0.05), ("_RETRANSMIT_INTERVAL", 0.1)):
         monkeypatch.setattr(f"flota.overlay.dns.upstream.{what}", seconds)
 
 
@@ -288,7 +288,7 @@ async def test_names_nobody_answers_for_do_not_take_others_away() -> None:
 
 
 async def test_a_lost_datagram_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("flota.overlay.dns.upstream._AGAIN", 0.05)
+    monkeypatch.setattr("flota.overlay.dns.upstream._RETRANSMIT_INTERVAL", 0.05)
     async with serving("127.0.0.1", missed=1) as (server, port):
         answer = await Upstream(port=port).ask(*a_query(), ["127.0.0.1"], stream=False)
         assert DNSRecord.parse(answer).header.rcode == RCODE.NOERROR
