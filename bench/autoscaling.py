@@ -62,7 +62,7 @@ def one_round(lab: Lab, name: str, calm: float) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5, help="steps, each with a new service (5)")
-    parser.add_argument("--json", action="store_true", help="the figures for programs")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     asked = parser.parse_args()
     os.environ["PATH"] = os.pathsep.join((os.environ["PATH"], str(_CACHE), "/usr/sbin"))
     with Lab.up(f"b{os.getpid()}", managers=1, workers=2) as lab:

@@ -31,7 +31,7 @@ def first_answer(address: str) -> float:
     answer.read()
     connection.close()
     if answer.status != 200:
-        raise RuntimeError(f"the front door of {address} answered {answer.status}")
+        raise RuntimeError(f"the reverse proxy of {address} answered {answer.status}")
     return time.monotonic() - began
 
 
@@ -64,7 +64,7 @@ def measure() -> list[float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--json", action="store_true", help="the figures for programs")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     asked = parser.parse_args()
     os.environ["PATH"] = os.pathsep.join((os.environ["PATH"], str(_CACHE), "/usr/sbin"))
     found = measure()

@@ -209,10 +209,10 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=names, default=names, help="the phases after the quiet one (all)")
     parser.add_argument("--seconds", type=float, default=15, help="of each phase (15)")
     parser.add_argument("--rate", type=float, default=100, help="requests a second (100)")
-    parser.add_argument("--replicas", type=int, default=10_000, help="that the operator asks for (10000)")
+    parser.add_argument("--replicas", type=int, default=10_000, help="replicas that the operator requests (10000)")
     parser.add_argument("--memory", type=int, default=1024, help="MiB of each node (1024)")
     parser.add_argument("--disk", type=int, default=1024, help="MiB of each node (1024)")
-    parser.add_argument("--json", action="store_true", help="the figures for programs")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     asked = parser.parse_args()
     os.environ["PATH"] += f":{_HERE.parent / '.cache/haproxy'}"
     rows: list[Row] = []

@@ -233,7 +233,7 @@ async def run(seconds: int, costs: bool) -> dict[str, float]:
 def main() -> None:
     """Run the benchmark in a new network namespace."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--costs", action="store_true", help="processor time of what the door does for every request")
+    parser.add_argument("--costs", action="store_true", help="CPU time of each per-request feature of flota's proxy")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--seconds", type=int, default=1, help="of each proxy in each round")
     options = parser.parse_args()

@@ -196,7 +196,7 @@ def main() -> None:
     parser.add_argument("--running", type=int, default=20, help="how many of the stacks have tasks")
     parser.add_argument("--rounds", type=int, default=9, help="deploys that are measured at each size")
     parser.add_argument("--idle", type=float, default=30, help="seconds for which idle nodes are measured")
-    parser.add_argument("--json", action="store_true", help="the figures for programs")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     asked = parser.parse_args()
     os.environ["PATH"] = os.pathsep.join((os.environ["PATH"], str(_CACHE), "/usr/sbin"))
     with (

@@ -133,7 +133,9 @@ def table(figures: dict[str, dict[str, float]]) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.swarm", description=__doc__.splitlines()[0])
     parser.add_argument("--json", action="store_true", help="one JSON object: {row: {flota, swarm, ratio, …}}")
-    parser.add_argument("--runs", type=int, default=1, help="days to take the median of (default 1)")
+    parser.add_argument(
+        "--runs", type=int, default=1, help="runs of the workload, of which the median counts (default 1)"
+    )
     parser.add_argument("--only", choices=list(SIDES), help="one side only")
     options = parser.parse_args()
     if options.runs < 1:

@@ -113,7 +113,7 @@ def _object_change(step: Step) -> StackChange:
     if step.action == "keep":
         return _warning(
             f"network {name} {step.note.removeprefix('it ')}: networks do not change "
-            "(remove the stack, then deploy it anew)"
+            "(remove the stack, then deploy it again)"
         )
     if step.object_id:
         return _write(UPDATE, step, f"Updating {kind} {name}: {step.note or 'its labels'}", "changed")

@@ -28,7 +28,7 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
     """
     deploy: Map = service.get("deploy", Map(spot.place))
     if EXTENSION in deploy:
-        spot.of(service, "deploy").of(deploy, EXTENSION).fail("it belongs into the service, beside deploy:")
+        spot.of(service, "deploy").of(deploy, EXTENSION).fail("it belongs in the service, next to deploy:")
     said: Map = service.get(EXTENSION, Map(spot.place))
     here = spot.of(service, EXTENSION)
     for index, text in enumerate(said.get("routes", ())):
@@ -48,7 +48,7 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
         here.of(said, "health_action").fail("the service has no health check")
     if "max_concurrent" in said:
         if spec.WhichOneof("mode") != "replicated_job":
-            here.of(said, "max_concurrent").fail("it is about deploy.mode: replicated-job")
+            here.of(said, "max_concurrent").fail("it applies only to deploy.mode: replicated-job")
         spec.replicated_job.max_concurrent = said["max_concurrent"]
 
 

@@ -70,7 +70,7 @@ def _moving_images(tree: Map) -> Iterator[tuple[Spot, str]]:
         if not image.digest and image.tag in ("", "latest"):
             yield (
                 spot.of(service, "image"),
-                f"{service['image']} is another image tomorrow, and not the same on all nodes: name a version",
+                f"{service['image']} can change over time and differ between nodes: name a version",
             )
 
 
@@ -124,7 +124,7 @@ def _local_data(tree: Map) -> Iterator[tuple[Spot, str]]:
             if deploy.get("mode", "replicated") != "replicated" or "{{" in entry.get("name", ""):
                 continue
             if deploy.get("replicas", 1) > 1:
-                yield here, f"volume {mount['source']} is another one on each node: the tasks do not share it"
+                yield here, f"volume {mount['source']} is a separate volume on each node: the tasks do not share it"
 
 
 def _local_paths(tree: Map) -> Iterator[tuple[Spot, str]]:

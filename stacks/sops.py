@@ -33,7 +33,9 @@ def decrypted(data: bytes, path: str, identities: bytes) -> bytes:
     try:
         return _in_format(data.decode(), path.rpartition(".")[2].lower(), identities)
     except (KeyError, TypeError, AttributeError, RecursionError, UnicodeError, YAMLError, json.JSONDecodeError):
-        raise ValueError("it is not as SOPS writes a YAML, JSON, dotenv or binary file with this ending") from None
+        raise ValueError(
+            "it is not a valid SOPS file of the format that its extension implies (YAML, JSON, dotenv, binary)"
+        ) from None
 
 
 def _in_format(text: str, ending: str, identities: bytes) -> bytes:

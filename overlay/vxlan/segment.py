@@ -446,7 +446,7 @@ class Segment:
             except KernelRefused as refusal:
                 if refusal.errno != errno.EEXIST:
                     raise
-                reason = "another network of this node has that VNI (Docker's swarm?): make this one anew"
+                reason = "another network of this node has that VNI (Docker's swarm?): recreate this network"
                 raise KernelRefused(what, errno.EEXIST, reason) from None
         self.identifier = network.vni
         self._plug_vxlan()

@@ -166,7 +166,7 @@ class _Reader:
         self._at = end + 1
         rest = self._skip_line().strip()
         if rest and not rest.startswith("#"):
-            raise ComposeError(f"{rest!r} stands behind the closing quote", self._file, line)
+            raise ComposeError(f"{rest!r} follows the closing quote", self._file, line)
         return self._text[start:end]
 
 

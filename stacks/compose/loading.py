@@ -65,7 +65,7 @@ class Project:
     def warnings(self) -> list[str]:
         """A line for each undefined variable, and for each ignored item."""
         unset = [
-            f"{place.file}:{place.line}: the variable {name} is not set, an empty text stands for it "
+            f"{place.file}:{place.line}: the variable {name} is not set, so an empty string is used "
             f"(a default: ${{{name}:-…}})"
             for name, place in self.unset.items()
         ]

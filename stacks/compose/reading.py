@@ -106,7 +106,7 @@ def _escaped_if_json(text: str) -> str:
 def _explained(problem: str) -> str:
     hints = {
         "mapping values are not allowed here": "quote the value, or check the indentation of this line",
-        "found undefined alias": "an anchor (&name) must stand above its alias (*name)",
+        "found undefined alias": "an anchor (&name) must come before its alias (*name)",
         "cannot start any token": "indent with spaces, and quote values that begin with @, ` or %",
         "but found another document": "one document per file: use several -c FILE instead of ---",
         "expected ',' or '}', but got '{'": 'within { } quote what has variables: {replicas: "${REPLICAS}"}',

@@ -130,9 +130,9 @@ def _unknown_key(path: list[str | int], key: str, error: Any) -> str:
     known: Mapping[str, Any] = error.schema.get("properties", {})
     value = error.instance[key]
     if not path and isinstance(value, Map) and ("image" in value or "build" in value):
-        return "the key is not known at the top of a file; services stand under services:"
+        return "the key is not known at the top of a file; services belong under services:"
     if not path and key in known_keys("service"):
-        return "the key is not known at the top of a file; it belongs into a service"
+        return "the key is not known at the top of a file; it belongs in a service"
     if len(path) == 2 and path[0] == "services" and key in known_keys("deploy"):
         return f"the key is not known in a service; it belongs under deploy: (deploy.{key})"
     few = f"; known are {', '.join(known)}" if len(known) <= _FEW else ""

@@ -14,7 +14,7 @@ from flota.stacks.errors import ComposeError
 
 # Unicode spaces in text copied from web pages, which YAML and shells do not treat as spaces.
 NO_BREAK = "\xa0"
-WEB_SPACE = "a no-break space stands on this line, as in text from a web page: type the spaces anew"
+WEB_SPACE = "this line contains a no-break space, as in text from a web page: retype the spaces"
 
 _collected: ContextVar[dict[str, None] | None] = ContextVar("notes", default=None)
 # The opening and closing quotation marks that word processors and web pages substitute for " and '.

@@ -89,7 +89,7 @@ def take_builds(project: Project, stack: str, *, building: bool, preview: bool) 
     used = [name for name, one in services.items() if "build" in one and (building or not one.get("image"))]
     if used and not building and not preview:
         spot.of(services, used[0]).of(services[used[0]], "build").fail(
-            "its image is built with flota stack deploy --build; or name one that there is: image:"
+            "its image is built with flota stack deploy --build; or name an existing image with image:"
         )
     bases = _add_disabled_bases(services, used, project.disabled)
     name_built_images(project.tree, stack)

@@ -56,7 +56,7 @@ def export(
         tree = service_tree(spec, stack, network_keys, volume_keys)
         files.name_in(tree)
         made[name] = tree
-        exported.warnings += [f"service {name}: Compose has no word for it: {each}" for each in unsupported(spec)]
+        exported.warnings += [f"service {name}: Compose cannot express this: {each}" for each in unsupported(spec)]
     exported.tree |= {"name": stack, "services": made} | some(
         networks=_networks(stack, specs, networks, network_keys), volumes=volumes
     )

@@ -13,7 +13,7 @@ from flota.stacks.translation.gpus import is_gpu, overridden_gpus
 from flota.stacks.translation.scheduling import SPREAD_OVER_NODES
 
 _NAMES = "containers are named by the swarm; other services find them by the service's name"
-_MACHINE = "it is about one machine's container"
+_MACHINE = "it applies only to standalone containers"
 _KERNEL = "tasks have no such setting"
 
 # Key of a service → why it has no effect here.
@@ -51,13 +51,13 @@ SERVICE_KEYS: dict[str, str] = {
     "pull_refresh_after": "a worker pulls what it does not have",
     "runtime": "the node decides",
     "storage_opt": _MACHINE,
-    "use_api_socket": "there is no engine's socket in tasks",
+    "use_api_socket": "tasks get no Docker API socket",
 }
 _ATTACHMENT_KEYS: dict[str, str] = {
     "gw_priority": "the node chooses the gateway",
     "interface_name": "interfaces are named by the node",
     "link_local_ips": _KERNEL,
-    "mac_address": "addresses are the allocator's",
+    "mac_address": "the swarm allocates addresses",
     "priority": "networks are attached in the order of their names",
 }
 
@@ -79,7 +79,7 @@ def _found(tree: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
                 yield name, key, SERVICE_KEYS[key]
         for key in ("entrypoint", "command"):
             if key in service and not service[key]:
-                yield name, f"{key}: []", "the image's counts: a task cannot be without it"
+                yield name, f"{key}: []", "the image's value is used, because a task cannot clear it"
         for option in security_options(service.get("security_opt", ())).unknown:
             yield name, f"security_opt: {option}", _KERNEL
         for attachment in service.get("networks", {}).values():
@@ -93,7 +93,7 @@ def _found(tree: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
                 yield name, "volumes.consistency", "it means nothing on Linux"
         for port in service.get("ports", ()):
             if "app_protocol" in port:
-                yield name, "ports.app_protocol", "the mesh does not look into connections"
+                yield name, "ports.app_protocol", "the routing mesh does not inspect connections"
         for preference in service.get("deploy", {}).get("placement", {}).get("preferences", ()):
             if preference["spread"] in SPREAD_OVER_NODES:
                 reason = "tasks are dealt evenly over nodes anyway"
@@ -102,14 +102,14 @@ def _found(tree: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
         if not all(map(is_gpu, reservations.get("devices", ()))):
             yield name, "deploy.resources.reservations.devices", "nodes offer GPUs only; use generic_resources"
         if key := overridden_gpus(service):
-            yield name, key, "another key says how many GPUs"
+            yield name, key, "another key sets the number of GPUs"
         if any(depends.get("restart") for depends in service.get("depends_on", {}).values()):
             yield name, "depends_on.restart", "an update of one service leaves the others alone"
     for name, network in tree.get("networks", {}).items():
         if network.get("enable_ipv4") is False:
             yield f"network {name}", "enable_ipv4: false", "networks have IPv4"
         if network.get("ipam", {}).get("options"):
-            yield f"network {name}", "ipam.options", "addresses are the allocator's"
+            yield f"network {name}", "ipam.options", "the swarm allocates addresses"
     for name, secret in tree.get("secrets", {}).items():
         if "driver_opts" in secret:
             yield f"secret {name}", "driver_opts", "secrets have no drivers"

@@ -57,7 +57,7 @@ SERVICE: Table = {
     "rollback": ("deploy.rollback_config", "a job has no updates: a change begins a new run of it"),
     "rollback.failure_action": (
         "deploy.rollback_config",
-        "failure_action: rollback of a rollback; pause or continue fits",
+        "failure_action: a rollback cannot be rolled back; use pause or continue",
     ),
     "routes.*": ("x-flota.routes.*", ""),
     "schedule": ("x-flota", ""),
@@ -76,11 +76,11 @@ SERVICE: Table = {
     "task.container.healthcheck.test": (
         "healthcheck.test",
         lambda error: (
-            "behind {value[0]} the command is missing"
+            "the command is missing after {value[0]}"
             if isinstance(error.value, list) and len(error.value) == 1
-            else "CMD-SHELL takes one line behind it"
+            else "CMD-SHELL takes exactly one command line"
             if "CMD-SHELL" in error.allowed
-            else "NONE takes nothing behind it"
+            else "NONE takes no arguments"
         ),
     ),
     "task.container.healthcheck.test.*": (
@@ -105,7 +105,7 @@ SERVICE: Table = {
     "task.networks.*.addresses.*": (
         "networks.*",
         lambda error: (
-            "only an ipv4_address can be asked for, no ipv6_address"
+            "only ipv4_address is supported, not ipv6_address"
             if ":" in str(error.value) and "IPv4" in error.allowed
             else ""
         ),
@@ -119,7 +119,7 @@ SERVICE: Table = {
     ),
     "task.placement.constraints.*.place": (
         "deploy.placement.constraints.*",
-        "{value!r} is no place beside a service; same-node and other-node are",
+        "{value!r} is not a valid placement; use same-node or other-node",
     ),
     "task.placement.max_replicas": (
         "deploy.placement.max_replicas_per_node",
@@ -127,7 +127,7 @@ SERVICE: Table = {
     ),
     "task.placement.preferences.*": (
         "deploy.placement.preferences.*",
-        "{value!r} is nothing to spread over; node.labels.KEY and engine.labels.KEY are",
+        "{value!r} is not a valid spread key; use node.labels.KEY or engine.labels.KEY",
     ),
     "task.resources": ("deploy.resources", ""),
     "task.resources.memory_swap_bytes": ("memswap_limit", "{allowed}"),

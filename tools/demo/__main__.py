@@ -124,7 +124,7 @@ def tour(repository: Path) -> None:
     on("m1", "stack", "follow", "shop", "--git", serve(repository), "--every", "1s")
     on("m2", "stack", "services", "shop")
 
-    title("A visitor, somewhere in the swarm, finds the services by their names")
+    title("A client anywhere in the swarm finds the services by their names")
     url = "http://optimizer:8080/optimize?low=5&high=30"
     question = f"until wget -qO- '{url}' 2>/dev/null; do sleep 0.2; done; sleep 1000"
     visitor = ["--name", "visitor", "--network", "shop_default", "busybox", "sh", "-c", question]

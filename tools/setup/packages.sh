@@ -21,7 +21,7 @@ install() { apt-get install -qy --no-install-recommends "$@" >>"$log" 2>&1; }
 if ! { apt-get update -q >"$log" 2>&1 && install "${missing[@]}"; }; then
   [ -n "$optional" ] || { tail -n 15 "$log" >&2; fail "apt-get could not install them (log: $log)"; }
   for package in "${missing[@]}"; do
-    install "$package" || printf '\033[2m· %s cannot be had\033[0m\n' "$package"
+    install "$package" || printf '\033[2m· %s is unavailable\033[0m\n' "$package"
   done
 fi
 rm -f "$log"

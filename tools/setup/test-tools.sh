@@ -18,7 +18,7 @@ fetch_program() {  # PACKAGE FILE NAME: the package's file becomes .cache/NAME
     dpkg-deb --fsys-tarfile "$scratch"/"$1"_*.deb | tar -xO ".$2" >".cache/$3.part" \
       && chmod 0755 ".cache/$3.part" && mv ".cache/$3.part" ".cache/$3" || say "Debian's $1 has no $2"
   else
-    say "Debian's $1 cannot be had"
+    say "Debian's $1 is unavailable"
   fi
   rm -rf "$scratch"
 }
@@ -31,10 +31,10 @@ fetch_program openssh-server /usr/sbin/sshd ssh/sshd
 fetch_program haproxy /usr/sbin/haproxy haproxy/haproxy
 [ -x .cache/haproxy-13/haproxy ] || tools/setup/debian-13.sh "$PWD/.cache/haproxy-13" /usr/sbin/haproxy haproxy libcrypt1 \
   libgcc-s1 libjemalloc2 liblua5.4-0 libopentracing-c-wrapper0t64 libopentracing1 libpcre2-8-0 libssl3t64 libstdc++6 libzstd1 \
-  zlib1g >/dev/null 2>&1 || say "Debian 13's haproxy cannot be had"
+  zlib1g >/dev/null 2>&1 || say "Debian 13's haproxy is unavailable"
 # Debian 12's pebble does not support ACME Renewal Information (ARI).
 [ -x .cache/pebble/pebble ] || tools/setup/debian-13.sh "$PWD/.cache/pebble" /usr/bin/pebble pebble >/dev/null 2>&1 \
-  || say "Debian 13's pebble cannot be had"
+  || say "Debian 13's pebble is unavailable"
 fetch_program runc /usr/sbin/runc runc/runc
 [ -x .cache/runc/runc ] || fetch_program runc /usr/bin/runc runc/runc
 fetch_program caddy /usr/bin/caddy caddy/caddy
@@ -52,7 +52,7 @@ fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cac
   [ ! -x ".cache/$1/bin/$2" ] && command -v micromamba >/dev/null || return 0
   say "fetching ${*:3} of conda-forge, for tests"
   micromamba create --quiet --yes --prefix "$PWD/.cache/$1" --channel conda-forge --override-channels "${@:3}" \
-    >/dev/null 2>&1 || say "$2 cannot be had"
+    >/dev/null 2>&1 || say "$2 is unavailable"
 }
 fetch_conda buildx docker-buildx docker-cli=29.5 docker-buildx=0.34
 fetch_conda traefik traefik traefik=3.7
@@ -67,5 +67,5 @@ if [ ! -x .cache/canaille/bin/canaille ]; then
   say "fetching Canaille, for tests"
   { tools/setup/uv.sh && .cache/uv/bin/uv venv --quiet --clear --no-python-downloads .cache/canaille \
     && .cache/uv/bin/uv pip install --quiet --python .cache/canaille 'canaille[front,oidc]==0.3.6' 'authlib==1.10.*'; } \
-    >/dev/null 2>&1 || say "canaille cannot be had"
+    >/dev/null 2>&1 || say "canaille is unavailable"
 fi

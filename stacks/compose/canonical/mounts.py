@@ -99,7 +99,7 @@ def _move_extension(entry: Map, spot: Spot) -> None:
     if "volume" not in entry:
         entry.put("volume", Map(here.place))
     if EXTENSION in entry["volume"]:
-        here.fail("it stands under volume: too; keep one of the two")
+        here.fail("it is also set under the volume: key; keep one of the two")
     entry["volume"].put(EXTENSION, fields(_READERS["volume"][EXTENSION])(entry[EXTENSION], here))
     entry.drop(EXTENSION)
 

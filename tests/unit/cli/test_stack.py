@@ -515,10 +515,9 @@ def test_lint(flota: Flota, tmp_path: Path) -> None:
     done = flota("stack", "lint", "-c", str(bad))
     assert (done.status, done.err) == (1, "")
     assert done.lines == [
-        f"{bad}:3: the variable NOBODY is not set, an empty text stands for it (a default: ${{NOBODY:-…}}) [ignored]",
+        f"{bad}:3: the variable NOBODY is not set, so an empty string is used (a default: ${{NOBODY:-…}}) [ignored]",
         f"{bad}: runtime (web) is ignored: the node decides [ignored]",
-        f"{bad}:2: services.web.image: x is another image tomorrow, and not the same on all nodes: name a version "
-        "[moving-image]",
+        f"{bad}:2: services.web.image: x can change over time and differ between nodes: name a version [moving-image]",
     ]
     assert flota("stack", "lint", "-c", str(bad), "--ignore", "moving-image", "--ignore", "ignored").status == 0
     assert json.loads(flota("stack", "lint", "-c", str(bad), "--format", "json").out)[2]["rule"] == "moving-image"

@@ -40,7 +40,7 @@ def test_what_the_lines_say(text: str, values: dict[str, str | None]) -> None:
         ("A=1\n=x", "f.env:2: '=x' is not KEY=VALUE"),
         ("K='open", "f.env:1: the quote ' is never closed"),
         ('K="open\nX=1', 'f.env:1: the quote " is never closed'),
-        ("K='v' x", "f.env:1: 'x' stands behind the closing quote"),
+        ("K='v' x", "f.env:1: 'x' follows the closing quote"),
         ("A B=1", "f.env:1: A 'B=1' is not KEY=VALUE"),
         ("\nK=${NO?why}", "f.env:2: K: the variable NO is not set: why"),
         ("K=${", "f.env:1: K: ${ has no closing brace"),

@@ -102,7 +102,7 @@ def test_what_compose_has_no_word_for_is_told() -> None:
     wanted.services[0].task.placement.platforms.add(os="linux", architecture="amd64")
     wanted.services[0].task.placement.platforms.add(os="linux", architecture="arm64")
     assert exported(wanted).warnings == [
-        "service web: Compose has no word for it: it was updated with --force",
+        "service web: Compose cannot express this: it was updated with --force",
     ]
 
 
@@ -158,4 +158,4 @@ def test_variables_that_are_taken_away_are_told() -> None:
     wanted.services[0].task.container.env.append("TOKEN")
     made = exported(wanted)
     assert made.tree["services"]["web"]["environment"] == {"A": "1"}
-    assert made.warnings == ["service web: Compose has no word for it: it does not take TOKEN from its image"]
+    assert made.warnings == ["service web: Compose cannot express this: it does not take TOKEN from its image"]

@@ -129,9 +129,9 @@ def test_what_is_the_default_is_as_if_nothing_were_said(text: str) -> None:
         ),
         ("x-flota: {routes: [a..b]}", "x-flota.routes[0]: 'a..b': a name such as shop.example.com"),
         ("x-flota: {routes: [a, 'a/']}", "'a': it is given twice"),
-        ("deploy: {x-flota: {stopped: true}}", "it belongs into the service, beside deploy:"),
+        ("deploy: {x-flota: {stopped: true}}", "it belongs in the service, next to deploy:"),
         ("deploy: {mode: global}, x-flota: {rebalance: always}", "only services in mode replicated are rebalanced"),
-        ("x-flota: {max_concurrent: 2}", "x-flota.max_concurrent: it is about deploy.mode: replicated-job"),
+        ("x-flota: {max_concurrent: 2}", "x-flota.max_concurrent: it applies only to deploy.mode: replicated-job"),
         ("healthcheck: {disable: true}, x-flota: {health_action: unready}", "the service has no health check"),
     ],
 )

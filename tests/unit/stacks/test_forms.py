@@ -220,16 +220,16 @@ secrets: {s: {file: s.txt}, t: {external: true}}
         ("extra_hosts: ['a:b']", "extra_hosts[0]: 'b' is not an IP address"),
         ("ulimits: {nofile: {soft: 5, hard: 4}}", "ulimits.nofile: the soft limit 5 is above the hard one, 4"),
         ("healthcheck: {test: [curl]}", "healthcheck.test: the list begins with 'curl'; NONE, CMD or"),
-        ("healthcheck: {test: [CMD]}", "healthcheck.test: behind CMD the command is missing"),
-        ("healthcheck: {test: [CMD-SHELL, a, b]}", "healthcheck.test: CMD-SHELL takes one line behind it"),
+        ("healthcheck: {test: [CMD]}", "healthcheck.test: the command is missing after CMD"),
+        ("healthcheck: {test: [CMD-SHELL, a, b]}", "healthcheck.test: CMD-SHELL takes exactly one command line"),
         ("deploy: {mode: globl}", "deploy.mode: the text 'globl' is not allowed; one of replicated, global"),
         ("deploy: {mode: global, replicas: 2}", "deploy.replicas: a service in mode global has no replicas"),
         ("deploy: {placement: {constraints: [a=b]}}", "deploy.placement.constraints[0]: 'a=b' is not KEY==VALUE"),
         ("deploy: {placement: {constraints: [node.labels.ü==b]}}", "deploy.placement.constraints[0]: 'node.labels.ü"),
         ("deploy: {placement: {constraints: [service.db==near]}}",
-         "deploy.placement.constraints[0]: 'near' is no place beside a service; same-node and other-node are"),
+         "deploy.placement.constraints[0]: 'near' is not a valid placement; use same-node or other-node"),
         ("deploy: {placement: {preferences: [{spread: zone}]}}",
-         "deploy.placement.preferences[0]: 'zone' is nothing to spread over; node.labels.KEY and"),
+         "deploy.placement.preferences[0]: 'zone' is not a valid spread key; use node.labels.KEY or"),
         ("deploy: {update_config: {max_failure_ratio: 2}}", "deploy.update_config.max_failure_ratio: '2' is"),
         ("deploy: {rollback_config: {failure_action: rollback}}", "deploy.rollback_config: failure_action:"),
         ("deploy: {mode: global-job, update_config: {delay: 1s}}", "deploy.update_config: a job has no updates"),
@@ -248,7 +248,7 @@ secrets: {s: {file: s.txt}, t: {external: true}}
         ("logging: {driver: awslogs}", "logging.driver: unknown log driver 'awslogs': nodes have json-file, local,"),
         ("logging: {driver: gelf}", "logging.driver: invalid gelf-address '': udp://, tcp:// and HOST:PORT are needed"),
         ("logging: {driver: gelf, options: {gelf-address: 'h:1'}}", "logging.options.gelf-address: invalid gelf-addr"),
-        ("command: \"sh\xa0-c\xa0true\"", "command: a no-break space stands on this line"),
+        ("command: \"sh\xa0-c\xa0true\"", "command: this line contains a no-break space"),
         ("hostname: [a]", "hostname: a text or a number is needed, not a list"),
         ("env_file: nope.env", "env_file[0]: cannot read /p/nope.env: No such file or directory"),
     ],
@@ -268,8 +268,8 @@ def test_what_is_refused(written: str, said: str) -> None:
         ("services: {web: {}}", "c.yml:1: services.web: image: is missing"),
         ("services: {web: {image: ''}}", "c.yml:1: services.web: image: is missing"),
         ("services: {web: {build: .}}", "c.yml:1: services.web.build: its image is built with flota stack deploy"),
-        ("web: {image: x}", "c.yml:1: web: the key is not known at the top of a file; services stand under services:"),
-        ("image: x", "c.yml:1: image: the key is not known at the top of a file; it belongs into a service"),
+        ("web: {image: x}", "c.yml:1: web: the key is not known at the top of a file; services belong under services:"),
+        ("image: x", "c.yml:1: image: the key is not known at the top of a file; it belongs in a service"),
         ("servcies: {a: {image: x}}", "c.yml:1: servcies: the key is not known"),
         ("services: {a b: {image: x}}", "c.yml:1: services.a b: 'a b': letters, digits, '.', '-' and '_' are allowed"),
         ("services: {a.b: {image: x}}", "c.yml:1: services.a.b: 'a.b' cannot be a service's name in a swarm"),
@@ -386,12 +386,12 @@ def test_env_files_refer_to_the_service_and_to_those_before_them(tmp_path: Path)
         "NAME": "shop", "BASE": "http://db1", "FULL": "shop-live", "PASSWORD": "a", "SERVER": "db1",
     }  # fmt: skip
     assert [text.partition(" (")[0] for text in loaded.warnings] == [
-        f"{tmp_path}/two.env:2: the variable bc is not set, an empty text stands for it"
+        f"{tmp_path}/two.env:2: the variable bc is not set, so an empty string is used"
     ]
 
 
 def test_no_break_spaces_and_old_ends_of_lines(tmp_path: Path) -> None:
-    assert refusal("services:\n  web:\xa0\n    image: x").startswith("c.yml:2: not YAML: a no-break space stands")
+    assert refusal("services:\n  web:\xa0\n    image: x").startswith("c.yml:2: not YAML: this line contains a no-break")
     (tmp_path / "mac.env").write_bytes(b"# settings\rLEVEL=5\r")
     loaded = project("services: {web: {image: x, env_file: mac.env}}", folder=str(tmp_path))
     assert loaded.tree["services"]["web"]["environment"] == {"LEVEL": "5"}

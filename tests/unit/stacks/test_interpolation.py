@@ -71,8 +71,8 @@ def test_values_are_filled_in_keys_and_extensions_are_not() -> None:
 def test_what_is_not_set_is_told_once_with_its_line() -> None:
     loaded = project("services:\n  web:\n    image: x$NO\n    user: $NO\n    hostname: ${OTHER}")
     assert loaded.warnings == [
-        "c.yml:3: the variable NO is not set, an empty text stands for it (a default: ${NO:-…})",
-        "c.yml:5: the variable OTHER is not set, an empty text stands for it (a default: ${OTHER:-…})",
+        "c.yml:3: the variable NO is not set, so an empty string is used (a default: ${NO:-…})",
+        "c.yml:5: the variable OTHER is not set, so an empty string is used (a default: ${OTHER:-…})",
     ]
 
 

@@ -84,7 +84,7 @@ x-anything:
 # Warning: cpu_rt_period (one) is ignored: tasks have no such setting
 # Warning: cpu_rt_runtime (one) is ignored: tasks have no such setting
 # Warning: cpu_shares (one) is ignored: use deploy.resources.reservations.cpus
-# Warning: cpuset (one) is ignored: it is about one machine's container
+# Warning: cpuset (one) is ignored: it applies only to standalone containers
 # Warning: credential_spec (one) is ignored: only Windows has it
 # Warning: develop (one) is ignored: it is for development on one machine
 # Warning: device_cgroup_rules (one) is ignored: use devices:
@@ -92,7 +92,7 @@ x-anything:
 # Warning: external_links (one) is ignored: use networks: and aliases:
 # Warning: isolation (one) is ignored: only Windows has it
 # Warning: links (one) is ignored: services of a network find each other by name; use depends_on: for the order, aliases: for other names
-# Warning: mac_address (one) is ignored: it is about one machine's container
+# Warning: mac_address (one) is ignored: it applies only to standalone containers
 # Warning: network_mode (one) is ignored: use networks: (for the node's own an external one whose name is host)
 # Warning: networks.gw_priority (two) is ignored: the node chooses the gateway
 # Warning: networks.interface_name (two) is ignored: interfaces are named by the node
@@ -101,5 +101,5 @@ x-anything:
 # Warning: pull_policy (one) is ignored: a worker pulls what it does not have
 # Warning: runtime (one) is ignored: the node decides
 # Warning: security_opt: label:user:mine (one) is ignored: tasks have no such setting
-# Warning: storage_opt (one) is ignored: it is about one machine's container
-# Warning: use_api_socket (one) is ignored: there is no engine's socket in tasks
+# Warning: storage_opt (one) is ignored: it applies only to standalone containers
+# Warning: use_api_socket (one) is ignored: tasks get no Docker API socket

@@ -40,5 +40,5 @@ services:
     runtime: nvidia
 networks:
   default: {}
-# Warning: deploy.resources.reservations.devices (train) is ignored: another key says how many GPUs
+# Warning: deploy.resources.reservations.devices (train) is ignored: another key sets the number of GPUs
 # Warning: runtime (train) is ignored: the node decides

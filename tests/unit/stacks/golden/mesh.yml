@@ -68,4 +68,4 @@ services:
       target: 443
 networks:
   default: {}
-# Warning: ports.app_protocol (a) is ignored: the mesh does not look into connections
+# Warning: ports.app_protocol (a) is ignored: the routing mesh does not inspect connections

@@ -58,4 +58,4 @@ volumes:
     external: true
     name: rabbit
 # Warning: depends_on.restart (worker) is ignored: an update of one service leaves the others alone
-# Warning: entrypoint: [] (worker) is ignored: the image's counts: a task cannot be without it
+# Warning: entrypoint: [] (worker) is ignored: the image's value is used, because a task cannot clear it
