@@ -65,7 +65,7 @@ class Enrolment:
         tasks: Tasks,
         images: ImageStore,
         takers: Iterable[Taker],
-        words: SessionMessages,
+        session_messages: SessionMessages,
         answering: BulkCompanion,
         logs: Callable[[], Iterator[TaskLog]],
         log_archive: Archive,
@@ -85,7 +85,7 @@ class Enrolment:
         self._runtime = runtime
         self._shutting_down = shutting_down
         self._bridges = bridges
-        self._session_messages = words
+        self._session_messages = session_messages
         self.identity = Identity(Path(config.identity_directory))
         # This node's labels, as reported by the managers.
         self.labels: dict[str, str] = {}
@@ -96,7 +96,7 @@ class Enrolment:
         self._gauge = Gauge(state, lambda: tasks.running, containers_memory=runtime.memory.left_and_limit)
         self._gauge.poll()
         managers = Managers(config.managers, SystemRandom(), config.join_addresses)
-        self._door = ReverseProxy(
+        self._reverse_proxy = ReverseProxy(
             run / "door",
             network.ingress,
             lambda: self.description.refresh_soon(),
@@ -104,8 +104,8 @@ class Enrolment:
             self.identity.directory,
             managers.known,
         )
-        self.traffic = self._door.traffic
-        self._door.on_logs_change = self._logs.changed
+        self.traffic = self._reverse_proxy.traffic
+        self._reverse_proxy.on_logs_change = self._logs.changed
         self._addresses = AddressHolder(self.identity, lambda: self.description.refresh_soon())
         self._saved_conditions = SavedConditions(run)
         previous = self._saved_conditions.load()
@@ -115,7 +115,7 @@ class Enrolment:
         self.autonomy = Autonomy(
             config.node_id or self.identity.node_id,
             network,
-            self._door.apply,
+            self._reverse_proxy.apply,
             SavedNetworks(run),
             self._reporter,
             lambda: self.session.connected,
@@ -123,15 +123,15 @@ class Enrolment:
         for task in tasks.all():
             self.autonomy.observed(task.id, tasks.status(task.id) or task.status)
         self._renew_leases = partial(LeaseLink(self.identity, managers.known).run, leases)
-        load = LoadReporter(self._door.traffic, runtime.usage_now)
+        load = LoadReporter(self._reverse_proxy.traffic, runtime.usage_now)
         self.session: Membership = Membership(
             self.identity,
             managers,
             self.description,
             (self.autonomy, *takers, tasks, load),
             self._reporter,
-            words,
-            (self._logs.run, self._door.sleepers.run, load.run),
+            session_messages,
+            (self._logs.run, self._reverse_proxy.sleepers.run, load.run),
             answering,
             self._in_force,
         )
@@ -162,18 +162,18 @@ class Enrolment:
         stack.callback(self._images.leave_cluster)
         await self._logs.start()
         stack.push_async_callback(self._logs.stop)
-        self._door.restore()
-        stack.callback(metrics.register(self._door.metrics))
+        self._reverse_proxy.restore()
+        stack.callback(metrics.register(self._reverse_proxy.metrics))
         stack.callback(self.autonomy.save)
         stack.callback(conditions.retain, Code.CLOCK_SKEW)
         running = [
             essential(self.session.run(), "the session with the managers"),
             essential(self._dispatch_messages(), "the managers' data about this node"),
-            asyncio.create_task(lasting(self._door.run, "the front door")),
+            asyncio.create_task(lasting(self._reverse_proxy.run, "the front door")),
             asyncio.create_task(lasting(self.autonomy.run, "probes of other nodes' tasks")),
             asyncio.create_task(lasting(self.autonomy.probe_data_path, "probes of the data path")),
             asyncio.create_task(lasting(self._check_ports, "checks of the tasks' ports")),
-            asyncio.create_task(lasting(self._door.check_proxy, "checks of the reverse proxy")),
+            asyncio.create_task(lasting(self._reverse_proxy.check_proxy, "checks of the reverse proxy")),
             asyncio.create_task(lasting(self._watch_listeners, "checks of the listeners' certificates")),
             asyncio.create_task(lasting(self._addresses.run, "floating addresses")),
             asyncio.create_task(lasting(self._renew_leases, "leases of tasks")),
@@ -200,8 +200,8 @@ class Enrolment:
 
     def _access_logs(self) -> Iterator[TaskLog]:
         """Yield the reverse proxy's access log of each service."""
-        path = self._door.access_log.path
-        for service_id, backends in self._door.logged.items():
+        path = self._reverse_proxy.access_log.path
+        for service_id, backends in self._reverse_proxy.logged.items():
             # A pseudo task ID for this node's part of the service's access log.
             place = f"{service_id}@{self._config.node_id}"
             yield TaskLog(place, service_id, path, ended=False, parser=partial(AccessParser, backends))
@@ -216,12 +216,12 @@ class Enrolment:
             encryption.implementation,
             self._gauge.pressures,
             self._shutting_down(),
-            self._door.trouble,
+            self._reverse_proxy.trouble,
             self._addresses.subnets,
             cdi.offered(self._runtime.described_devices.read()),
             self._network.listeners.closed_routed,
             _network_devices(),
-            door_faults=self._door.faults,
+            door_faults=self._reverse_proxy.faults,
             address_ranges=self._addresses.ranges,
             reach=self._reach(),
             bridge_subnets=self._bridges.held(),
@@ -240,12 +240,12 @@ class Enrolment:
         return self._network.wan.reach([*self._config.managers, *self._config.join_addresses])
 
     def _is_outdated(self) -> bool:
-        told = self.description.current
-        if (is_reboot_required(), installs_packages()) != (told.reboot_required, told.installs_packages):
+        described = self.description.current
+        if (is_reboot_required(), installs_packages()) != (described.reboot_required, described.installs_packages):
             return True
-        if conditions.listed() != list(told.conditions):
+        if conditions.listed() != list(described.conditions):
             return True
-        if self._reach() != told.reach or self._bridges.held() != list(told.bridge_subnets):
+        if self._reach() != described.reach or self._bridges.held() != list(described.bridge_subnets):
             return True
         return self._runtime.volumes.directory_changed() or self._has_other_devices()
 
@@ -277,7 +277,7 @@ class Enrolment:
 
     async def _in_force(self) -> None:
         """Wait until neither the kernel nor the reverse proxy sends connections to withdrawn tasks."""
-        await asyncio.gather(self._network.withdrawn(), self._door.applied())
+        await asyncio.gather(self._network.withdrawn(), self._reverse_proxy.applied())
 
 
 def _serving(tasks: Tasks) -> Iterator[str]:

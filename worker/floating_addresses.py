@@ -84,7 +84,7 @@ class AddressHolder:
         self._assigned: list[FloatingAddress] = []
         # Whether this node is a failover candidate. It then sends requests even without an address, because it may be
         # assigned one while its session is still with an unreachable manager.
-        self._succeeds = False
+        self._is_failover_candidate = False
         self._managers: list[str] = []
         self._channel: grpc.aio.Channel | None = None
         self._timeout = _TIMEOUT
@@ -95,7 +95,7 @@ class AddressHolder:
     def on_message(self, message: SessionMessage) -> None:
         """Store the floating addresses assigned to this node, and the managers' addresses."""
         self._assigned = list(message.floating_addresses)
-        self._succeeds = message.succeeds_to_floating_addresses
+        self._is_failover_candidate = message.succeeds_to_floating_addresses
         self._managers = [manager.address for manager in message.managers]
         self._news.set()
 
@@ -135,7 +135,7 @@ class AddressHolder:
     async def _keep(self) -> None:
         while True:
             self._news.clear()
-            if not (self._assigned or self._places or self._succeeds):
+            if not (self._assigned or self._places or self._is_failover_candidate):
                 await self._disconnect()
                 await self._news.wait()
                 continue

@@ -19,7 +19,7 @@ from flota.worker.tasks.tasks import Tasks
 _log = structlog.get_logger("worker")
 # Seconds to wait for other nodes to take over: by default, and while no manager is reachable (perhaps an election).
 TIMEOUT = 60.0
-_ALONE = 5.0
+_TIMEOUT_WITHOUT_MANAGER = 5.0
 _POLL_INTERVAL = 0.1
 
 
@@ -78,11 +78,11 @@ class Handover:
 
     async def _until_empty(self, timeout_seconds: float) -> int:
         now = asyncio.get_running_loop().time
-        end, heard = now() + timeout_seconds, now()
+        end, connected_at = now() + timeout_seconds, now()
         while self._tasks.running:
             if self._connected():
-                heard = now()
-            if now() >= end or now() >= heard + _ALONE:
+                connected_at = now()
+            if now() >= end or now() >= connected_at + _TIMEOUT_WITHOUT_MANAGER:
                 left = self._tasks.running
                 _log.warning(
                     "tasks were not moved to other nodes in time: stopping them here",

@@ -21,7 +21,7 @@ from flota.v1.upgrades_pb2 import Package, PackagePart
 # The number of packages kept in addition to that of the running release.
 _MAX_OTHERS = 2
 # The free space that an installation needs, as a multiple of the package size. It unpacks next to the running release.
-_ROOM_FACTOR = 8
+_SPACE_FACTOR = 8
 
 
 class KeptPackages:
@@ -85,7 +85,7 @@ class KeptPackages:
             raise InvalidArgument.of("package size", announced.size, f"1 to {MAX_SIZE} bytes are allowed")
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            free, needed = shutil.disk_usage(self._directory).free, _ROOM_FACTOR * announced.size
+            free, needed = shutil.disk_usage(self._directory).free, _SPACE_FACTOR * announced.size
             if free < needed:
                 raise FailedPrecondition(f"its disk has {free >> 20} MiB free, the package needs {needed >> 20} MiB")
             with tempfile.TemporaryDirectory(dir=self._directory, prefix=".") as scratch:

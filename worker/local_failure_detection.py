@@ -38,7 +38,7 @@ class Autonomy:
         self,
         node_id: str,
         network: Network,
-        door: Apply,
+        reverse_proxy: Apply,
         saved: SavedNetworks,
         reporter: Reporter,
         has_session: Callable[[], bool],
@@ -47,7 +47,7 @@ class Autonomy:
         self._network = network
         self._reporter = reporter
         self._has_session = has_session
-        self._door = door
+        self._reverse_proxy = reverse_proxy
         self._saved = saved
         self._has_assignments = False
         self._readiness = Readiness(self._pass_on)
@@ -66,7 +66,7 @@ class Autonomy:
         finally:
             # Saved networks have no certificates, so the reverse proxy keeps its configuration until managers respond.
             if self._has_assignments:
-                self._door(changes, complete)
+                self._reverse_proxy(changes, complete)
 
     def avoids(self, place: Place) -> bool:
         """Whether connections avoid a task because it fails probes."""

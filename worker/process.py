@@ -23,7 +23,7 @@ from flota.overlay import Network
 from flota.overlay.diagnostics.node_checks import NetworkChecks
 from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.network import NO_ENDPOINT, VXLAN_PORT
-from flota.reverse_proxy.haproxy import close as close_door
+from flota.reverse_proxy.haproxy import close as close_reverse_proxy
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
 from flota.rpc.servers import local_server
@@ -312,7 +312,7 @@ class Worker:
         self._images.ask_for_needs(no_needs)
         self._node.labels = {}
         SavedNetworks(Path(self.config.run_directory)).discard()
-        await close_door(Path(self.config.run_directory) / "door")
+        await close_reverse_proxy(Path(self.config.run_directory) / "door")
         await asyncio.to_thread(shutil.rmtree, Path(self.config.state_directory) / "door", ignore_errors=True)
         # No manager will send assignments: only this node's local networks exist.
         for taker in (self._network, self._secret_files, self._attachments):

@@ -20,7 +20,7 @@ from flota.v1.types_pb2 import GenericResource, NodePressure, Platform, RemovedV
 from flota.worker.agent.node_pressure import Gauge
 
 _VERSION = release()
-_MOMENT = 0.05
+_DEBOUNCE = 0.05
 _PRODUCT_UUID = Path("/sys/class/dmi/id/product_uuid")
 
 
@@ -78,7 +78,7 @@ class Description:
     def refresh_soon(self) -> None:
         """Schedule a debounced `refresh`."""
         if self._refresh_timer is None:
-            self._refresh_timer = asyncio.get_running_loop().call_later(_MOMENT, self._refresh_now)
+            self._refresh_timer = asyncio.get_running_loop().call_later(_DEBOUNCE, self._refresh_now)
 
     def _refresh_now(self) -> None:
         self._refresh_timer = None

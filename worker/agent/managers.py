@@ -29,8 +29,8 @@ class Managers:
     def __init__(self, addresses: Iterable[str], rng: Random, last_resort: Iterable[str] = ()) -> None:
         """`addresses` (host:port) are the initial managers. The `last_resort` addresses are never dropped."""
         self._rng = rng
-        self._line = list(dict.fromkeys(addresses))
-        rng.shuffle(self._line)
+        self._queue = list(dict.fromkeys(addresses))
+        rng.shuffle(self._queue)
         self._wait = _FIRST_WAIT
         self._connecting = _SHORTEST_CONNECTING
         self._good = ""
@@ -40,20 +40,20 @@ class Managers:
 
     def update(self, peers: Iterable[Peer]) -> None:
         """Replace the list of managers. An empty list is ignored, because at least its sender is a manager."""
-        told = list(dict.fromkeys(peer.address for peer in peers if peer.address))
-        if not told:
+        listed = list(dict.fromkeys(peer.address for peer in peers if peer.address))
+        if not listed:
             return
-        new = [address for address in told if address not in self._line]
+        new = [address for address in listed if address not in self._queue]
         self._rng.shuffle(new)
-        self._line = [address for address in self._line if address in told or address == self._good] + new
+        self._queue = [address for address in self._queue if address in listed or address == self._good] + new
 
     def known(self) -> list[str]:
         """Return the addresses of all known managers, sorted."""
-        return sorted(self._line or self._last_resort)
+        return sorted(self._queue or self._last_resort)
 
     def candidates(self) -> list[str]:
         """Return the addresses to try concurrently, best candidate first; empty if no manager is known."""
-        everybody = [*self._line, *self._last_resort]
+        everybody = [*self._queue, *self._last_resort]
         if self._failed.issuperset(everybody):
             if self._failed:
                 self._connecting = min(_MAX_CONNECTING, 2 * self._connecting)
@@ -63,13 +63,13 @@ class Managers:
     @property
     def connecting(self) -> float:
         """The connection timeout in seconds."""
-        return self._connecting if len(self._line) > 1 else _MAX_CONNECTING
+        return self._connecting if len(self._queue) > 1 else _MAX_CONNECTING
 
     def unreachable(self, address: str) -> None:
         """Skip this address until all others have failed."""
-        if address in self._line:
-            self._line.remove(address)
-            self._line.append(address)
+        if address in self._queue:
+            self._queue.remove(address)
+            self._queue.append(address)
         self._failed.add(address)
 
     def failed(self, address: str) -> float:

@@ -124,7 +124,7 @@ class Membership:
         self._description = description
         self._takers = takers
         self._reporter = reporter
-        self._words = words
+        self._session_messages = words
         self._companions, self._bulk_companion = companions, bulk_companion
         self._in_force = in_force
         self._session: Session | None = None
@@ -174,7 +174,7 @@ class Membership:
                 await self._attempt()
             except FlotaError as error:
                 wait = self._after(self._address, error)
-            except Exception as defect:  # noqa: BLE001 - a worker that lives can be told to do something else
+            except Exception as defect:  # noqa: BLE001 - the worker must stay alive to receive new assignments
                 _log.exception("the session failed with an internal error", manager=self._address)
                 wait = self._after(self._address, Internal(f"{type(defect).__name__}: {defect}"))
             with suppress(TimeoutError):
@@ -284,7 +284,7 @@ class Membership:
             metrics.SESSION.set(1)
             _log.info("session", session=message.session_id, manager=self._address)
         self._managers.update(message.managers)
-        self._words.publish(message)
+        self._session_messages.publish(message)
 
     def assigned(self, assigned: Assigned) -> None:
         """Pass new assignments to each component."""
@@ -322,14 +322,14 @@ class Membership:
         try:
             while True:
                 await self._until_replaced(link, serving)
-                successor = await self._succeed(address, link, serving)
+                replacement = await self._replace_link(address, link, serving)
                 link.retire()
-                self._let_end(serving)
-                link, serving = successor, self._begin(successor)
+                self._drain(serving)
+                link, serving = replacement, self._begin(replacement)
         except (NotFound, PermissionDenied):
             raise
         except FlotaError:
-            self._let_end(serving)
+            self._drain(serving)
             raise
         finally:
             self._session = None
@@ -350,7 +350,7 @@ class Membership:
         self._session, self._resume = link.session, link.session.id
         return asyncio.create_task(link.serve(), name="link")
 
-    def _let_end(self, serving: asyncio.Task[None]) -> None:
+    def _drain(self, serving: asyncio.Task[None]) -> None:
         """Let the running calls of a retired link finish."""
         self._retired.add(serving)
         serving.add_done_callback(self._ended)
@@ -380,25 +380,25 @@ class Membership:
                 reported_root = self._identity.root_pem
                 self._description.refresh()
 
-    async def _succeed(self, address: str, link: Link, serving: asyncio.Task[None]) -> Link:
+    async def _replace_link(self, address: str, link: Link, serving: asyncio.Task[None]) -> Link:
         """Move the session to a new link to the same manager, with the newest certificate, and return that link.
 
         Raises the session's error if it fails first.
         """
         while True:
-            successor = self._link(address)
+            replacement = self._link(address)
             try:
                 # Managers learn of the new certificate from this connection, and may then reject the old one.
-                await _first(successor.connect(), serving)
+                await _first(replacement.connect(), serving)
                 self._description.refresh()
-                await successor.open(link.session.id)
-                return successor
+                await replacement.open(link.session.id)
+                return replacement
             except FlotaError as error:
-                await successor.close()
+                await replacement.close()
                 _log.warning("no session with the new certificate yet, retrying", manager=address, reason=str(error))
                 self._description.refresh()
             except BaseException:
-                await successor.close()
+                await replacement.close()
                 raise
             if link.lost is not None:
                 raise link.lost
@@ -421,7 +421,7 @@ class Membership:
             # This machine is a clone, so a retry would succeed as soon as the original restarts. The daemon makes the
             # clone leave the cluster.
             self._left.set()
-            self._words.publish(SessionMessage(clone_reason=str(error)))
+            self._session_messages.publish(SessionMessage(clone_reason=str(error)))
         wait = self._managers.failed(address)
         return max(wait, _LONG_WAIT) if isinstance(error, ResourceExhausted) else wait
 

@@ -52,7 +52,7 @@ from flota.worker.agent.reports import SESSION_ENDED, Reports
 _log = structlog.get_logger("agent")
 
 # Timeouts in seconds: for a manager's first response, a network check, a report's commit, and ending the session.
-_FIRST_WORD_LIMIT = 5.0
+_RESPONSE_LIMIT = 5.0
 _CHECK_LIMIT = 120.0
 _REPORT_LIMIT = 10.0
 _GOODBYE_LIMIT = 2.0
@@ -60,7 +60,7 @@ _GAP_PAUSE = 0.1
 # The next heartbeat is sent after this fraction of the heartbeat period.
 _EARLY = 0.9
 _HELPER_LIMIT = 40.0
-_NEWS_PAUSE = 0.1
+_MIN_HEARTBEAT_GAP = 0.1
 
 
 class Listener(Protocol):
@@ -106,15 +106,15 @@ class Session:
         """Open a session, or resume the session `resume`. Raises FlotaError."""
         self._described = self._description.fresh()
         self._call = self._stub.Session(SessionRequest(description=self._described, session_id=resume))
-        self._words = messages(self._call, SESSION_ENDED)
+        self._messages = messages(self._call, SESSION_ENDED)
         try:
-            async with asyncio.timeout(_FIRST_WORD_LIMIT):
-                first = await anext(self._words)
+            async with asyncio.timeout(_RESPONSE_LIMIT):
+                first = await anext(self._messages)
         except BaseException as error:
             self._call.cancel()
             if not isinstance(error, TimeoutError):
                 raise
-            raise DeadlineExceeded(f"no word from this manager within {_FIRST_WORD_LIMIT:g} s") from None
+            raise DeadlineExceeded(f"no word from this manager within {_RESPONSE_LIMIT:g} s") from None
         self.id = first.session_id
         self._reports = Reports(self._stub, takes_stream=first.takes_reports)
         self._listener.on_message(first)
@@ -123,7 +123,7 @@ class Session:
         """Exchange heartbeats, assignments and reports until the session fails with a FlotaError."""
         try:
             async with TaskGroup() as group:
-                group.create_task(self._listen(self._words), name="session: messages")
+                group.create_task(self._listen(self._messages), name="session: messages")
                 group.create_task(self._reports.run(), name="session: report stream")
                 group.create_task(self._heartbeat(self._described), name="session: heartbeats")
                 group.create_task(self._take_assignments(), name="session: assignments")
@@ -150,29 +150,29 @@ class Session:
     async def needed_images(self, references: list[str]) -> list[str]:
         """Return the references that services use or can be rolled back to. Raises FlotaError."""
         request = GetNeededImagesRequest(references=references)
-        return list((await reply(self._stub.GetNeededImages(request, timeout=_FIRST_WORD_LIMIT))).references)
+        return list((await reply(self._stub.GetNeededImages(request, timeout=_RESPONSE_LIMIT))).references)
 
     async def image_users(self, references: list[str]) -> str:
         """Describe the services that currently use any of the references. Raises FlotaError."""
         request = GetNeededImagesRequest(references=references, for_users=True)
-        return str((await reply(self._stub.GetNeededImages(request, timeout=_FIRST_WORD_LIMIT))).users)
+        return str((await reply(self._stub.GetNeededImages(request, timeout=_RESPONSE_LIMIT))).users)
 
     async def volume_users(self, names: list[str]) -> dict[str, list[str]]:
         """Return the services that mount each of these volumes. Raises FlotaError."""
-        answer = await reply(self._stub.GetVolumeUsers(GetVolumeUsersRequest(names=names), timeout=_FIRST_WORD_LIMIT))
+        answer = await reply(self._stub.GetVolumeUsers(GetVolumeUsersRequest(names=names), timeout=_RESPONSE_LIMIT))
         return {name: list(users.services) for name, users in answer.users.items()}
 
     async def image_holders(self, request: GetImageHoldersRequest) -> GetImageHoldersResponse:
         """Return the nodes that have an image. Raises FlotaError."""
-        return await reply(self._stub.GetImageHolders(request, timeout=_FIRST_WORD_LIMIT))
+        return await reply(self._stub.GetImageHolders(request, timeout=_RESPONSE_LIMIT))
 
     async def claim_layer(self, request: ClaimLayerRequest) -> ClaimLayerResponse:
         """Return the nodes to fetch a layer from. Raises FlotaError."""
-        return await reply(self._stub.ClaimLayer(request, timeout=_FIRST_WORD_LIMIT))
+        return await reply(self._stub.ClaimLayer(request, timeout=_RESPONSE_LIMIT))
 
     async def image_access(self, request: GetImageAccessRequest) -> bool:
         """Whether another node may pull an image from this node. Raises FlotaError."""
-        return (await reply(self._stub.GetImageAccess(request, timeout=_FIRST_WORD_LIMIT))).allowed
+        return (await reply(self._stub.GetImageAccess(request, timeout=_RESPONSE_LIMIT))).allowed
 
     async def attach_network(self, request: AttachNetworkRequest) -> str:
         """Request a network attachment for a standalone container, and return its task ID. Raises FlotaError."""
@@ -183,8 +183,8 @@ class Session:
         """Have the leader check this node's networks. Raises FlotaError."""
         return await reply(NetworkChecksStub(self._channel).CheckNode(CheckNodeRequest(), timeout=_CHECK_LIMIT))
 
-    async def _listen(self, words: AsyncIterator[SessionMessage]) -> None:
-        async for message in words:
+    async def _listen(self, stream: AsyncIterator[SessionMessage]) -> None:
+        async for message in stream:
             self._listener.on_message(message)
 
     async def _heartbeat(self, described: NodeDescription) -> None:
@@ -208,9 +208,9 @@ class Session:
             period = answer.period.seconds + answer.period.nanos / 1e9
             limit = max(self._timeout, period)
             # Rate-limit the heartbeats that changes trigger.
-            await asyncio.sleep(min(_NEWS_PAUSE, period * _EARLY))
+            await asyncio.sleep(min(_MIN_HEARTBEAT_GAP, period * _EARLY))
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, period * _EARLY - _NEWS_PAUSE)):
+                async with asyncio.timeout(max(0.0, period * _EARLY - _MIN_HEARTBEAT_GAP)):
                     await self._description.changed(described, held)
 
     async def _take_assignments(self) -> None:

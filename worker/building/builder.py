@@ -195,16 +195,16 @@ class Builder:
         group = self._groups.setdefault(spec.options.group or place.name, Group())
         group.running.add(layers)
         build = Build(place, client, layers, self._runtime, self._networks, self._mounts, self._images.make_room, group)
-        sent = contexts.Contexts(client, place, self._largest, partial(self._with_room, client), self._mounts)
+        sent = contexts.Contexts(client, place, self._largest, partial(self._retry_if_disk_full, client), self._mounts)
         try:
             with as_api_errors():
                 await self._images.make_room(for_build=True)
-                await self._with_room(client, lambda: in_thread(_make_place, place))
+                await self._retry_if_disk_full(client, lambda: in_thread(_make_place, place))
                 return await self._execute(spec, build, sent)
         finally:
             await to_the_end(_end(build, sent))
 
-    async def _with_room(self, client: Client, work: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_if_disk_full(self, client: Client, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work`. If the disk is full, free as much space as possible and retry once."""
         try:
             return await work()
@@ -231,12 +231,12 @@ class Builder:
         await executor.request_known_files()
         try:
             # A retry does not repeat finished steps.
-            draft = await self._with_room(client, lambda: executor.result(stages.target))
+            draft = await self._retry_if_disk_full(client, lambda: executor.result(stages.target))
         except DockerfileError as error:
             raise FailedPrecondition(f"the build failed: {_printable(error)}") from None
         await client.say(f"{executor.prefix(stages.target)}COMMIT")
         configuration = draft.encode(options.labels)
-        image = await self._with_room(client, lambda: self._images.store_built(configuration, spec.names))
+        image = await self._retry_if_disk_full(client, lambda: self._images.store_built(configuration, spec.names))
         await client.say(image.id.removeprefix("sha256:"))
         return image
 

@@ -36,20 +36,22 @@ _THIS_PROCESS = secrets.token_hex()
 
 
 # Runs a piece of work, and may repeat it if the disk was full.
-WithRoom = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
+DiskFullRetry = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
 
 
 class Contexts:
     """The contexts that the client sends, unpacked below `place`. Methods raise InvalidArgument and OSError."""
 
-    def __init__(self, client: Client, place: Path, largest: int, with_room: WithRoom, cache: CacheMounts) -> None:
+    def __init__(
+        self, client: Client, place: Path, largest: int, retry_if_disk_full: DiskFullRetry, cache: CacheMounts
+    ) -> None:
         self._client = client
         self._cache = cache
         self._kept: dict[str, KeptFiles] = {}
         self._in_use = AsyncExitStack()
         self._place = place
         self._largest = largest
-        self._with_room = with_room
+        self._retry_if_disk_full = retry_if_disk_full
         # The directory of each context, by the client's name for it.
         self.directories: dict[str, Path] = {}
         self._sizes: Counter[str] = Counter()
@@ -88,7 +90,7 @@ class Contexts:
         try:
             after = await self._receive(name)
             while kept and after is not None and after.HasField("unchanged"):
-                await self._with_room(partial(in_thread, self._restore, name, after.unchanged))
+                await self._retry_if_disk_full(partial(in_thread, self._restore, name, after.unchanged))
                 after = await anext(self._client.requests, None)
         except OSError as error:
             self._failure = error
@@ -131,7 +133,7 @@ class Contexts:
         if name in self.directories:
             raise InvalidArgument.of("build context", name, "it is sent twice")
         self.directories[name] = directory = self._place / f"context-{len(self.directories)}"
-        await self._with_room(partial(in_thread, directory.mkdir))
+        await self._retry_if_disk_full(partial(in_thread, directory.mkdir))
         directory.chmod(0o755)
 
     async def _receive(self, name: str) -> BuildImageRequest | None:
@@ -142,9 +144,9 @@ class Contexts:
                 self._sizes[name] += len(request.data)
                 if self._sizes[name] > self._largest:
                     raise _too_large(self._largest)
-                await self._with_room(partial(in_thread, _write, file, size, request.data))
+                await self._retry_if_disk_full(partial(in_thread, _write, file, size, request.data))
                 size += len(request.data)
-            await self._with_room(partial(in_thread, _unpack, file, self.directories[name], self._largest))
+            await self._retry_if_disk_full(partial(in_thread, _unpack, file, self.directories[name], self._largest))
         return request
 
 

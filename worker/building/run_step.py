@@ -35,7 +35,7 @@ _HOSTNAME, _SCRIPTS, _AGENTS = "buildkitsandbox", "/dev/pipes", "/run/buildkit/s
 _PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")
 _CHUNK = 32 << 10
 # If fewer bytes are free, a command's failure is attributed to a full disk.
-_NO_ROOM = 1 << 20
+_MIN_FREE_BYTES = 1 << 20
 # The exit status after SIGKILL, which the kernel sends when memory runs out.
 _KILLED = 137
 
@@ -201,7 +201,7 @@ async def _execute(
             sandbox = replace(sandbox, hosts=(*sandbox.hosts, f"127.0.0.1 {wanted.hostname}"))
         container = Container(task, image, draft.snapshot.directories, sandbox, wanted.hostname, tuple(files))
         status = await space.run(container, list(placed.values()), build.client.write)
-    if status and shutil.disk_usage(build.place).free < _NO_ROOM:
+    if status and shutil.disk_usage(build.place).free < _MIN_FREE_BYTES:
         raise ResourceExhausted(f"exit status {status}, and no space is left on this node")
     if status == _KILLED and (limit := task.spec.resources.limits.memory_bytes):
         raise ValueError(f"exit status {status}: it was killed, and its memory limit is {limit >> 20} MiB")

@@ -107,7 +107,7 @@ class ReverseCalls:
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             # The stream is closed, so no status can be sent.
             raise
-        except Exception as error:  # noqa: BLE001 - one call's problem is not the others'
+        except Exception as error:  # noqa: BLE001 - one call must not affect the others
             if not isinstance(error, FlotaError):
                 _log.exception("a call failed with an internal error", method=path)
             code, message = status_of(error)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 # In seconds: the time budget of one poll, and the age at which a container is measured again.
-_MOMENT = 0.05
+_POLL_BUDGET = 0.05
 _AGE = 60.0
 BLOCK = 512
 _MOUNT_ID = re.compile(rb"^mnt_id:\s*(\d+)$", re.MULTILINE)
@@ -35,7 +35,7 @@ class DiskUse:
         there = list(container_ids)
         for gone in self._known.keys() - there:
             del self._known[gone], self._counted[gone]
-        end = self._clock() + _MOMENT
+        end = self._clock() + _POLL_BUDGET
         while self._clock() < end:
             if self._current is None:
                 due = min(there, key=lambda one: self._counted.get(one, 0.0), default="")

@@ -141,7 +141,7 @@ class PullPolicy:
                 answer = resolved(mine, self._index.configuration(mine))
                 answer.named_at.FromMicroseconds(int(self._named_at(name, mine) * 1e6))
                 answer.built_for = self._index.catalogue.describe(mine).labels.get(BUILT_FOR, "")
-                answer.warning = await self._what_it_hides(name, mine, auth)
+                answer.warning = await self._shadowing_warning(name, mine, auth)
                 return answer
             if there is not None and there.id and not there.several_platforms:
                 try:
@@ -151,7 +151,7 @@ class PullPolicy:
                         digest=there.id,
                         media_type=CONFIG,
                         platforms=[there.platform],
-                        warning=_doubt(name, error),
+                        warning=_uncertainty_warning(name, error),
                         named_at=there.named_at,
                         built_for=there.built_for,
                     )
@@ -206,7 +206,7 @@ class PullPolicy:
             if by_hand:
                 await self._follow_nodes(name, by_hand, auth)
                 # No warning: swarms without a registry normally load their images by hand.
-                if isinstance(error, RegistryUnreachable) or not _doubt(name, error):
+                if isinstance(error, RegistryUnreachable) or not _uncertainty_warning(name, error):
                     return ""
             _log.warning("using this node's copy of an image", image=name.familiar, reason=str(error))
             return f"runs this node's copy of {name.familiar}: {error}"
@@ -222,14 +222,14 @@ class PullPolicy:
                 except FlotaError as error:
                     _log.warning("using this node's copy of an image", image=name.familiar, reason=str(error))
 
-    async def _what_it_hides(self, name: ImageReference, image_id: str, auth: str) -> str:
+    async def _shadowing_warning(self, name: ImageReference, image_id: str, auth: str) -> str:
         """Return a warning if the registry has, or may have, a different image with this name."""
         try:
             theirs = await self._ask(
                 name, REGISTRY_LIMIT, lambda: current_id(self._registries, name, auth, self._platform)
             )
         except FlotaError as error:
-            return _doubt(name, error)
+            return _uncertainty_warning(name, error)
         if theirs == image_id:
             return ""
         return (
@@ -297,7 +297,7 @@ class PullPolicy:
         return self._platform.runs(image.config.os, image.config.architecture)
 
 
-def _doubt(name: ImageReference, error: FlotaError) -> str:
+def _uncertainty_warning(name: ImageReference, error: FlotaError) -> str:
     """Return a warning if the error leaves open whether the registry has an image with this name."""
     # Every short name belongs to Docker Hub, which denies access to names that it does not have.
     if isinstance(error, ImageNotFound) or (name.host == HUB and not isinstance(error, RateLimited)):

@@ -115,7 +115,7 @@ class LogPublisher:
             _log.info("sending logs was interrupted", subscription=subscription.id, reason=error.details())
         except OSError as error:
             _log.warning("cannot read logs", subscription=subscription.id, error=str(error))
-        except Exception:  # noqa: BLE001 - one subscriber's problem is not the others'
+        except Exception:  # noqa: BLE001 - one subscriber must not affect the others
             _log.exception("a log subscription failed with an internal error", subscription=subscription.id)
         finally:
             known = self._subscriptions.get(subscription.id)

@@ -23,10 +23,10 @@ from flota.worker.runtime.container import BadContainer
 
 # The later directory wins where both describe a device.
 DIRECTORIES = (Path("/etc/cdi"), Path("/var/run/cdi"))
-_LARGEST, _MAX_BYTES = 4 << 20, 100
+_LARGEST, _MAX_FILES = 4 << 20, 100
 _KIND = re.compile(r"[a-z0-9.-]+/([a-zA-Z0-9](?:[\w.-]*[a-zA-Z0-9])?)", re.ASCII)
 _HOOKS = ("prestart", "createRuntime", "createContainer", "startContainer", "poststart", "poststop")
-_NOT_DONE = ("intelRdt", "netDevices")
+_UNSUPPORTED = ("intelRdt", "netDevices")
 
 Json = dict[str, Any]
 _log = structlog.get_logger("worker")
@@ -79,7 +79,7 @@ class Reader:
                 files = sorted(one for one in directory.iterdir() if one.suffix in (".json", ".yaml"))
             except OSError:
                 continue
-            yield from files[:_MAX_BYTES]
+            yield from files[:_MAX_FILES]
 
     def _all(self) -> Iterator[tuple[str, Described]]:
         for file in self._files():
@@ -180,7 +180,7 @@ def add(config: Json, catalogue: Catalogue, names: Iterable[str]) -> None:
 
 
 def _apply(config: Json, edits: Json) -> None:
-    for key in _NOT_DONE:
+    for key in _UNSUPPORTED:
         if edits.get(key):
             raise ValueError(f"{key} is not supported")
     process, linux = config["process"], config["linux"]

@@ -24,7 +24,7 @@ import structlog
 _SINCE = (6, 18)
 _OPTION = "favordynmods"
 # Generic mount options, which must be separated from the cgroup tree's own options before those are set again.
-_NOT_ITS_OWN = {"rw", "ro", "sync", "dirsync", "lazytime", "seclabel"}
+_GENERIC_OPTIONS = {"rw", "ro", "sync", "dirsync", "lazytime", "seclabel"}
 # Inode number of the initial cgroup namespace (include/uapi/linux/nsfs.h and proc_ns.h).
 _FIRST_CGROUP_NAMESPACE = 0xEFFFFFFB
 # These numbers are the same on all architectures; glibc has wrappers only since 2.36.
@@ -80,7 +80,7 @@ def options_of_tree(proc: Path = Path("/proc")) -> set[str]:
         for line in (proc / process / "mountinfo").read_text().splitlines():
             kind, _, options = line.partition(" - ")[2].split(" ", 2)
             if kind == "cgroup2":
-                return {one for one in options.split(",") if one not in _NOT_ITS_OWN and "=" not in one}
+                return {one for one in options.split(",") if one not in _GENERIC_OPTIONS and "=" not in one}
     return set()
 
 

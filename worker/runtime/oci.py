@@ -153,9 +153,9 @@ class Program:
         try:
             files.process.write_text(json.dumps(process))
             logging = ("--log", f"{'file:' if self.name == 'crun' else ''}{files.log}", "--log-format", "json")
-            told = ("--process", str(files.process), "--pid-file", str(files.pid_file))
+            options = ("--process", str(files.process), "--pid-file", str(files.pid_file))
             command = await exec.run(
-                _scored([self.path, *self.options, *logging, "exec", *told, container_id], process),
+                _scored([self.path, *self.options, *logging, "exec", *options, container_id], process),
                 files,
                 terminal=process["terminal"],
                 stdin=stdin,

@@ -37,7 +37,7 @@ _PAGE = os.sysconf("SC_PAGE_SIZE")
 _NETWORK = "network"
 _FILES = "files"
 # The maximum number of bytes that a container can add to its /etc/hosts, hostname and resolv.conf.
-NETWORK_FILES_ROOM = 1 << 20
+_NETWORK_FILES_SLACK = 1 << 20
 
 
 _SKELETON_DIRECTORIES = ("dev", "etc", "proc", "sys")
@@ -164,8 +164,8 @@ def _network_files(container: Container, directory: Path, root: Account) -> list
     place = directory / _NETWORK
     place.mkdir()
     # As in Docker, a container may write to its copies; the limit keeps them from filling the node's memory.
-    room = NETWORK_FILES_ROOM + sum(-(-len(text.encode()) // _PAGE) * _PAGE for text in contents.values())
-    mounts.small_tmpfs(place, room)
+    size = _NETWORK_FILES_SLACK + sum(-(-len(text.encode()) // _PAGE) * _PAGE for text in contents.values())
+    mounts.small_tmpfs(place, size)
     os.chown(place, root.uid, root.gid)
     result = []
     for name, text in contents.items():
@@ -199,7 +199,9 @@ def renew_files(paths: ContainerPaths, files: tuple[PlacedFile, ...]) -> bool:
     changed = [(one, source) for one, source in there if source.read_bytes() != one.data]
     if changed:
         # Grow the tmpfs to hold the old and the new content at the same time.
-        mounts.secret_tmpfs(place, 2 * _room(files) + sum(source.stat().st_size for _, source in there), again=True)
+        mounts.secret_tmpfs(
+            place, 2 * _tmpfs_size(files) + sum(source.stat().st_size for _, source in there), again=True
+        )
     # The directory belongs to the container's root user. File owners are offsets from that ID, as at creation.
     root = place.stat()
     for one, source in changed:
@@ -207,7 +209,7 @@ def renew_files(paths: ContainerPaths, files: tuple[PlacedFile, ...]) -> bool:
     return bool(changed)
 
 
-def _room(files: tuple[PlacedFile, ...]) -> int:
+def _tmpfs_size(files: tuple[PlacedFile, ...]) -> int:
     return sum(-(-len(one.data) // _PAGE) * _PAGE for one in files) + _FILES_SLACK
 
 
@@ -216,7 +218,7 @@ def _placed_files(files: tuple[PlacedFile, ...], directory: Path, root: Account)
         return []
     place = directory / _FILES
     place.mkdir()
-    mounts.secret_tmpfs(place, _room(files))
+    mounts.secret_tmpfs(place, _tmpfs_size(files))
     os.chown(place, root.uid, root.gid)
     result = []
     for number, one in enumerate(files):

@@ -57,7 +57,7 @@ setreuid setreuid32 setregid setregid32 setresuid setresuid32 setresgid setresgi
 setfsuid setfsuid32 setfsgid setfsgid32 capget capset
 """
 
-_TALKING = """
+_COMMUNICATION = """
 socketpair socketcall bind listen accept accept4 connect shutdown getsockname getpeername getsockopt setsockopt
 send sendto sendmsg sendmmsg recv recvfrom recvmsg recvmmsg recvmmsg_time64 pipe pipe2
 ipc shmget shmat shmdt shmctl semget semop semctl semtimedop semtimedop_time64 msgget msgsnd msgrcv msgctl
@@ -71,7 +71,7 @@ clock_getres clock_getres_time64 clock_gettime clock_gettime64 clock_adjtime clo
 timer_create timer_delete timer_getoverrun timer_gettime timer_gettime64 timer_settime timer_settime64
 """
 
-ORDINARY = frozenset(" ".join((_FILES, _WAITING, _MEMORY, _PROCESSES, _ACCOUNTS, _TALKING, _MACHINE)).split())
+ORDINARY = frozenset(" ".join((_FILES, _WAITING, _MEMORY, _PROCESSES, _ACCOUNTS, _COMMUNICATION, _MACHINE)).split())
 
 # Only on one architecture.
 OF_ARCHITECTURE = {

@@ -104,7 +104,7 @@ class Watchdogs:
             raise ContainerError(f"the container's watchdog could not be started: {error}") from None
 
     async def _start(self, bundle: Path, group: str, pidfd: int, lock: int) -> None:
-        process = subprocess.Popen(  # noqa: ASYNC220 - a vfork; what takes time is the wait below
+        process = subprocess.Popen(  # noqa: ASYNC220 - a quick vfork; the wait below is asynchronous
             [sys.executable, "-I", "-S", watchdog_program.__file__, str(bundle), group, str(pidfd)],
             cwd="/",
             stdin=subprocess.PIPE,

@@ -105,7 +105,7 @@ class Workspace:
                 # Any user in the container may open /dev/stdout.
                 os.fchmod(writer, 0o666)
                 with processes.no_input() as nothing:
-                    process = subprocess.Popen(  # noqa: ASYNC220 - a vfork; what takes time is waited for below
+                    process = subprocess.Popen(  # noqa: ASYNC220 - a quick vfork; the wait below is asynchronous
                         self._maker.program.arguments("run", "--bundle", str(self._paths.bundle), self.id),
                         stdin=nothing,
                         stdout=writer,

@@ -16,11 +16,11 @@ _PROGRAM = "flota.worker.standalone.archive"
 async def read(root: Path, path: str, *, only_stat: bool) -> AsyncIterator[ReadArchiveMessage]:
     """Yield the metadata of `path`, and then a tar of it. Raises NotFound, InvalidArgument."""
     async with _run(root, "stat" if only_stat else "read", path) as child:
-        if told := await child.receive():
+        if metadata := await child.receive():
             stat = ReadArchiveMessage.Stat(
-                name=told["name"], size=told["size"], mode=told["mode"], link_target=told["linkTarget"]
+                name=metadata["name"], size=metadata["size"], mode=metadata["mode"], link_target=metadata["linkTarget"]
             )
-            stat.modified_at.seconds = told["seconds"]
+            stat.modified_at.seconds = metadata["seconds"]
             yield ReadArchiveMessage(stat=stat)
         while data := await child.stdout.read():
             yield ReadArchiveMessage(data=data)

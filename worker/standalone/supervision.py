@@ -201,7 +201,7 @@ class SupervisedContainer:
             if started is not None and not started.done():
                 started.set_exception(error)
             _log.warning("cannot start a container", container=self.id, reason=str(error))
-        except Exception as error:  # noqa: BLE001 - one container's problem is not the others'
+        except Exception as error:  # noqa: BLE001 - one container must not affect the others
             if started is not None and not started.done():
                 started.set_exception(FailedPrecondition(str(error)))
             _log.exception("running a container failed with an internal error", container=self.id)

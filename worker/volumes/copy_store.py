@@ -109,7 +109,7 @@ class Copies:
         await self.retire(
             RetireVolumeRequest(name=request.name, home_id=request.home_id, epoch=request.epoch, undo=True)
         )
-        async with self._copy_alone(request.name):
+        async with self._copy_locked(request.name):
             await self._prepare(request)
             await self._release(name, request.recorded_serial)
             async with sessions.receiving(identity, host, self.volumes.directory / name, request) as receiver:
@@ -155,7 +155,7 @@ class Copies:
             # Undo an adoption that was interrupted, or that belonged to a failed move.
             undo = RetireVolumeRequest(name=name, home_id=request.home_id, epoch=request.new_epoch - 1, undo=True)
             await self.retire(undo)
-        async with self._copy_alone(name), self.volumes.lock(name):
+        async with self._copy_locked(name), self.volumes.lock(name):
             await asyncio.to_thread(space.release_for_promotion, self.volumes.directory / copy_name(name))
             there, copy = self._plain(name), self._plain(copy_name(name), as_copy=True)
             if copy is None and there is not None and (there.epoch, there.serial) in (state, new_state):
@@ -188,7 +188,7 @@ class Copies:
         check_name(name)
         if not self._may_retire(request):
             return
-        async with self._copy_alone(name), self.unused(name):
+        async with self._copy_locked(name), self.unused(name):
             volume = self._plain(name)
             if volume is None or not self._may_retire(request):
                 return
@@ -276,7 +276,7 @@ class Copies:
         return volume
 
     @asynccontextmanager
-    async def _copy_alone(self, name: str) -> AsyncIterator[None]:
+    async def _copy_locked(self, name: str) -> AsyncIterator[None]:
         """Acquire the lock of a volume's copy, and kill any receiver that holds it."""
         lock = self.volumes.lock(copy_name(name))
         while lock.locked():

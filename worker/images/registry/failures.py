@@ -12,10 +12,10 @@ from flota.worker.images.json_documents import from_json
 
 _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}
 # Transient errors of a gateway in front of the registry.
-_PASSING = {408, 500, 502, 503, 504}
+_TRANSIENT = {408, 500, 502, 503, 504}
 _LONGEST = 300
 # The message that the distribution registry sends for any storage failure, and the only such failure that is permanent.
-_NOTHING_SAID, _FULL = "unknown error", "no space left on device"
+_UNKNOWN_ERROR, _FULL = "unknown error", "no space left on device"
 # OpenSSL's reasons for an answer that is not TLS.
 _NO_TLS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"}
 
@@ -25,12 +25,12 @@ class ConnectionFailed(Exception):
 
 
 class TemporaryFailure(RegistryUnavailable):
-    """A failure that a retry may fix. `wait` is the Retry-After in seconds, and `silent` marks a timeout."""
+    """A failure that a retry may fix. `wait` is the Retry-After in seconds, and `timed_out` marks a timeout."""
 
-    def __init__(self, message: str, *, wait: float = 0.0, unreachable: bool = False) -> None:
+    def __init__(self, message: str, *, wait: float = 0.0, timed_out: bool = False) -> None:
         super().__init__(message)
         self.wait = wait
-        self.silent = unreachable
+        self.timed_out = timed_out
 
 
 class TooManyRequests(TemporaryFailure, RateLimited):
@@ -74,11 +74,11 @@ class Failures:
             return self.refusal(said)
         if manifest and (status == 404 or code in _NOT_THERE):
             return ImageNotFound(f"no such image: {self._image} (registry {self._host} has none of that name)")
-        if status in _PASSING and _FULL not in said:
+        if status in _TRANSIENT and _FULL not in said:
             return TemporaryFailure(self._failed(said), wait=wait)
         return self.other(said)
 
-    def trouble(
+    def connection_error(
         self, error: OSError | http.client.HTTPException | ConnectionFailed, timeout_factor: float = 1
     ) -> FlotaError:
         """Return the error for a missing or incomplete response. The timeout was `timeout_factor` times the limit."""
@@ -86,7 +86,7 @@ class Failures:
             return RegistryUnreachable(f"registry {self._host} cannot be reached: {error}")
         if isinstance(error, TimeoutError):
             waited = self._limit * timeout_factor
-            return TemporaryFailure(f"registry {self._host} sends nothing (for {waited:g} s)", unreachable=True)
+            return TemporaryFailure(f"registry {self._host} sends nothing (for {waited:g} s)", timed_out=True)
         if isinstance(error, ssl.SSLCertVerificationError):
             return self.other(self._certificate(error.verify_message))
         if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | http.client.IncompleteRead):
@@ -117,7 +117,7 @@ def _said(status: int, body: bytes) -> tuple[str, str]:
         code = str(first.get("code") or "").lower()
         keys = ("message", "details", "error_description", "error", "detail")
         message = next((one for key in keys if isinstance(one := first.get(key), str) and one), "")
-        if message == _NOTHING_SAID and isinstance(detail := first.get("detail"), str) and detail:
+        if message == _UNKNOWN_ERROR and isinstance(detail := first.get("detail"), str) and detail:
             message = detail
         if code or message:
             return code, ": ".join(one for one in (code, message[:_LONGEST]) if one)

@@ -17,7 +17,7 @@ from flota.worker.images.registry.transport import Answer, Transport
 
 # The maximum number of consecutive attempts without progress, and the bytes that count as progress.
 ATTEMPTS = 5
-_SOMETHING = 64 << 10
+_MIN_PROGRESS = 64 << 10
 # Exponential backoff in seconds, with jitter.
 FIRST_WAIT = 0.2
 _MAX_WAIT = 10.0
@@ -31,7 +31,7 @@ MAX_PAUSE = 30.0
 # Timeout multiplier for the first byte: a caching proxy may first fetch or scan the whole layer.
 _TIMEOUT_FACTOR = 30
 # Seconds between progress reports.
-_TELL_EVERY = 0.1
+_PROGRESS_INTERVAL = 0.1
 _RANGE = re.compile(r"bytes (\d+)-\d+/(?:\d+|\*)")
 
 # Progress callback: gets the bytes received, and a line for users or "".
@@ -57,7 +57,7 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
         await part.empty()
     elif mixed:
         note(part.size, f"Resuming at {part.size / 1e6:.1f} MB of {size / 1e6:.1f} MB")
-    anew = False
+    restarted = False
     failed = 0
     while True:
         before = part.size
@@ -68,13 +68,13 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
                 return
             said = f"layer {digest} is damaged: the digest of what came is {part.digest}"
             await part.empty()
-            if not mixed or anew:
+            if not mixed or restarted:
                 raise BadImage(said)
-            mixed, anew = False, True
+            mixed, restarted = False, True
             note(0, "What had come is damaged, beginning anew")
         except (TemporaryFailure, RegistryUnreachable) as error:
-            failed = 1 if part.size - before >= _SOMETHING else failed + 1
-            unreachable = isinstance(error, TemporaryFailure) and error.silent
+            failed = 1 if part.size - before >= _MIN_PROGRESS else failed + 1
+            unreachable = isinstance(error, TemporaryFailure) and error.timed_out
             if failed > ATTEMPTS or (unreachable and part.size <= before):
                 raise
             mixed = part.size > 0
@@ -108,18 +108,18 @@ async def _append(answer: Answer, size: int, part: Part, note: Note) -> None:
     """Raises TemporaryFailure, OSError (the file)."""
     loop = asyncio.get_running_loop()
     problem: OSError | None = None
-    told = time.monotonic()
+    reported_at = time.monotonic()
 
     def take(data: bytes) -> bool:
-        nonlocal problem, told
+        nonlocal problem, reported_at
         try:
             part.append(data)
         except OSError as error:
             problem = error
             return False
         now = time.monotonic()
-        if now - told >= _TELL_EVERY:
-            told = now
+        if now - reported_at >= _PROGRESS_INTERVAL:
+            reported_at = now
             loop.call_soon_threadsafe(note, part.size, "")
         # Stop a server that sends too much from filling the disk; the digest will be wrong.
         return not size or part.size <= size

@@ -21,7 +21,7 @@ from flota.worker.images.registry.transport import Transport
 
 _PIECE = 256 << 10
 # Statuses for "not found", or for "not supported".
-_NOT_TOLD = (400, 403, 404, 405)
+_ABSENT_OR_UNSUPPORTED = (400, 403, 404, 405)
 _BYTES = "application/octet-stream"
 
 # Progress callback: gets the bytes sent, and a line for users or "".
@@ -46,7 +46,7 @@ class Destination:
 
     async def has(self, digest: str) -> bool:
         """Whether the repository has a blob. Raises PullRefused, RegistryUnavailable."""
-        async with self._transport.request("HEAD", f"blobs/{digest}", {}, also=_NOT_TOLD) as answer:
+        async with self._transport.request("HEAD", f"blobs/{digest}", {}, also=_ABSENT_OR_UNSUPPORTED) as answer:
             return answer.status == 200
 
     async def mount(self, digest: str, source: str) -> bool:
@@ -59,7 +59,7 @@ class Destination:
                 begun = urljoin(answer.url, answer.header("Location")) if answer.header("Location") else ""
             if begun:
                 # The registry started an upload instead of mounting the blob: cancel it.
-                async with self._transport.request("DELETE", begun, {}, also=_NOT_TOLD):
+                async with self._transport.request("DELETE", begun, {}, also=_ABSENT_OR_UNSUPPORTED):
                     pass
         except FlotaError:
             # The caller then uploads the blob, and that upload reports any permanent error.
@@ -75,7 +75,7 @@ class Destination:
                     await self._send(blob, note)
                 return
             except (TemporaryFailure, RegistryUnreachable) as error:
-                unreachable = isinstance(error, TemporaryFailure) and error.silent
+                unreachable = isinstance(error, TemporaryFailure) and error.timed_out
                 if failed >= fetching.ATTEMPTS or unreachable:
                     raise
                 wait = min(error.wait, fetching.MAX_PAUSE) if isinstance(error, TemporaryFailure) else 0.0
@@ -91,7 +91,7 @@ class Destination:
                 async with self._transport.request("PUT", f"manifests/{tag}", headers, data):
                     return
             except TemporaryFailure as error:
-                if wait is None or error.silent:
+                if wait is None or error.timed_out:
                     raise
                 await asyncio.sleep(max(wait, min(error.wait, fetching.MAX_PAUSE)))
 

@@ -166,7 +166,7 @@ class Repository:
                 digest = answer.header("Docker-Content-Digest").strip()
                 return digest if answer.status == 200 and _DIGEST.fullmatch(digest) else ""
         except FlotaError as error:
-            if isinstance(error, RegistryUnreachable) or (isinstance(error, TemporaryFailure) and error.silent):
+            if isinstance(error, RegistryUnreachable) or (isinstance(error, TemporaryFailure) and error.timed_out):
                 raise
             return ""
 
@@ -181,7 +181,7 @@ class Repository:
             except TemporaryFailure as error:
                 # Report a long rate limit instead of waiting for it.
                 is_lasting = waited + error.wait > MAX_RETRY_AFTER or (isinstance(error, RateLimited) and waited > 1)
-                if wait is None or error.silent or is_lasting:
+                if wait is None or error.timed_out or is_lasting:
                     raise
                 waited += max(wait, error.wait)
                 await asyncio.sleep(max(wait, error.wait))

@@ -75,7 +75,7 @@ class Answer:
         try:
             await self._exchange.read(take)
         except _ERRORS as error:
-            raise self._failures.trouble(error) from None
+            raise self._failures.connection_error(error) from None
 
     async def document(self, largest: int) -> bytes:
         """The whole content. Raises RegistryUnavailable."""
@@ -284,7 +284,7 @@ class Transport:
         try:
             exchange = await self._connections.ask(method, where, {**_HEADERS, **headers}, body, timeout_factor)
         except _ERRORS as error:
-            raise self.failures.trouble(error, timeout_factor) from None
+            raise self.failures.connection_error(error, timeout_factor) from None
         try:
             yield Answer(exchange, url, self.failures)
         finally:

@@ -108,7 +108,7 @@ class Destination:
         while not self._stopping.is_set():
             try:
                 await self._work()
-            except Exception:  # noqa: BLE001 - other collectors, and later lines, are not to suffer
+            except Exception:  # noqa: BLE001 - other collectors and later lines must not be affected
                 _log.exception("shipping logs failed with an internal error, retrying", driver=self._order.driver)
                 for source in self.sources.values():
                     source.again()
@@ -120,7 +120,7 @@ class Destination:
                 self.woken.clear()
                 read = self._read()
                 parts = [(source.order, lines) for source, lines in read if lines]
-                if parts and not await self._bring(parts):
+                if parts and not await self._deliver(parts):
                     return
                 for source, _ in read:
                     self._remember(source)
@@ -172,7 +172,7 @@ class Destination:
             async with asyncio.timeout(seconds):
                 await self._stopping.wait()
 
-    async def _bring(self, parts: list[tuple[Order, list[Line]]]) -> bool:
+    async def _deliver(self, parts: list[tuple[Order, list[Line]]]) -> bool:
         """Retry until the collector has the lines. Returns False if `finish` was called before delivery."""
         backoff, since = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0.5), 0
         driver = self._order.driver

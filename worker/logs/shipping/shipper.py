@@ -220,7 +220,7 @@ class _ShippingLoop:
         source.watched.close()
         source.done = partial(self._forget, container_id)
         self.ended(container_id)
-        self._make_room()
+        self._trim_buffer()
 
     def resume(self, left: list[str]) -> None:
         """Resume shipping the logs of removed containers that earlier workers left."""
@@ -257,7 +257,7 @@ class _ShippingLoop:
             self._leave(container_id, *known)
         shutil.rmtree(self._directory / container_id, ignore_errors=True)
 
-    def _make_room(self) -> None:
+    def _trim_buffer(self) -> None:
         """While the buffer is too large, drop the oldest log of the stack that takes the most space in it."""
         oldest_first = sorted(_left(self._directory), key=lambda one: (self._directory / one).stat().st_mtime)
         left = {name: (owner_of(self._directory / name), _size(self._directory / name)) for name in oldest_first}

@@ -12,12 +12,12 @@ from flota.worker.runtime import network_shares
 from flota.worker.volumes import space
 
 # restic cannot limit its cache, which holds a repository's index and directory listings.
-_MIN_ROOM_FOR_CACHE = 1 << 30
+_MIN_FREE_FOR_CACHE = 1 << 30
 
 
 def usable_cache(cache: Path) -> Path | None:
     """Return the cache directory, or None if its disk has little free space. Raises OSError."""
-    return cache if space.room(cache).bytes >= _MIN_ROOM_FOR_CACHE else None
+    return cache if space.room(cache).bytes >= _MIN_FREE_FOR_CACHE else None
 
 
 @asynccontextmanager

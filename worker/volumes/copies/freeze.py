@@ -57,7 +57,7 @@ class Freeze:
     def holds(self) -> bool:
         """Whether all containers are still frozen and the deadline has not passed."""
         is_late = bool(self._ours) and now() >= self._began + self._budget
-        return not is_late and not self._is_over and all(map(_stands_still, self._groups))
+        return not is_late and not self._is_over and all(map(_is_frozen, self._groups))
 
     def end(self) -> None:
         """Thaw the containers. Idempotent."""
@@ -74,7 +74,7 @@ class Freeze:
             self._thawed()
 
 
-def _stands_still(group: str) -> bool:
+def _is_frozen(group: str) -> bool:
     try:
         return is_all_frozen(group)
     except FileNotFoundError:

@@ -39,15 +39,15 @@ class Differ:
 
         If the tree does not change meanwhile, the changes reproduce it exactly. Raises TransferError, OSError.
         """
-        told: set[str] = set()
+        sent_directories: set[str] = set()
         for change in self._changes(settle):
             if change.kind == frames.PUT and stat.S_ISDIR(attributes.type_and_size(change.data)[0]):
-                told.add(change.path)
+                sent_directories.add(change.path)
             elif change.kind in (frames.PUT, frames.CREATE):
                 # Resend the parent's mtime, because recreating an entry changes it only in the copy.
                 directory = change.path.rpartition("/")[0] or tree.ROOT
-                if directory not in told:
-                    told.add(directory)
+                if directory not in sent_directories:
+                    sent_directories.add(directory)
                     entry = self.index.entries[directory]
                     yield Change(frames.PUT, directory, entry.modified, entry.attributes)
             yield change

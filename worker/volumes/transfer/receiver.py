@@ -122,16 +122,14 @@ class Passes:
             journal.record(directory, epoch, 0)
             space.hold_for_promotion(directory)
             return _apply_pass(self.applier, directory, epoch, changes)
-        end = journal.stage(
-            directory, epoch, _with_room_to_apply(_in_order(changes, had, epoch), directory), self._held
-        )
+        end = journal.stage(directory, epoch, _preallocating(_in_order(changes, had, epoch), directory), self._held)
         self._held_serial = end.number if self._held else 0
         return end if self._held else _apply_pass(self.applier, directory, epoch, None)
 
 
 def _receive(connection: Connection, directory: Path, order: Order) -> None:
     passes = Passes(directory, order["epoch"], order["whole"], order["held"], order["recorded"])
-    _tell(connection, passes.applier.index)
+    _send_index(connection, passes.applier.index)
     while True:
         try:
             begin = connection.read()
@@ -143,7 +141,7 @@ def _receive(connection: Connection, directory: Path, order: Order) -> None:
         connection.flush()
 
 
-def _tell(connection: Connection, index: Index) -> None:
+def _send_index(connection: Connection, index: Index) -> None:
     connection.write(Change(frames.SEED, "", index.seed))
     for path, entry in index.entries.items():
         for at in range(0, len(entry.blocks), frames.LARGEST_DATA):
@@ -169,7 +167,7 @@ def _in_order(changes: Iterator[Change], had: tuple[int, int], epoch: int) -> It
         yield change
 
 
-def _with_room_to_apply(changes: Iterator[Change], directory: Path) -> Iterator[Change]:
+def _preallocating(changes: Iterator[Change], directory: Path) -> Iterator[Change]:
     """Before the END of a staged pass, allocate the space for applying it, or refuse the pass.
 
     A journal must be applied completely. If it filled the disk, the copy would be left without a consistent state.

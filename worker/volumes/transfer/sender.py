@@ -68,11 +68,11 @@ def _reported_pass(connection: Connection, differ: Differ, order: Order) -> None
         return {"seen_bytes": differ.seen_bytes, "seen_files": differ.seen_files, "sent_bytes": sent}
 
     def report() -> None:
-        told = None
+        reported = None
         while not over.wait(_REPORT_EVERY):
             # Report only progress, so that the worker can detect a stuck pass by the lack of messages.
-            if told != (told := counts()):
-                helper.say(**told)
+            if reported != (reported := counts()):
+                helper.say(**reported)
 
     reporter = threading.Thread(target=report, daemon=True)
     reporter.start()
