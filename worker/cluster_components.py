@@ -169,7 +169,7 @@ class Enrolment:
         running = [
             essential(self.session.run(), "the session with the managers"),
             essential(self._dispatch_messages(), "the managers' data about this node"),
-            asyncio.create_task(lasting(self._reverse_proxy.run, "the front door")),
+            asyncio.create_task(lasting(self._reverse_proxy.run, "the reverse proxy")),
             asyncio.create_task(lasting(self.autonomy.run, "probes of other nodes' tasks")),
             asyncio.create_task(lasting(self.autonomy.probe_data_path, "probes of the data path")),
             asyncio.create_task(lasting(self._check_ports, "checks of the tasks' ports")),

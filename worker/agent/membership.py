@@ -232,7 +232,7 @@ class Membership:
         try:
             return await self._now().needed_images(references)
         except FlotaError as error:
-            _log.warning("managers do not say which images services need", reason=str(error))
+            _log.warning("cannot ask the managers which images services need", reason=str(error))
             return None
 
     async def image_users(self, references: list[str]) -> str:
@@ -240,7 +240,7 @@ class Membership:
         try:
             return await self._now().image_users(references)
         except FlotaError as error:
-            _log.warning("managers do not say which services use an image", reason=str(error))
+            _log.warning("cannot ask the managers which services use an image", reason=str(error))
             return ""
 
     async def volume_users(self, names: list[str]) -> dict[str, list[str]]:

@@ -114,7 +114,7 @@ class Session:
             self._call.cancel()
             if not isinstance(error, TimeoutError):
                 raise
-            raise DeadlineExceeded(f"no word from this manager within {_RESPONSE_LIMIT:g} s") from None
+            raise DeadlineExceeded(f"no response from this manager within {_RESPONSE_LIMIT:g} s") from None
         self.id = first.session_id
         self._reports = Reports(self._stub, takes_stream=first.takes_reports)
         self._listener.on_message(first)

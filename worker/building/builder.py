@@ -45,7 +45,7 @@ from flota.worker.runtime.runtime import Runtime
 _NAME, _LARGEST_SECRET = re.compile(r"[A-Za-z0-9._:-]{1,200}"), 500 << 10
 _ULIMIT = re.compile(r"([a-z]+)=(-?\d{1,18})(?::(-?\d{1,18}))?")
 _NO_CHECKS = "the directive `check` has no effect: flota does not run Docker's build checks"
-_DISK_WAS_FULL = "the disk was full: unused images and cached steps are removed, and the build goes on"
+_DISK_WAS_FULL = "the disk was full: unused images and cached steps are removed, and the build continues"
 
 T = TypeVar("T")
 

@@ -133,7 +133,7 @@ class _Layout:
         manifest = Manifest(data, digest)
         if manifest.is_index:
             if depth == DEEPEST:
-                raise BadImage("indexes within indexes, without end")
+                raise BadImage("indexes are nested too deeply")
             return self._image(self._choose(manifest.images(), ()), digests, depth + 1)
         configuration = self._blob(manifest.config)
         layers = [_opener(self._contents, _blob_name(one)) for one in manifest.layers]

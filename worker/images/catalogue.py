@@ -116,7 +116,7 @@ class Catalogue:
             if len(found) == 1:
                 return found[0]
             if found:
-                raise ImageNotFound(f"{text} is the beginning of {len(found)} images' ids: write more of it")
+                raise ImageNotFound(f"{text} is the beginning of {len(found)} images' ids: give more characters")
         raise ImageNotFound(f"no such image: {text} (on this node; flota image pull, load or import it)")
 
 

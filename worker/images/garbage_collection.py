@@ -320,7 +320,7 @@ def decide_removal(
     if not force:
         raise ImageInUse(
             f"image {asked} is used by task {', '.join(sorted(users))}: remove its service first, or use --force, "
-            "and it goes when the task has gone"
+            "which removes the image when the task is gone"
         )
     return _Removal(replace(record, tags=frozenset(), digests=frozenset(), removed=True), untagged)
 

@@ -122,7 +122,7 @@ class Follower:
         if data and self._truncations is None:
             self._truncations = truncations
         if self._truncations not in (None, blob.truncations):
-            raise Withdrawn("what had come of the layer was damaged", damaged=True)
+            raise Withdrawn("the received part of the layer was damaged", damaged=True)
         self._offset += len(data)
         if data or proved:
             return data

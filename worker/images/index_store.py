@@ -93,7 +93,7 @@ class IndexStore:
         """Return an image's configuration, byte for byte. Raises Internal."""
         data = self._blobs.get(image_id)
         if data is None:
-            raise Internal(f"the configuration of image {image_id} is damaged on this node: pull or load it anew")
+            raise Internal(f"the configuration of image {image_id} is damaged on this node: pull or load it again")
         return data
 
     def manifest(self, digest: str) -> bytes:

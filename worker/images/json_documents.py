@@ -9,4 +9,4 @@ def from_json(data: bytes | str) -> Any:
     try:
         return json.loads(data)
     except RecursionError:
-        raise ValueError("lists or objects are within each other too often") from None
+        raise ValueError("lists or objects are nested too deeply") from None

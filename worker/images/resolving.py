@@ -99,7 +99,7 @@ async def _checked(repository: "Repository", name: ImageReference) -> Manifest:
     data = await repository.manifest(replace(name, tag="") if name.digest else name)
     digest = digest_of(data)
     if name.digest and digest != name.digest:
-        raise BadImage(f"{name.familiar} is damaged: the digest of what the registry has is {digest}")
+        raise BadImage(f"{name.familiar} is damaged: the registry's manifest has the digest {digest}")
     return Manifest(data, digest)
 
 

@@ -63,8 +63,8 @@ class Images:
             for layer in image.layers:
                 if not layer.has_recipe or not (self._recipes / layer.directory).exists():
                     raise FailedPrecondition(
-                        f"image {image.id} was unpacked by an older flota, which kept no way back to its archive: "
-                        "pull or load it anew"
+                        f"image {image.id} was unpacked by an older flota, which did not store how to export it: "
+                        "pull or load it again"
                     )
 
     def archive(self, images: Sequence[SavedImage], write: Write) -> None:

@@ -86,10 +86,10 @@ class Maker:
         """Raises BadContainer."""
         spec = container.task.spec.container
         if self.users is not None and spec.privileged and not spec.userns:
-            raise BadContainer("a privileged container has to have the node's users here: --userns host")
+            raise BadContainer("this node remaps users, so a privileged container needs --userns host")
         shared = "host" in (spec.pid, spec.ipc, spec.uts)
         if self.users is not None and shared and not spec.userns:
-            raise BadContainer("a container in namespaces of the node has to have the node's users here: --userns host")
+            raise BadContainer("this node remaps users, so a container in host namespaces needs --userns host")
         return None if spec.userns else self.users
 
     async def _finish(self, container: Container, paths: ContainerPaths, config: dict[str, Any]) -> Record:

@@ -126,7 +126,7 @@ class Command:
                     if not self.pid:
                         await asyncio.wait((self._reaped,), timeout=backoff.next_delay())
         except TimeoutError:
-            raise ContainerError(f"the command was not begun within {_START_LIMIT:g} s") from None
+            raise ContainerError(f"the command did not start within {_START_LIMIT:g} s") from None
         if not self.pid:
             # The command may have exited already, leaving only its PID file.
             self.pid = files.pid()

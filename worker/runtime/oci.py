@@ -186,7 +186,7 @@ class Program:
 def error_from(output: str) -> ContainerError:
     """The error for a failure of the program, from its output."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
-    text = lines[-1] if lines else "it said nothing"
+    text = lines[-1] if lines else "the runtime printed no reason"
     if text.startswith("open executable: Permission denied"):
         # Programs in the image were already checked (entrypoint.py), so this one is on a mount.
         text = "the file of the program to run has no permission to be executed (chmod +x), or its mount is noexec"

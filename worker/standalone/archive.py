@@ -132,7 +132,7 @@ def _content(path: Path) -> Iterator[IO[bytes]]:
 
 def _check_regular(descriptor: int, path: object) -> None:
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-        raise OSError(f"{path} became something else than a file while it was copied")
+        raise OSError(f"{path} changed its file type while it was copied")
 
 
 def _export() -> None:
@@ -148,7 +148,7 @@ def _layer() -> None:
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
         for folder, directories, files in os.walk("/"):
             if _attribute(folder, _REDIRECT):
-                raise OSError(f"{folder} was renamed in a way that cannot be told in a layer")
+                raise OSError(f"{folder} was renamed in a way that a layer cannot represent")
             if folder != "/" and _attribute(folder, _OPAQUE) == b"y":
                 archive.addfile(tarfile.TarInfo(f"{folder}/.wh..wh..opq".lstrip("/")))
             for name in sorted([*directories, *files]):

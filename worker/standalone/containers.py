@@ -174,7 +174,7 @@ class Containers:
                 raise
             await self._runtime.volumes.release(task.id)
             await anonymous_volumes.remove(self._runtime.volumes, task)
-            raise FailedPrecondition(f"the container could not be written down: {error}") from None
+            raise FailedPrecondition(f"the container's record could not be saved: {error}") from None
         self._record_event("create", record)
         return container
 

@@ -89,7 +89,7 @@ class NetworkAttachments:
             self._holders[container_id, place.network_id] = task_id
             return place
         except TimeoutError:
-            raise Unavailable(f"no address on network {wanted.network_id} has come within {_LIMIT:g} s") from None
+            raise Unavailable(f"no address on network {wanted.network_id} was assigned within {_LIMIT:g} s") from None
         finally:
             self._asking -= Counter([container_id])
             if task_id and task_id not in self._tasks:

@@ -116,7 +116,7 @@ async def test_what_had_come_is_damaged(between: Proxy, tmp_path: Path) -> None:
         pulled = await store.pull(name, report=words.append)
         assert (store.layers_directory / pulled.layers[0] / "data").read_bytes() in LAYER
     assert layers(between)[-2:] == [(f"bytes={FAR}-", 206), ("", 200)]
-    assert f"{DIGEST[7:19]}: What had come is damaged, beginning anew" in [word.line for word in words]
+    assert f"{DIGEST[7:19]}: The partial download is damaged, restarting" in [word.line for word in words]
 
 
 async def test_all_of_it_had_come(between: Proxy, tmp_path: Path) -> None:
@@ -143,7 +143,7 @@ async def test_a_registry_that_sends_something_else_is_told_once_it_is_sure(stor
         blob.write_bytes(b"x" * len(LAYER))
         with proxy(registry.address) as between:
             between.cuts = [FAR]
-            with pytest.raises(BadImage, match=f"layer {DIGEST} is damaged: the digest of what came is sha256:"):
+            with pytest.raises(BadImage, match=f"layer {DIGEST} is damaged: the received data has the digest sha256:"):
                 await store.pull(f"{between.address}/resumed:1")
             assert [one for one, _ in layers(between)] == ["", f"bytes={FAR}-", ""]
         assert list((tmp_path / "images/partial").iterdir()) == []

@@ -157,7 +157,7 @@ class Source:
                 not digest or _leads(answer.manifests, digest, self._id)
             ):
                 return answer
-            await attempts.failed(holder, Unavailable("what it gives is another image"))
+            await attempts.failed(holder, Unavailable("it sent a different image"))
 
     async def layer(self, partial_blobs: PartialBlobs, digest: str, size: int, note: "Note") -> None:
         """Fetch a layer into `partial_blobs`, where the caller holds it. Raises NodesUnavailable, OSError."""

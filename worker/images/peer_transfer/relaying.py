@@ -165,7 +165,7 @@ class Relay:
                     raise
                 if part.digest != blob.digest:
                     await part.empty()
-                    raise Unavailable("what it sent is damaged")
+                    raise Unavailable("it sent damaged data")
                 self._partial_blobs.prove(blob.digest)
         finally:
             call.cancel()

@@ -54,7 +54,7 @@ _RATE = 128 << 20
 _RELAYED_AT_ONCE = 32
 _PART = 1 << 20
 _GRACE = 0.5
-_BUSY = "this node gives images to as many as it can at the moment"
+_BUSY = "this node is busy serving images to other nodes"
 # Seconds for which a manager's permission is cached.
 _ALLOWED = 30.0
 # Asks managers whether a node may have an image. Raises FlotaError.
@@ -263,7 +263,7 @@ async def serve(giving: SharedImages, identity: Identity, host: str, access: Acc
         try:
             server = node_server(identity, trust, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
         except OSError as error:
-            _log.debug("no images are given there", port=port, reason=str(error))
+            _log.debug("cannot serve images on a port", port=port, reason=str(error))
             continue
         images_pb2_grpc.add_NodeImagesServicer_to_server(NodeImages(giving, access), server)
         await server.start()

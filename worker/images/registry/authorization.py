@@ -88,7 +88,7 @@ class Authorization:
         document = _document(body)
         token = document.get("token") or document.get("access_token")
         if not isinstance(token, str) or not token:
-            raise self._failures.other("the server of tokens that it names gives none")
+            raise self._failures.other("its token server returned no token")
         lasts = document.get("expires_in")
         seconds = float(lasts) if isinstance(lasts, int | float) and lasts > 0 else _LASTS
         self._renew_at = asyncio.get_running_loop().time() + seconds - min(_BEFORE, seconds / 4)

@@ -100,7 +100,7 @@ class Failures:
             return self.broken("the connection ended too early")
         if isinstance(error, OSError):
             return self.broken((os.strerror(error.errno) if error.errno else str(error)).lower())
-        return self.broken(f"its answer is none of HTTP's ({error!r})"[:_LONGEST])
+        return self.broken(f"its response is not valid HTTP ({error!r})"[:_LONGEST])
 
     def _certificate(self, said: str) -> str:
         return f"its certificate is not trusted: {said} (is its authority in /etc/docker/certs.d/{self._host}/ca.crt?)"

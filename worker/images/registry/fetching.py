@@ -66,12 +66,12 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
                 await _read(transport, digest, size, part, note)
             if part.digest == digest:
                 return
-            said = f"layer {digest} is damaged: the digest of what came is {part.digest}"
+            said = f"layer {digest} is damaged: the received data has the digest {part.digest}"
             await part.empty()
             if not mixed or restarted:
                 raise BadImage(said)
             mixed, restarted = False, True
-            note(0, "What had come is damaged, beginning anew")
+            note(0, "The partial download is damaged, restarting")
         except (TemporaryFailure, RegistryUnreachable) as error:
             failed = 1 if part.size - before >= _MIN_PROGRESS else failed + 1
             unreachable = isinstance(error, TemporaryFailure) and error.timed_out
@@ -95,7 +95,7 @@ async def _read(transport: Transport, digest: str, size: int, part: Part, note: 
             again = answer.status == 416 or answer.status == 206
             await part.empty()
             if again:
-                raise transport.failures.broken("it does not give the range that was asked for")
+                raise transport.failures.broken("it did not return the requested range")
         elif not part.size and answer.status != 200:
             raise transport.failures.other(f"status {answer.status} for a layer")
         note(part.size, "")

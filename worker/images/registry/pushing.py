@@ -98,7 +98,7 @@ class Destination:
     async def _send(self, blob: Blob, note: Note) -> None:
         async with self._transport.request("POST", "blobs/uploads/", {"Content-Length": "0"}) as answer:
             if not answer.header("Location"):
-                raise self._failures.other(f"status {answer.status}, and not a word where a layer is to go")
+                raise self._failures.other(f"status {answer.status} without a Location for the upload")
             address = urljoin(answer.url, answer.header("Location"))
         loop = asyncio.get_running_loop()
         problem: OSError | None = None

@@ -256,7 +256,7 @@ class Transport:
         for _ in range(_MAX_REDIRECTS):
             where = _split(url)
             if secret_body and where is not None and _origin(where) not in authorizations:
-                raise self.failures.other(f"its server of tokens redirects the identity token to {where.hostname}")
+                raise self.failures.other(f"its token server redirects the identity token to {where.hostname}")
             authorization = authorizations.get(_origin(where), "") if where is not None else ""
             shown = {"Authorization": authorization} if authorization else {}
             async with self._request(method, url, {**headers, **shown}, body, timeout_factor) as answer:
@@ -271,7 +271,7 @@ class Transport:
                 url = urljoin(url, location)
             except ValueError:
                 url = location
-        raise self.failures.other("it redirects without end")
+        raise self.failures.other("too many redirects")
 
     @asynccontextmanager
     async def _request(

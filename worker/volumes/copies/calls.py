@@ -26,7 +26,7 @@ def why_not_sent(epoch: int, serial: int, asked: RoundRequest.Volume) -> str:
     if (epoch, serial) < (asked.copied_epoch, asked.copied_serial):
         return (
             f"volume {asked.name} on its home is older than its copy, which is kept: "
-            "shut that node down and promote the copy, or take copies off the mount to give the copy up"
+            "shut that node down and promote the copy, or remove copies from the mount to discard the copy"
         )
     return ""
 

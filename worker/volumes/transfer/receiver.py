@@ -84,7 +84,7 @@ def _accept(listener: socket.socket, order: Order) -> Connection:
             connection.wait_without_limit()
             return connection
         except helper.FAILURES as error:
-            last = last if isinstance(error, TimeoutError) else f" (turned away: {helper.words(error)})"
+            last = last if isinstance(error, TimeoutError) else f" (rejected a connection: {helper.words(error)})"
             if connection is not None:
                 connection.close()
     raise TransferError(f"the sender did not connect to TCP {listener.getsockname()[1]}{last}")

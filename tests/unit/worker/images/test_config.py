@@ -87,5 +87,5 @@ def test_anything_is_read_or_refused(document: Any) -> None:
 
 
 def test_a_configuration_without_end_is_none() -> None:
-    with pytest.raises(ValueError, match="within each other too often"):
+    with pytest.raises(ValueError, match="nested too deeply"):
         ImageConfig.parse(b"[" * 1_000_000)

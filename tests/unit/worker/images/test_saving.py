@@ -92,7 +92,7 @@ async def test_who_stops_reading_ends_it(store: ImageStore) -> None:
 async def test_what_was_unpacked_before_there_were_recipes_says_what_to_do(store: ImageStore) -> None:
     for recipe in (store.layers_directory.parent / "recipes").iterdir():
         recipe.unlink()
-    with pytest.raises(FailedPrecondition, match="pull or load it anew"):
+    with pytest.raises(FailedPrecondition, match="pull or load it again"):
         await archive(store, "web:1")
 
 

@@ -290,7 +290,7 @@ async def test_an_index_that_cannot_be_read_costs_no_layer(store: ImageStore) ->
         (gzip.compress(saved("a"), mtime=0)[:-100], "gzip data ends too early"),
         (tar([("x", b"")]), "neither index.json"),
         (tar([("index.json", b"{")]), "index.json is no JSON"),
-        (tar([("index.json", b"[" * 1_000_000)]), "index.json is no JSON: lists or objects are within each other"),
+        (tar([("index.json", b"[" * 1_000_000)]), "index.json is no JSON: lists or objects are nested too deeply"),
         (tar([("index.json", b"[]")]), "index.json has no list of manifests"),
         (tar([("index.json", b'{"manifests": []}')]), "index.json names none"),
         (tar([("manifest.json", b"{}")]), "manifest.json is no list"),
