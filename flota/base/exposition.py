@@ -40,7 +40,7 @@ class Exposition:
         self._listener = listener
         self._registry = registry
         # Clients that have not yet sent their request, the oldest first.
-        self._unreachable: dict[asyncio.Task[None], None] = {}
+        self._idle: dict[asyncio.Task[None], None] = {}
         self._clients: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="metrics", daemon=True)
@@ -60,10 +60,10 @@ class Exposition:
             self._loop.run_forever()
         finally:
             server.close()
-            self._loop.run_until_complete(self._dismiss())
+            self._loop.run_until_complete(self._disconnect_all())
             self._loop.close()
 
-    async def _dismiss(self) -> None:
+    async def _disconnect_all(self) -> None:
         clients = list(self._clients)
         await cancel(*clients)
 
@@ -71,18 +71,18 @@ class Exposition:
         client = asyncio.current_task()
         assert client is not None
         if len(self._clients) >= MAX_CLIENTS:
-            if not self._unreachable:
+            if not self._idle:
                 writer.transport.abort()
                 return
-            oldest = next(iter(self._unreachable))
-            del self._unreachable[oldest]
+            oldest = next(iter(self._idle))
+            del self._idle[oldest]
             oldest.cancel()
         self._clients.add(client)
-        self._unreachable[client] = None
+        self._idle[client] = None
         try:
             async with asyncio.timeout(REQUEST_LIMIT):
                 request = await reader.readuntil(b"\r\n\r\n")
-            self._unreachable.pop(client, None)
+            self._idle.pop(client, None)
             async with asyncio.timeout(ANSWER_LIMIT):
                 writer.write(self._answer(request.decode("latin-1")))
                 await writer.drain()
@@ -92,7 +92,7 @@ class Exposition:
             # The client disconnected, sent an incomplete or oversized request, or was evicted.
             pass
         finally:
-            self._unreachable.pop(client, None)
+            self._idle.pop(client, None)
             self._clients.discard(client)
             writer.transport.abort()
 
@@ -105,9 +105,9 @@ class Exposition:
         try:
             names = parse_qs(urlsplit(rest.split(" ")[0]).query).get("name[]")
             encode, kind = choose_encoder(headers.get("accept", ""))
-            parts = _written(self._registry, encode, frozenset(names or ()))
+            parts = _encoded_page(self._registry, encode, frozenset(names or ()))
             packs = "gzip" in headers.get("accept-encoding", "")
-            body = b"".join(_packed(parts) if packs else parts)
+            body = b"".join(_gzipped(parts) if packs else parts)
         except Exception:  # noqa: BLE001 - a defect in one metric is reported, and the next client is served
             _log.exception("cannot collect metrics")
             return _response("500 Internal Server Error", {}, b"")
@@ -128,7 +128,7 @@ class WrittenFamily(Metric):
         self.lines = lines
 
 
-class _One(Collector):
+class _SingleFamily(Collector):
     """Wraps one metric family as a collector, for prometheus_client's encoders."""
 
     def __init__(self, family: Metric) -> None:
@@ -138,7 +138,7 @@ class _One(Collector):
         return (self._family,)
 
 
-def _written(
+def _encoded_page(
     registry: CollectorRegistry, encode: Callable[[Collector], bytes], names: frozenset[str]
 ) -> Iterator[bytes]:
     """Yield the encoded page, limited to `names` if any are given. Other threads may run between families."""
@@ -150,7 +150,7 @@ def _written(
             lines = lines if isinstance(family, WrittenFamily) and family.series in names else []
             if not family.samples and not lines:
                 continue
-        part = encode(_One(family))
+        part = encode(_SingleFamily(family))
         if part.endswith(_END):
             part, end = part.removesuffix(_END), _END
         yield part
@@ -159,7 +159,7 @@ def _written(
     yield end
 
 
-def _packed(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _gzipped(parts: Iterable[bytes]) -> Iterator[bytes]:
     """Gzip the parts as a stream, so that the uncompressed page is never in memory as a whole."""
     packer = zlib.compressobj(_COMPRESSION, wbits=_GZIP)
     for part in parts:

@@ -20,15 +20,15 @@ def now() -> datetime.datetime:
 
 @dataclass(frozen=True)
 class OtherClock:
-    """A reading of a manager's clock (`said`), and the local monotonic time at which it was received."""
+    """A reading of a manager's clock, and the local monotonic time at which it was received."""
 
     address: str
-    said: datetime.datetime
-    heard: float
+    reading: datetime.datetime
+    received_at: float
 
     def now(self) -> datetime.datetime:
         """Estimate the manager's current time."""
-        return self.said + datetime.timedelta(seconds=monotonic() - self.heard)
+        return self.reading + datetime.timedelta(seconds=monotonic() - self.received_at)
 
 
 def is_good(certificate: x509.Certificate, now: datetime.datetime) -> bool:

@@ -114,9 +114,9 @@ class ReverseProxy:
         self._ports: set[int] = set()
         # HAProxy's backend → its route's host and path.
         self._routes: dict[str, str] = {}
-        self._rounds = 0
+        self._iterations = 0
         self._reconciling = False
-        self._round_ended = asyncio.Condition()
+        self._iteration_ended = asyncio.Condition()
         # A user-facing reason why this node cannot serve requests, set even while there is no route.
         self.trouble = "" if installed() else MISSING
         self._logged = ""
@@ -144,9 +144,9 @@ class ReverseProxy:
         """Wait until HAProxy has applied the changes from `apply`, or the attempt has failed."""
         if not self._wake.is_set() and not self._reconciling:
             return
-        wanted = self._rounds + self._reconciling + self._wake.is_set()
-        async with self._round_ended:
-            await self._round_ended.wait_for(lambda: self._rounds >= wanted)
+        wanted = self._iterations + self._reconciling + self._wake.is_set()
+        async with self._iteration_ended:
+            await self._iteration_ended.wait_for(lambda: self._iterations >= wanted)
 
     async def run(self) -> None:
         """Runs until cancelled; HAProxy outlives it."""
@@ -180,9 +180,9 @@ class ReverseProxy:
                 problem = str(error)
             finally:
                 self._reconciling = False
-                self._rounds += 1
-                async with self._round_ended:
-                    self._round_ended.notify_all()
+                self._iterations += 1
+                async with self._iteration_ended:
+                    self._iteration_ended.notify_all()
             self._report(problem)
 
     @property

@@ -126,9 +126,9 @@ class Proxy:
                     await run_command(self._ask, f"set server {backend}/{server} state ready")
             self._servers = Servers(self._ask, known)
             # End processes that cannot be updated.
-            told = {earlier.pid, *(replaced.pid for replaced in self._replaced)}
+            managed = {earlier.pid, *(replaced.pid for replaced in self._replaced)}
             for pid in _processes_with(self.directory / "haproxy.cfg"):
-                if pid not in told:
+                if pid not in managed:
                     self._signal(pid, signal.SIGUSR1)
             self._processes, self._current, self._program = [earlier], wanted, running["program"]
 
@@ -277,8 +277,8 @@ class Proxy:
         if answering:
             with suppress(HAProxyError):
                 replaced = await ReplacedProcess.open(self._admin.resolve())
-        told = {one.pid for one in (*self._replaced, *([replaced] if replaced else []))}
-        if others := [pid for pid in _processes_with(self.directory / "haproxy.cfg") if pid not in told]:
+        managed = {one.pid for one in (*self._replaced, *([replaced] if replaced else []))}
+        if others := [pid for pid in _processes_with(self.directory / "haproxy.cfg") if pid not in managed]:
             command += ["-sf", *map(str, others)]
         try:
             await self._run(program, command)

@@ -30,7 +30,7 @@ from flota.v1.reverse_proxy import report_interval
 _log = structlog.get_logger("door")
 # An abstract name: HAProxy can reach it as another user, but no process outside its namespace can. HAProxy pads such
 # names to the maximum length.
-_BELL = b"\0flota-front-door".ljust(108, b"\0")
+_WAKE_SOCKET = b"\0flota-front-door".ljust(108, b"\0")
 _MAX_LINE = 256
 # Timeout of a report to a manager, and pause before a retry, in seconds.
 _LIMIT, _RETRY = 5.0, 0.2
@@ -89,7 +89,7 @@ class Sleepers:
         self._requests = LastRequests()
         self._waiting: set[str] = set()
         self._woken = asyncio.Event()
-        self._bell: tuple[int, asyncio.Server] | None = None
+        self._wake_server: tuple[int, asyncio.Server] | None = None
 
     async def take(self, targets: Iterable[Target], namespace: int) -> None:
         """Set the current routes; `namespace` is HAProxy's."""
@@ -103,7 +103,7 @@ class Sleepers:
             self.close()
             return
         try:
-            await self._open_bell(namespace)
+            await self._listen_for_wakeups(namespace)
         except OSError as error:
             # Continue without the wake-up socket, which other routes do not need. The next update retries.
             _log.warning("requests do not wake services yet", reason=str(error))
@@ -111,14 +111,14 @@ class Sleepers:
 
     def close(self) -> None:
         """Close the wake-up socket."""
-        if self._bell is not None:
-            self._bell[1].close()
-            self._bell = None
+        if self._wake_server is not None:
+            self._wake_server[1].close()
+            self._wake_server = None
 
     async def run(self, channel: grpc.aio.Channel, retired: asyncio.Event) -> None:
         """Report to the managers behind `channel`, until cancelled or `retired`."""
         stub = SleepingServicesStub(channel)
-        told: dict[str, float] = {}
+        reported: dict[str, float] = {}
         while not retired.is_set():
             pause = min(map(report_interval, self._sleep_after.values()), default=None)
             await until_any_set(self._woken, retired, limit=pause)
@@ -130,7 +130,7 @@ class Sleepers:
                 continue
             await self._read_statistics()
             now = asyncio.get_running_loop().time()
-            last, waiting = self._requests.since(told), self._waiting.copy()
+            last, waiting = self._requests.since(reported), self._waiting.copy()
             self._waiting.clear()
             report = ReportRequestsRequest()
             for service in last.keys() | waiting:
@@ -141,7 +141,7 @@ class Sleepers:
                 continue
             try:
                 await stub.ReportRequests(report, timeout=_LIMIT)
-                told |= last
+                reported |= last
             except grpc.aio.AioRpcError as error:
                 # Waiting requests will notify the worker again. The other data is included in the next report.
                 _log.debug("cannot report requests to the managers", reason=error.details())
@@ -155,16 +155,18 @@ class Sleepers:
             now = asyncio.get_running_loop().time()
             self._requests.take(self._process(), samples(answer, self._service_of), now, _is_alive)
 
-    async def _open_bell(self, namespace: int) -> None:
-        if self._bell is not None and self._bell[0] == namespace:
+    async def _listen_for_wakeups(self, namespace: int) -> None:
+        if self._wake_server is not None and self._wake_server[0] == namespace:
             return
-        if self._bell is not None:
-            self._bell[1].close()
-            self._bell = None
-        server = await asyncio.start_unix_server(self._on_ring, sock=await self._inside(_bell), limit=_MAX_LINE)
-        self._bell = namespace, server
+        if self._wake_server is not None:
+            self._wake_server[1].close()
+            self._wake_server = None
+        server = await asyncio.start_unix_server(
+            self._on_wakeup, sock=await self._inside(_wake_listener), limit=_MAX_LINE
+        )
+        self._wake_server = namespace, server
 
-    async def _on_ring(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _on_wakeup(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Handle a notification from waiting.lua that a backend has a waiting request."""
         with suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(1):
@@ -189,16 +191,16 @@ def samples(statistics: str, service_of: Mapping[str, str]) -> dict[str, Sample]
     return found
 
 
-def _bell() -> socket.socket:
-    bell = socket.socket(socket.AF_UNIX)
+def _wake_listener() -> socket.socket:
+    listener = socket.socket(socket.AF_UNIX)
     try:
-        bell.bind(_BELL)
-        bell.listen()
-        bell.setblocking(False)
+        listener.bind(_WAKE_SOCKET)
+        listener.listen()
+        listener.setblocking(False)
     except OSError:
-        bell.close()
+        listener.close()
         raise
-    return bell
+    return listener
 
 
 def _is_alive(process: int) -> bool:

@@ -16,7 +16,7 @@ from flota.rpc.grpc_workarounds import ended_streams
 if TYPE_CHECKING:
     from flota.rpc.auth.identity import Identity
 
-ended_streams.mend()
+ended_streams.install()
 
 DEFAULT_HOST = "unix:///run/flota/flota.sock"
 MANAGER_NAME = "swarm-manager"

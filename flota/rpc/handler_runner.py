@@ -177,7 +177,7 @@ def guarded(
             if retried:
                 raise
             return await _fail(context, method, error)
-        except Exception as error:  # noqa: BLE001 - the last gate before the wire
+        except Exception as error:  # noqa: BLE001 - every error must become a status
             return await _fail(context, method, error)
         if made.stale:
             context.set_trailing_metadata(stale_metadata(made.stale))
@@ -208,7 +208,7 @@ def guarded(
                 context.set_trailing_metadata(stale_metadata(made.stale))
         except grpc.aio.AbortError:
             raise
-        except Exception as error:  # noqa: BLE001 - the last gate before the wire
+        except Exception as error:  # noqa: BLE001 - every error must become a status
             await _fail(context, method, error)
 
     serializer = partial(encode, handler) if handler.response_serializer is not None else None

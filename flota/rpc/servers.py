@@ -103,9 +103,9 @@ def node_server(
         configuration,  # type: ignore[arg-type]  # None = unchanged, which the stubs do not know
         require_client_authentication=True,
     )
-    gate = Interceptor(_LateAuthenticator(trust), router, watch, audit)
+    interceptor = Interceptor(_LateAuthenticator(trust), router, watch, audit)
     # The type stubs describe gRPC's public Server class, not the private one that AcceptingServer extends.
-    server: grpc.aio.Server = AcceptingServer([gate], _NODE_OPTIONS)  # type: ignore[assignment]
+    server: grpc.aio.Server = AcceptingServer([interceptor], _NODE_OPTIONS)  # type: ignore[assignment]
     try:
         bound = server.add_secure_port(listen, credentials)
     except RuntimeError:

@@ -156,12 +156,14 @@ class Repository:
     async def _keeping_reserve(self) -> AsyncIterator[None]:
         """Abort the block when a directory target reaches its disk's reserve for tasks, and remove the partial data."""
 
-        async def has_room() -> bool:
-            return await self._room() != 0
+        async def has_space() -> bool:
+            return await self._free_bytes() != 0
 
         full = ResticError(f"too little room in {self._access.url}: the rest of its disk is reserved for tasks")
         try:
-            async with nullcontext() if await self._room() is None else while_room(has_room, ROOM_POLL_INTERVAL, full):
+            async with (
+                nullcontext() if await self._free_bytes() is None else while_room(has_space, ROOM_POLL_INTERVAL, full)
+            ):
                 yield
         except ResticError as error:
             if error is full:
@@ -169,7 +171,7 @@ class Repository:
                     await self.remove_unused_data()
             raise
 
-    async def _room(self) -> int | None:
+    async def _free_bytes(self) -> int | None:
         """Return a directory target's free bytes beyond the disk reserve; None for other targets."""
         address = parse_url(self._access.url)
         # restic reports a directory that cannot be read.
@@ -180,8 +182,8 @@ class Repository:
 
     async def _forget_and_prune(self, *selection: str) -> None:
         """Remove snapshots and prune. Repacking is limited: restic writes new data before it deletes the old."""
-        room = await self._room()
-        limit = [] if room is None else [f"--max-repack-size={room // 2}"]
+        free_bytes = await self._free_bytes()
+        limit = [] if free_bytes is None else [f"--max-repack-size={free_bytes // 2}"]
         await self._run(["forget", "--quiet", "--prune", *limit, *selection], _LONG_TIMEOUT)
 
     async def tend(

@@ -31,7 +31,7 @@ class _KeepsStatus:
             self._call.set_internal_error(text)
 
 
-def mend() -> None:
+def install() -> None:
     """Apply the workaround to all streams that this process opens from now on."""
     streams = getattr(_call, "_StreamRequestMixin", None)
     begin = getattr(streams, _BEGIN, None)
