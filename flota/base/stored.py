@@ -74,7 +74,7 @@ def parse_json(text: bytes | str, place: object, version: int = 1) -> dict[str, 
         raise Unreadable(f"{place} is damaged: {error}") from None
     found = document.get("version", 1) if isinstance(document, dict) else None
     if not isinstance(document, dict) or not isinstance(found, int):
-        raise Unreadable(f"{place} is damaged: it is no document of flota")
+        raise Unreadable(f"{place} is damaged: it is not a flota document")
     check(place, found, version, str(document.get("release", "")))
     return document
 

@@ -96,7 +96,7 @@ class Gateway:
             began = loop.time()
             try:
                 argv = [*self._argv, *(f"--name={name}" for name in self._names())]
-                process = await ChildProcess.start("gateway", argv, [one.fileno() for one in self._sockets])
+                process = await ChildProcess.start("Docker API", argv, [one.fileno() for one in self._sockets])
                 try:
                     self._process = process
                     await process.configure(b"")
@@ -107,7 +107,7 @@ class Gateway:
             except ChildFailed as failure:
                 how = str(failure)
             if loop.time() - began < _STABLE:
-                _log.warning("the gateway has ended", reason=how, again_in=_PAUSE)
+                _log.warning("the Docker API server has exited", reason=how, again_in=_PAUSE)
                 conditions.report(Code.COMPONENT_FAILING, "the Docker API", how, ttl=RETRY_TTL)
                 await asyncio.sleep(_PAUSE)
 

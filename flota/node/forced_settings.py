@@ -15,7 +15,7 @@ from flota.v1.specs_pb2 import ClusterSpec
 _LIMIT = 30.0
 # Messages that are replaced as a whole instead of merged, because their fields belong together.
 _WHOLE = ("lost_after", "default_log_driver")
-_FAILED = "the new cluster was forced, but its settings are not in force"
+_FAILED = "the new cluster was forced, but its settings were not applied"
 
 
 async def apply_settings(node: Node, asked: ClusterSpec) -> None:

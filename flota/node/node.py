@@ -391,7 +391,7 @@ class Node:
             _log.error("this manager cannot sign a certificate for itself", reason=self.signing_error)
             return False
         _log.warning(
-            "this manager has signed a certificate for itself: its last one is not good now",
+            "this manager has signed a certificate for itself: its previous one is not valid now",
             good_until=str(former.not_valid_after_utc),
             now=str(certificate.now()),
         )

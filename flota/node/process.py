@@ -83,7 +83,7 @@ class ChildProcess:
         # The reason from the child's "failed" message.
         self.failure = ""
         self._failed = asyncio.Event()
-        self._listening = asyncio.create_task(self._listen(), name=f"words of the {name}")
+        self._listening = asyncio.create_task(self._listen(), name=f"output of the {name}")
 
     @classmethod
     async def start(

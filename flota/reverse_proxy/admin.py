@@ -48,7 +48,7 @@ async def run_command(ask: Callable[[str], Awaitable[str]], command: str, expect
     """Run a command whose answer is `expected` on success. Raises HAProxyError."""
     answer = await ask(command)
     if answer != expected:
-        raise HAProxyError(f"haproxy did not take `{command}`: {answer}")
+        raise HAProxyError(f"haproxy rejected `{command}`: {answer}")
 
 
 class AdminConnection:

@@ -272,7 +272,7 @@ class ReverseProxy:
     def _set_faults(self, faults: dict[str, str]) -> None:
         if faults != self.faults:
             for what in faults.keys() - self.faults.keys():
-                _log.warning("the front door leaves something out", what=what, reason=faults[what])
+                _log.warning("the reverse proxy omits a faulty item", what=what, reason=faults[what])
             self.faults = faults
             self._on_change()
 
@@ -307,7 +307,7 @@ class ReverseProxy:
         logged = problem if self._has_routes else ""
         if logged != self._logged:
             self._logged = logged
-            (_log.warning if logged else _log.info)("front door", trouble=logged)
+            (_log.warning if logged else _log.info)("reverse proxy", trouble=logged)
 
 
 def _configuration(state: State, directory: Path, versions: tuple[int, ...]) -> Configuration:

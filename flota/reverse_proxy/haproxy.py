@@ -314,7 +314,7 @@ class Proxy:
         except BaseException as error:
             process.terminate()
             if isinstance(error, TimeoutError):
-                raise HAProxyError("haproxy does not come to answer") from None
+                raise HAProxyError("haproxy did not answer in time after its start") from None
             raise
         (link := self.directory / "newest").unlink(missing_ok=True)
         link.symlink_to(admin.name)
@@ -425,4 +425,4 @@ def _run(command: list[str], said: Path, access_log: AccessLog, name: str) -> "s
 def _first_alert(said: str) -> str:
     lines = said.splitlines()
     alerts = [line.partition(" : ")[2] or line for line in lines if "[ALERT]" in line]
-    return alerts[0] if alerts else lines[-1] if lines else "it said nothing"
+    return alerts[0] if alerts else lines[-1] if lines else "it printed no error"

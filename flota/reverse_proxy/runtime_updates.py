@@ -61,4 +61,4 @@ async def run_all(ask: Callable[[str], Awaitable[str]], commands: list[Command])
     for line, payload, success in commands:
         answer = await ask(f"{line} <<\n{payload.decode()}" if payload else line)
         if success not in answer or (answer and not success):
-            raise HAProxyError(f"haproxy did not take `{line}`")
+            raise HAProxyError(f"haproxy rejected `{line}`")

@@ -38,7 +38,7 @@ class Probes:
         for place in self._probes.keys() - places:
             self._probes.pop(place).cancel()
         for place in places - self.listening - self._probes.keys():
-            self._probes[place] = asyncio.create_task(self._probe(place), name="front door: a new task")
+            self._probes[place] = asyncio.create_task(self._probe(place), name="reverse proxy: probe a new task")
 
     def close(self) -> None:
         """Stop all probes."""

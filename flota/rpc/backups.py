@@ -136,7 +136,7 @@ def read_backup(file: BinaryIO, name: str) -> Backup:
     if magic.startswith(_KIND) and magic[len(_KIND) : -1].isdigit() and magic != _MAGIC:
         raise InvalidArgument(newer(name, int(magic[len(_KIND) : -1]), VERSION))
     if magic != _MAGIC:
-        raise InvalidArgument(f"{name} is no backup of flota: it does not begin with {_MAGIC.decode().strip()}")
+        raise InvalidArgument(f"{name} is not a flota backup: it does not begin with {_MAGIC.decode().strip()}")
     digest = hashlib.sha256(magic)
     offset = len(magic)
     head, parts = b"", []

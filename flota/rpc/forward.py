@@ -23,7 +23,7 @@ from flota.rpc.trailers import ANSWERED_KEY, PERHAPS, TURNED_AWAY_KEY, forwarded
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 CALLER_KEY = "flota-caller"
 REQUEST_ID_KEY = "flota-request-id"
-DROPPED = "the manager that was asked leads no longer: try again"
+DROPPED = "the called manager is no longer the leader: try again"
 
 RENEWED = "this manager's certificate was replaced while it asked the leader: try again"
 
@@ -67,7 +67,7 @@ async def forward_unary(
     except asyncio.CancelledError:
         if not _channel_closed(call):
             raise
-        raise LeaderLost("it leads no longer", never_sent=False) from None
+        raise LeaderLost("it is no longer the leader", never_sent=False) from None
     except grpc.aio.AioRpcError as error:
         details = error.details() or ""
         if error.code() == grpc.StatusCode.UNAUTHENTICATED:

@@ -205,7 +205,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 caller = error.caller
             if forwarded and not method.to_leader:
                 # Machine-local calls must not be forwarded. A backup, for example, is only for root on this machine.
-                raise PermissionDenied(f"{method.path} is not passed on for others")
+                raise PermissionDenied(f"{method.path} cannot be forwarded for another caller")
             if not forwarded or (caller.kind == Kind.CALLER_LOCAL and not caller.address):
                 # Root on another manager has that manager's address.
                 caller = replace(caller, address=host_of_peer(context.peer()))
@@ -241,7 +241,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         if calling.named is None:
             return peer
         if peer.was_manager:
-            raise _for(calling.named, PermissionDenied(f"node {peer.node_id} is no manager any longer"))
+            raise _for(calling.named, PermissionDenied(f"node {peer.node_id} is no longer a manager"))
         if peer.kind != Kind.CALLER_MANAGER:
             raise PermissionDenied("only managers may pass calls on for others")
         return self._authenticate.now(calling.named)

@@ -52,7 +52,7 @@ def translate(source: str) -> Pattern:
     reader = _Reader(source.replace("(?i)", "", 1) if folded else source)
     text, size = reader.alternatives(0)
     if reader.at < len(reader.source):
-        raise BadPattern("a parenthesis closes that was not opened")
+        raise BadPattern("a closing parenthesis has no opening one")
     if size > _LARGEST or len(text) > 6 * LONGEST:
         raise BadPattern("the regular expression is too large")
     return Pattern(f"(?{'i' if folded else ''}:{text})", tuple(reader.groups))
@@ -121,7 +121,7 @@ class _Reader:
         self.at = found.end()
         least, most = int(found[1] or 1), int(found[3] or found[1] or 1)
         if not least <= most <= 1000:
-            raise BadPattern(f"{found[0]} is no repetition from 0 to 1000")
+            raise BadPattern(f"{found[0]} is not a repetition count from 0 to 1000")
         return atom + found[0], (size + _ATOM_SIZE) * (most + 1 if atom.startswith("(") and found[1] else 1)
 
     def _atom(self, depth: int) -> tuple[str, int]:
@@ -182,7 +182,7 @@ class _Reader:
                 self.at += 1
                 last = self._character()
                 if len(last) > 1 or last < first:
-                    raise BadPattern(f"{first}-{last} is no range")
+                    raise BadPattern(f"{first}-{last} is not a valid range")
                 text += f"-{literal(last)}"
         self.at += 1
         return f"[{'^' if negated else ''}{text}]"

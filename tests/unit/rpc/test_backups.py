@@ -47,7 +47,7 @@ def test_an_encrypted_one_needs_its_key() -> None:
 
 
 def test_what_is_no_backup_is_told() -> None:
-    with pytest.raises(InvalidArgument, match=r"^file is no backup of flota"):
+    with pytest.raises(InvalidArgument, match=r"^file is not a flota backup"):
         read(b"PK\x03\x04")
     with pytest.raises(InvalidArgument, match=r"^file, offset 15: the backup is cut short"):
         read(made()[:18])

@@ -215,7 +215,7 @@ async def test_who_asks_through_a_former_manager_is_to_ask_another_one(
         )
         assert await status_of(call) == (
             grpc.StatusCode.UNAVAILABLE,
-            f"node m2 {'was removed from this cluster' if removed else 'is no manager any longer'}: ask another one",
+            f"node m2 {'was removed from this cluster' if removed else 'is no longer a manager'}: ask another one",
         )
 
 
