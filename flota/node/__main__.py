@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from flota.node.daemon import DaemonOptions, run
+from flota.node.options import parse_image_disk
+from flota.node.paths import CannotStart
 from flota.node.prefork import load
 
 
@@ -33,9 +35,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--credential-helper", action="append", default=[])
     parser.add_argument("--userns-remap", default=standard.userns_remap)
     parser.add_argument("--image-max-age", type=float, default=standard.image_max_age)
-    parser.add_argument("--image-disk", type=_percents, default=standard.image_disk)
+    parser.add_argument("--image-disk")
     parser.add_argument("--reboot-command")
     given = parser.parse_args(argv)
+    try:
+        image_disk = standard.image_disk if given.image_disk is None else parse_image_disk(given.image_disk)
+    except CannotStart as refusal:
+        print(f"flota daemon: {refusal}", file=sys.stderr)
+        return 1
     helpers: list[str] = given.credential_helper
     return run(
         DaemonOptions(
@@ -53,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             credential_helpers={host: name for host, _, name in (one.rpartition("=") for one in helpers)},
             userns_remap=given.userns_remap,
             image_max_age=given.image_max_age,
-            image_disk=given.image_disk,
+            image_disk=image_disk,
             reboot_command=given.reboot_command,
         )
     )
@@ -64,15 +71,6 @@ def _address(given: str | None, usual: str, host: str) -> str:
     if given is not None or not host:
         return usual if given is None else given
     return f"[{host}]{usual[usual.rindex(':') :]}" if ":" in host else host + usual[usual.rindex(":") :]
-
-
-def _percents(text: str) -> tuple[int, int]:
-    """Parse HIGH:LOW, or HIGH for both. The values are validated later, with the other options."""
-    high, _, low = text.partition(":")
-    try:
-        return int(high), int(low or high)
-    except ValueError:
-        return -1, -1
 
 
 if __name__ == "__main__":

@@ -103,14 +103,18 @@ class DaemonOptions:
                     f"invalid --credential-helper {f'{host}={helper}'!r}: HOST[:PORT]=NAME is needed, for the program "
                     "docker-credential-NAME"
                 )
-        high, low = self.image_disk
-        if not 0 <= low <= high <= 100:
-            raise CannotStart(
-                f"invalid --image-disk '{high}:{low}': HIGH:LOW in per cent is needed, such as 85:80, or 0 for never"
-            )
         for registry in self.insecure_registries:
             if not _REGISTRY.fullmatch(registry):
                 raise CannotStart(f"invalid --insecure-registry {registry!r}: HOST[:PORT] is needed")
+
+
+def parse_image_disk(text: str) -> tuple[int, int]:
+    """Parse --image-disk, which is HIGH:LOW, or one number for both. Raises CannotStart."""
+    high, _, low = text.partition(":")
+    with suppress(ValueError):
+        if 0 <= int(low or high) <= int(high) <= 100:
+            return int(high), int(low or high)
+    raise CannotStart(f"invalid --image-disk {text!r}: HIGH:LOW in per cent is needed, such as 85:80, or 0 for never")
 
 
 def _range(path: Path, name: str) -> tuple[int, int]:

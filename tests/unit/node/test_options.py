@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.node.__main__ import _address
-from flota.node.options import DaemonOptions
+from flota.node.__main__ import _address, main
+from flota.node.options import DaemonOptions, parse_image_disk
 from flota.node.paths import CannotStart
 from flota.v1.process_pb2 import SubordinateIds
 
@@ -59,3 +59,15 @@ def test_dockers_own_socket_is_named_in_full() -> None:
 )
 def test_metrics_are_for_this_machine_unless_one_flag_says_more(given: str | None, host: str, expected: str) -> None:
     assert _address(given, DaemonOptions().worker_metrics, host) == expected
+
+
+@pytest.mark.parametrize(("text", "expected"), [("85:80", (85, 80)), ("70", (70, 70)), ("0", (0, 0))])
+def test_image_disk_is_two_percentages_or_one_for_both(text, expected):
+    assert parse_image_disk(text) == expected
+
+
+@pytest.mark.parametrize("text", ["85%", "150", "80:85", "85:-1", ""])
+def test_an_invalid_image_disk_is_quoted_as_it_was_typed(text, capsys, monkeypatch):
+    monkeypatch.setattr("flota.node.__main__.run", lambda _: pytest.fail("the daemon was started"))
+    assert main([f"--image-disk={text}"]) == 1
+    assert capsys.readouterr().err.startswith(f"flota daemon: invalid --image-disk {text!r}: ")
