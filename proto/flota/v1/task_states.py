@@ -8,7 +8,12 @@ from collections.abc import Collection, Iterable
 from typing import TypeAlias
 
 from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+
+# protobuf finds an enum's values through `__getattr__`, which is many times slower than a plain attribute. The control
+# loops compare these states for every task on every pass.
+for _enum in (TaskState, NodeState, NodeAvailability):
+    vars(_enum).update(_enum.items())
 
 # Observed states that end a task's life.
 TERMINAL = frozenset(
