@@ -109,7 +109,7 @@ _VOLUMES = (
         "if not await asyncio.to_thread(_has_files, self.volumes.mountpoint(volume.name)):", "if True:"),
 )  # fmt: skip
 _WEEK = (
-    Bug("a release has no order", "new code without", "starts with code", "manager.controllers.stacks.accepting",
+    Bug("a release has no order", "new code without", "starts with code", "manager.controllers.stacks.admission",
         "made = in_release_order(made, plan, live, detach=not needs_verdict)", "made = list(made)"),
     Bug("a volume's writer is rolled back", "downgrades", "starts on files", "manager.controllers.stacks.members",
         "    if not written_storage(service.spec):\n        return False", "    if True:\n        return False"),
